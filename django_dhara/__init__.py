@@ -6,9 +6,13 @@ from typing import TYPE_CHECKING, Any
 from django_dhara import _moved
 
 if TYPE_CHECKING:
+    from django_dhara import schedules
     from django_dhara.errors import Discard, Retry, Snooze
     from django_dhara.operate.operations import cancel, enqueue_many, pause, resume, revive, run_now
+    from django_dhara.recurrence import cron, every
     from django_dhara.tasks import Call, Task, task
+    from django_dhara.topics import Topic, on, publish
+    from django_dhara.unique import Unique
 
 __all__ = [
     "Call",
@@ -16,12 +20,19 @@ __all__ = [
     "Retry",
     "Snooze",
     "Task",
+    "Topic",
+    "Unique",
     "cancel",
+    "cron",
     "enqueue_many",
+    "every",
+    "on",
     "pause",
+    "publish",
     "resume",
     "revive",
     "run_now",
+    "schedules",
     "task",
 ]
 
@@ -32,7 +43,10 @@ __version__ = "0.1.0"
 _HOME = {
     **dict.fromkeys(("Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("cancel", "enqueue_many", "pause", "resume", "revive", "run_now"), "operate.operations"),
+    **dict.fromkeys(("cron", "every"), "recurrence"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
+    **dict.fromkeys(("Topic", "on", "publish"), "topics"),
+    "Unique": "unique",
 }
 
 
@@ -40,7 +54,7 @@ _moved.install()
 
 
 def __getattr__(name: str) -> Any:
-    if name in _moved.MOVED:
+    if name in _moved.MOVED or name == "schedules":
         return import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,9 +1,10 @@
 """System checks. Mistakes in the settings are Errors; what may be intended is a Warning.
 
-There are three, so that no message appears twice:
+There are four, so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks what all aliases share.
+- `check_declared` checks schedules and subscribers; see `schedule_checks`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`.
 
 Each id has a section in docs/reference/checks.md. Models are imported only after the app is known to be installed.
@@ -48,6 +49,7 @@ def install() -> None:
     register(check_project)
     register(check_databases, Tags.database)
     if _has_tasks_api():
+        register(check_declared)
         import_module("django.tasks.checks" if django.VERSION >= (6, 0) else "django_tasks.checks")
 
 
@@ -270,6 +272,13 @@ def _pool_size(pool: Any) -> int:
     sizes = pool if isinstance(pool, Mapping) else {}
     size: int = sizes.get("max_size") or sizes.get("min_size", DEFAULT_POOL_SIZE)
     return size
+
+
+def check_declared(app_configs: object = None, **kwargs: object) -> Iterator[CheckMessage]:
+    """Check the schedules and subscribers in the code."""
+    from django_dhara import schedule_checks
+
+    yield from schedule_checks.check_declared()
 
 
 def check_databases(

@@ -11,7 +11,6 @@ import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import reduce
@@ -25,15 +24,17 @@ from django.db.models import Q
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, task_enqueued
-from django_dhara.database import notify
-from django_dhara.database.sql import array, explained
+from django_dhara.database import notify, sql
 from django_dhara.encoding import payload
+from django_dhara.enqueue_unique import duplicate, new_ones
 from django_dhara.errors import IdempotencyConflict, IsolationError, PayloadError
+from django_dhara.lifecycle.insert import NewTask, insert
 from django_dhara.results import TaskResult
 from django_dhara.signals import announce, current_task, is_heard, task_committed
 from django_dhara.states import State
 from django_dhara.tasks import Call, Task, bind_arguments
 from django_dhara.telemetry import counters, tracing
+from django_dhara.unique import Unique
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -59,7 +60,7 @@ class AliasWarning(RuntimeWarning):
 
 
 @dataclass(slots=True)
-class _Row:
+class Row:
     """A validated call, with the values of its columns."""
 
     task: DjangoTask
@@ -72,6 +73,9 @@ class _Row:
     max_attempts: int
     timeout: float | None
     delay_seconds: float | None
+    unique: Unique | None = None
+    #: Calls with the same key are alike.
+    twin_key: bytes | None = None
     #: When the row was inserted. None before that, and if another task has its key.
     enqueued_at: datetime | None = None
     committed: bool = False
@@ -89,7 +93,7 @@ class Enqueued(Sequence[TaskResult]):
     would take as long as validating the calls.
     """
 
-    def __init__(self, backend: DharaBackend, rows: Sequence[_Row]) -> None:
+    def __init__(self, backend: DharaBackend, rows: Sequence[Row]) -> None:
         self._backend, self._rows = backend, rows
 
     def __len__(self) -> int:
@@ -109,7 +113,7 @@ class Enqueued(Sequence[TaskResult]):
     def __repr__(self) -> str:
         return f"<Enqueued: {len(self)} tasks>"
 
-    def _result(self, row: _Row) -> TaskResult:
+    def _result(self, row: Row) -> TaskResult:
         if row.result is None:
             row.result = _result(self._backend, row)
         return row.result
@@ -137,7 +141,21 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
     return Enqueued(backend, rows)
 
 
-def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_Row]) -> None:
+def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    if all(row.twin_key is None for row in rows):
+        _insert_rows(connection, backend, rows)
+        return
+    with transaction.atomic(using=connection.alias):
+        new = new_ones(connection.alias, rows, _new_task)
+        if new:
+            _insert_rows(connection, backend, new)
+    first = {row.twin_key: row for row in new}
+    for row in rows:
+        if row.enqueued_at is None and row.result is None:  # its like is in the same bulk
+            row.result = duplicate(_result(backend, first[row.twin_key]))
+
+
+def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     if len(rows) == 1:
         _insert(connection, backend, rows)
         return
@@ -147,7 +165,7 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
         raise within_bulk(error, rows) from None
 
 
-def within_bulk(error: IdempotencyConflict, rows: Sequence[_Row]) -> IdempotencyConflict:
+def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
     """Return the error to raise for a conflict in a bulk.
 
     If `error` names a task of this bulk, that task was rolled back. The new error names the two calls instead.
@@ -172,7 +190,7 @@ _ADVICE = (
 )
 
 
-def check(backend: QueueBackend, call: Call) -> _Row:
+def check(backend: QueueBackend, call: Call) -> Row:
     """Validate a call and return the values of its columns.
 
     Raises:
@@ -190,8 +208,9 @@ def check(backend: QueueBackend, call: Call) -> _Row:
         raise
     dhara_task = task if isinstance(task, Task) else None
     key = dhara_task.idempotency_key if dhara_task else None
+    unique = dhara_task.unique if dhara_task else None
     metadata = dhara_task.metadata if dhara_task else None
-    return _Row(
+    return Row(
         task=task,
         encoded=encoded,
         id=str(new_id()),
@@ -202,7 +221,14 @@ def check(backend: QueueBackend, call: Call) -> _Row:
         max_attempts=(dhara_task and dhara_task.max_attempts) or options.max_attempts,
         timeout=dhara_task.timeout if dhara_task else None,
         delay_seconds=dhara_task.delay.total_seconds() if dhara_task and dhara_task.delay else None,
+        unique=unique,
+        twin_key=_twin_key(call, unique) if unique else None,
     )
+
+
+def _twin_key(call: Call, unique: Unique) -> bytes:
+    args = (None, *call.args) if call.task.takes_context else call.args
+    return unique.key(call.task.module_path, call.task.func, args, call.kwargs)
 
 
 def _warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
@@ -243,7 +269,7 @@ class _Pruned(Exception):
     """
 
 
-def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_Row]) -> None:
+def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     # Every bulk inserts its keys in the same order. Otherwise two bulks with common keys could deadlock.
     ordered = sorted(rows, key=lambda row: (row.function, row.key or ""))
     keyed = any(row.key is not None for row in rows)
@@ -263,43 +289,7 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
                 raise
 
 
-_INSERT_INTO = """
-INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,
-                        idempotency_key, max_attempts, timeout, metadata, state, enqueued_at)
-"""
-_UNLESS_KEY_IS_TAKEN = """
-ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
-RETURNING id::text, enqueued_at
-"""
-#: For one task: PostgreSQL plans a row of values in half the time of an array.
-_INSERT_ONE = f"""{_INSERT_INTO}
-VALUES (%s, %s, %s, %s, %s, %s,
-        coalesce(%s::timestamptz, statement_timestamp() + make_interval(secs => coalesce(%s::float8, 0))),
-        %s, %s, %s, %s, %s, %s, 'PENDING', statement_timestamp())
-{_UNLESS_KEY_IS_TAKEN}"""
-#: For many tasks: an array for each column. COPY would be no alternative: it cannot skip a taken key.
-_INSERT_MANY = f"""{_INSERT_INTO}
-SELECT %s, %s, call.id, call.function, call.queue, call.priority,
-       coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
-       call.payload, call.hash, call.key, call.max_attempts, call.timeout, call.metadata,
-       'PENDING', statement_timestamp()
-FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::smallint[], %s::timestamptz[], %s::float8[], %s::text[]::jsonb[],
-            %s::bytea[], %s::text[], %s::int[], %s::float8[], %s::text[]::jsonb[])
-     AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
-{_UNLESS_KEY_IS_TAKEN}"""
-
-
-#: For many tasks without keys: every row is inserted, so one timestamp is returned for all of them.
-_INSERT_KEYLESS = f"""WITH inserted AS ({_INSERT_MANY.replace(_UNLESS_KEY_IS_TAKEN, "RETURNING 1")})
-SELECT statement_timestamp() FROM inserted LIMIT 1"""
-
-
-def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_Row]) -> None:
-    if len(rows) > 1 and all(row.key is None for row in rows):
-        [[now]] = _execute(connection, backend, _INSERT_KEYLESS, _arrays(rows))
-        for row in rows:
-            row.enqueued_at = now
-        return
+def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     missing = rows
     while missing:
         _insert_fresh(connection, backend, missing)
@@ -313,27 +303,12 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_
             raise _Pruned
 
 
-def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_Row]) -> None:
+def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
-    if len(rows) == 1:
-        inserted = _execute(connection, backend, _INSERT_ONE, _values(rows[0]))
-    else:
-        inserted = _execute(connection, backend, _INSERT_MANY, _arrays(rows))
-    times = dict(inserted)
+    with _isolation_explained():
+        times = insert(sql.on(connection.alias), backend.alias, current_task.get(), [_new_task(row) for row in rows])
     for row in rows:
         row.enqueued_at, row.result = times.get(row.id), None
-
-
-def _execute(
-    connection: BaseDatabaseWrapper, backend: DharaBackend, statement: str, values: Sequence[Any]
-) -> list[tuple[Any, ...]]:
-    with _isolation_explained(), explained(connection.alias), connection.cursor() as cursor:
-        cursor.execute(statement, [backend.alias, current_task.get(), *values])
-        return list(cursor.fetchall())
-
-
-def _arrays(rows: list[_Row]) -> list[str]:
-    return [array(column) for column in zip(*map(_values, rows), strict=True)]
 
 
 def _in_utc(when: datetime | None) -> datetime | None:
@@ -344,8 +319,8 @@ def _in_utc(when: datetime | None) -> datetime | None:
     return when.astimezone(UTC) if when is not None and when.tzinfo is not None else when
 
 
-def _values(row: _Row) -> tuple[Any, ...]:
-    return (
+def _new_task(row: Row) -> NewTask:
+    return NewTask(
         row.id,
         row.function,
         row.task.queue_name,
@@ -374,7 +349,7 @@ def _isolation_explained() -> Iterator[None]:
         ) from error
 
 
-def _read_taken(connection: BaseDatabaseWrapper, rows: list[_Row]) -> None:
+def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
     from django_dhara.models import Task as TaskRow
     from django_dhara.results import read_results
 
@@ -392,7 +367,7 @@ def _read_taken(connection: BaseDatabaseWrapper, rows: list[_Row]) -> None:
             row.result = as_duplicate(row, *existing[row.function, row.key])
 
 
-def as_duplicate(row: _Row, existing: Any, result: TaskResult) -> TaskResult:
+def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     """Return the result for `row`, whose key the task `existing` has: a copy of `result`, marked as a duplicate.
 
     Raises:
@@ -408,17 +383,14 @@ def as_duplicate(row: _Row, existing: Any, result: TaskResult) -> TaskResult:
             key=row.key or "",
         )
     # Calls of one bulk that have the same key share the row, but each gets a result of its own.
-    result = copy(result)
-    object.__setattr__(result, "duplicate", True)
-    object.__setattr__(result, "committed", False)
-    return result
+    return duplicate(result)
 
 
 def _shortened(text: str) -> str:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def _result(backend: DharaBackend, row: _Row) -> TaskResult:
+def _result(backend: DharaBackend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
     return results.make(
@@ -438,7 +410,7 @@ def _result(backend: DharaBackend, row: _Row) -> TaskResult:
     )
 
 
-def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[_Row]) -> None:
+def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     if is_heard(task_enqueued, logging.DEBUG):
         for result in Enqueued(backend, rows):
             if not result.duplicate:
@@ -450,7 +422,7 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
     transaction.on_commit(lambda: _committed(backend, rows), using=connection.alias, robust=True)
 
 
-def _committed(backend: DharaBackend, rows: list[_Row]) -> None:
+def _committed(backend: DharaBackend, rows: list[Row]) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
     It runs as an `on_commit` callback: an `atomic()` block that ended without an exception does not prove a commit.

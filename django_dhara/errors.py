@@ -7,6 +7,7 @@ DharaError
 ├── ArgumentsError (TypeError)         a call that does not fit the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
 ├── IsolationError                     a conflict of keyed enqueues above READ COMMITTED
+├── ScheduleError (ValueError)         a schedule that cannot be, such as one with a misspelt cron line
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its task
 ├── Discard                            raise it in a task: no retry, the task is DEAD
@@ -36,6 +37,7 @@ __all__ = [
     "PayloadTypeError",
     "Recorded",
     "Retry",
+    "ScheduleError",
     "Snooze",
     "TaskCanceled",
     "TaskInterrupted",
@@ -89,6 +91,10 @@ class IsolationError(DharaError):
 
     PostgreSQL reports a serialization failure and aborts the transaction. Run the whole transaction again.
     """
+
+
+class ScheduleError(DharaError, ValueError):
+    """A schedule that cannot be; the message names the value and what it must be."""
 
 
 class UnknownFunction(DharaError, LookupError):

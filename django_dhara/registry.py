@@ -8,7 +8,7 @@ from contextlib import suppress
 from importlib import import_module
 from inspect import iscoroutinefunction
 from threading import Lock
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.utils.module_loading import autodiscover_modules
 
@@ -22,8 +22,12 @@ _tasks: dict[str, DjangoTask] = {}
 #: The paths of known tasks: `async def` functions and plain functions.
 async_paths: set[str] = set()
 plain_paths: set[str] = set()
+#: The tasks that follow when a task of a function ends in a state; see `topics.on`.
+followers: dict[tuple[str, str], dict[str, Task]] = {}
 _discovery = Lock()
 _discovered = False
+#: Why a module could not be imported.
+_problem = ""
 
 
 def register(task: Task) -> None:
@@ -75,13 +79,38 @@ def loaded() -> set[tuple[str, str, str]]:
     return {(task.backend, task.queue_name, path) for path, task in list(_tasks.items())}
 
 
+def with_schedules(backend: str) -> list[Any]:
+    """The tasks of this backend that have schedules. It imports nothing."""
+    return [task for task in list(_tasks.values()) if task.backend == backend and getattr(task, "schedule", None)]
+
+
+def imported(backend: str) -> list[str]:
+    """The paths of this backend's tasks whose module is already imported."""
+    return [path for path, task in list(_tasks.items()) if task.backend == backend]
+
+
 def discover() -> None:
     """Import the `tasks` module of every installed app, once per process."""
-    global _discovered
+    global _discovered, _problem
     with _discovery:
         if not _discovered:
             _discovered = True
-            autodiscover_modules("tasks")
+            try:
+                autodiscover_modules("tasks")
+            except Exception as error:
+                _problem = f"{type(error).__name__}: {error}"
+                raise
+
+
+def discover_all() -> None:
+    """Like `discover`, for callers that need every module.
+
+    Raises:
+        ImportError: one of them could not be imported, now or earlier.
+    """
+    discover()
+    if _problem:
+        raise ImportError(f"The `tasks` module of an app could not be imported, so some tasks are missing: {_problem}")
 
 
 def resolve(path: str) -> DjangoTask:

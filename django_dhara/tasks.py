@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime, timedelta
 from inspect import Parameter, Signature, iscoroutinefunction, signature
@@ -15,12 +15,17 @@ from django.utils.module_loading import import_string
 
 from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.encoding import payload
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import ArgumentsError
+from django_dhara.recurrence import Recurrence
 from django_dhara.retry import Backoff
+from django_dhara.unique import Unique
 
 #: A key is part of an index entry, which PostgreSQL limits to about 2,700 bytes.
 MAX_KEY_LENGTH = 255
+#: For the arguments of a schedule in code, as JSON.
+MAX_SCHEDULED_BYTES = 1_000_000
 #: A later date is probably a mistake, and code that reads dates near the year 9999 fails.
 MAX_DELAY = timedelta(days=36_500)
 
@@ -73,6 +78,10 @@ class Task(DjangoTask):
     idempotency_key: str | None = field(default=None, compare=False)
     #: `run_after` as a timedelta. It counts from the enqueue, by the database's clock. Zero if there is none.
     delay: timedelta | None = field(default=None, compare=False)
+    #: When it runs again and again, by `cron()` or `every()`. Several need names.
+    schedule: Sequence[Recurrence] = field(default=(), compare=False)
+    #: Does a call that finds its like waiting add no task? See `Unique`.
+    unique: Unique | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:  # type checkers must report unknown names
 
@@ -88,6 +97,8 @@ class Task(DjangoTask):
         object.__setattr__(self, "delay", _callable(self.delay))
         # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
         DjangoTask.__post_init__(self)
+        if self.schedule:
+            object.__setattr__(self, "schedule", _schedules(self))
         registry.register(self)
 
     @celery_names.explained
@@ -102,6 +113,7 @@ class Task(DjangoTask):
         max_attempts: int | None = None,
         timeout: float | None = None,
         metadata: Mapping[str, Any] | None = None,
+        unique: Unique | None = None,
     ) -> Task:
         """Return a copy with other options. None leaves an option as it is.
 
@@ -111,6 +123,7 @@ class Task(DjangoTask):
                 call returns that task and adds none. A finished task exists for at least RETAIN_KEYED_SECONDS.
                 Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
             timeout: in seconds.
+            unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
 
         Raises:
             InvalidTask: (Django's) the backend cannot accept a value; the message names it.
@@ -123,6 +136,7 @@ class Task(DjangoTask):
             "max_attempts": max_attempts,
             "timeout": timeout,
             "metadata": metadata,
+            "unique": unique,
         }
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
         if isinstance(run_after, timedelta):
@@ -185,6 +199,8 @@ def task(
     backoff: Backoff | None = None,
     timeout: float | None = None,
     atomic: bool = False,
+    schedule: Recurrence | Sequence[Recurrence] = (),
+    unique: Unique | None = None,
 ) -> Callable[[Callable[..., Any]], Task]: ...
 
 
@@ -201,6 +217,8 @@ def task(
     backoff: Backoff | None = None,
     timeout: float | None = None,
     atomic: bool = False,
+    schedule: Recurrence | Sequence[Recurrence] = (),
+    unique: Unique | None = None,
 ) -> Task | Callable[[Callable[..., Any]], Task]:
     """Make a module-level function a task, for any supported Django and any tasks backend.
 
@@ -209,6 +227,8 @@ def task(
         backend: an alias in TASKS.
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
         max_attempts, backoff, timeout, atomic: see `Task`.
+        schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them.
+        unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
 
     Raises:
         InvalidTask: (Django's) an option or the function is not valid.
@@ -226,6 +246,8 @@ def task(
             backoff=backoff,
             timeout=timeout,
             atomic=atomic,
+            schedule=(schedule,) if isinstance(schedule, Recurrence) else schedule,
+            unique=unique,
         )
 
     return decorate if function is None else decorate(function)
@@ -289,13 +311,43 @@ def _check_options(task: Task) -> None:
         raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
     if task.idempotency_key is not None:
         _check_key(task.idempotency_key)
+    if task.unique is not None:
+        _check_unique(task)
     _check_time(task)
+
+
+def _schedules(task: Task) -> tuple[Recurrence, ...]:
+    """The schedules of a task, checked: each has a name if there are several, and arguments that fit the function."""
+    given: Any = task.schedule  # Django's own `@task` takes any value
+    schedules = (given,) if isinstance(given, Recurrence) else tuple(given)
+    for each in schedules:
+        if not isinstance(each, Recurrence):
+            raise InvalidTask(f"schedule must be made by cron() or every(), not {each!r}.")
+        bind_arguments(task, tuple(each.args), each.kwargs)
+        payload.encode(each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
+    names = [each.name for each in schedules]
+    if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
+        raise InvalidTask(
+            f"{task.module_path} has several schedules: give each a name of its own, cron(..., name=...)."
+        )
+    return schedules
 
 
 def _check_priority(priority: object) -> None:
     """Refuse what Django's check cannot compare. Django checks the range."""
     if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
         raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
+
+
+def _check_unique(task: Task) -> None:
+    if not isinstance(task.unique, Unique):
+        raise InvalidTask(f"unique must be made by Unique(...), not {task.unique!r}.")
+    if task.idempotency_key is not None:
+        raise InvalidTask("use idempotency_key or unique, not both: the key holds even when the task has ended.")
+    try:
+        task.unique.check(task.func)
+    except ValueError as error:
+        raise InvalidTask(str(error)) from None
 
 
 def _check_key(key: str) -> None:

@@ -135,7 +135,17 @@ def _verbs(parser: CommandParser) -> Iterator[CommandParser]:
 
 def names_list() -> str:
     """Every public name: its signature, and what its docstring says."""
-    return "\n\n".join(_entry(name, getattr(django_dhara, name)) for name in django_dhara.__all__)
+    return "\n\n".join(_entry(name, thing) for name, thing in _public())
+
+
+def _public() -> Iterator[tuple[str, Any]]:
+    """The public names; a module is followed by its functions."""
+    for name in django_dhara.__all__:
+        thing = getattr(django_dhara, name)
+        yield name, thing
+        if inspect.ismodule(thing):
+            own = {each: getattr(thing, each) for each in thing.__all__}
+            yield from ((f"{name}.{each}", one) for each, one in own.items() if one.__module__ == thing.__name__)
 
 
 def task_fields() -> str:
@@ -176,7 +186,8 @@ def warning_text() -> str:
 
 def _entry(name: str, thing: Any) -> str:
     """A heading, the signature, the docstring with its sections as lists."""
-    called = [] if thing is tasks.Task else [f"```text\n{signature(name, thing)}\n```"]  # `@task` makes it
+    is_called = thing is not tasks.Task and not inspect.ismodule(thing)  # `@task` makes a Task
+    called = [f"```text\n{signature(name, thing)}\n```"] if is_called else []
     return "\n\n".join([f"### {name}", *called, *_paragraphs(thing)])
 
 
@@ -190,7 +201,7 @@ def _paragraphs(thing: Any) -> Iterator[str]:
             yield f"Returns: {' '.join(lines.split())}"
         else:
             items = [" ".join(item.split()) for item in re.split(r"\n(?=\S)", lines)]
-            names = [re.sub(r"^([\w, ]+)", _as_code, item) for item in items]
+            names = [re.sub(r"^([\w., ]+)", _as_code, item) for item in items]
             yield f"{'Arguments' if title == 'Args' else 'Raises'}:\n\n" + "\n".join(f"- {item}" for item in names)
 
 

@@ -531,6 +531,7 @@ def test_a_router_that_reads_from_a_replica_is_not_asked(client, settings):
 # What it costs
 
 
+@pytest.mark.thorough
 def test_many_queues_and_workers_cost_no_query_each(client):
     def made(page):
         with CaptureQueriesContext(connections["default"]) as found:
@@ -581,6 +582,7 @@ def plan_of(statement):
     return test_plans.Plan(plan["Plan"])
 
 
+@pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("is_analyzed", [False, True], ids=["before ANALYZE", "after ANALYZE"])

@@ -1,6 +1,7 @@
 """An admin site of a project's own: links stay on it, and lead nowhere that it does not have."""
 
 import re
+from datetime import timedelta
 from html import unescape
 
 import pytest
@@ -8,17 +9,35 @@ from django.contrib.admin import AdminSite
 from django.db.models.functions import Now
 from django.urls import path
 
-from django_dhara import search
-from django_dhara.admin import BulkChangeAdmin, QueueAdmin, TaskAdmin, TokenAdmin, WorkerAdmin
-from django_dhara.models import BulkChange, Queue, Task, Token, Worker
+from django_dhara import every, publish, schedules, search
+from django_dhara.admin import (
+    BulkChangeAdmin,
+    EventAdmin,
+    QueueAdmin,
+    ScheduleAdmin,
+    TaskAdmin,
+    TokenAdmin,
+    WorkerAdmin,
+)
+from django_dhara.models import BulkChange, Event, Queue, Schedule, Task, Token, Worker
 from django_dhara.operate import bulk
 from django_dhara.states import State
+from django_dhara.topics import Topic
 from example_project.urls import urlpatterns as ours
+from tests.app.tasks import add
 from tests.rows import WORKER, a_task, an_attempt, everything
 from tests.test_admin import a_client, a_worker
 from tests.test_admin_dead import group_of
 
-ADMINS = {Task: TaskAdmin, Worker: WorkerAdmin, Queue: QueueAdmin, BulkChange: BulkChangeAdmin, Token: TokenAdmin}
+ADMINS = {
+    Task: TaskAdmin,
+    Schedule: ScheduleAdmin,
+    Event: EventAdmin,
+    Worker: WorkerAdmin,
+    Queue: QueueAdmin,
+    BulkChange: BulkChangeAdmin,
+    Token: TokenAdmin,
+}
 
 
 def a_site(name, *models):
@@ -29,7 +48,7 @@ def a_site(name, *models):
 
 
 #: One with all of it, and some that show a part.
-SITES = {"ops": tuple(ADMINS), "desk": (Task,), "fleet": (Worker, Queue)}
+SITES = {"ops": tuple(ADMINS), "desk": (Task,), "fleet": (Worker, Queue), "clock": (Schedule, Event)}
 urlpatterns = [*ours, *(a_site(name, *models) for name, models in SITES.items())]
 pytestmark = pytest.mark.urls(__name__)
 
@@ -43,10 +62,16 @@ def pages(db):
     an_attempt(dead)
     Queue.objects.create(backend="default", name="default", paused_at=Now())
     change = bulk.create("default", "cancel", search.parse("state:dead"))
+    schedule = schedules.set("nightly", every(days=1), add.bind(1))
+    nightly = schedules.run_now("nightly")
+    publish(Topic("test.nobody", keep=timedelta(days=1)))
     group = group_of(dead).removeprefix("/admin/dhara/")
     tasks = [f"task/{task.pk}/{page}/" for task in (running, waiting, dead) for page in ("change", "live")]
+    tasks.append(f"task/{nightly}/change/")
     return {
         Task: ["task/", "task/dead/", group, *tasks],
+        Schedule: ["schedule/", "schedule/add/", f"schedule/{schedule.pk}/change/"],
+        Event: ["event/", "event/default_3Atest.nobody/change/"],
         Worker: ["worker/", f"worker/{WORKER}/change/"],
         Queue: ["queue/", "queue/default_3Adefault/change/"],
         BulkChange: ["bulkchange/", f"bulkchange/{change.pk}/change/"],

@@ -92,7 +92,7 @@ def test_what_cannot_be_shown_breaks_no_logging(db, request, caplog, mode):  # E
 def test_nothing_of_ours_forks_and_only_children_are_pickled_to():  # C04, C16, E16, J03
     banned = {"pickle", "marshal", "shelve", "multiprocessing", "subprocess"}
     # A socket pair between a process and the fresh interpreter that it starts.
-    pipe = {"child.py", "children.py", "lease_backup.py"}
+    pipe = {"child.py", "child_process.py", "lease_backup.py"}
     for path in Path(django_dhara.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             imported = {alias.name for alias in node.names} if isinstance(node, ast.Import) else set()

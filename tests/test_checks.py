@@ -200,7 +200,7 @@ def test_other_functions_run_at_any_isolation_level(tasks, monkeypatch):
 def test_another_backend_is_a_choice_that_nobody_comments(settings):
     module = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     settings.TASKS = {"default": {"BACKEND": f"{module}.backends.dummy.DummyBackend"}}
-    assert messages() == []
+    assert {message.msg.partition(" runs: ")[0][-5:] for message in messages()} == {"never"}  # of the shop's schedule
 
 
 @pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "CONCURRENCY"])

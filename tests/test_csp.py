@@ -26,7 +26,21 @@ def test_templates_name_it(template):
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="Django's admin has nonces since 6.1")
-@pytest.mark.parametrize("page", ["", "task/", "task/dead/", "task/{task}/change/", "worker/", "queue/", "token/add/"])
+@pytest.mark.parametrize(
+    "page",
+    [
+        "",
+        "task/",
+        "task/dead/",
+        "task/{task}/change/",
+        "worker/",
+        "queue/",
+        "token/add/",
+        "schedule/",
+        "schedule/add/",
+        "event/",
+    ],
+)
 def test_pages_have_it(db, settings, page):
     templates = deepcopy(settings.TEMPLATES)
     templates[0]["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")

@@ -19,11 +19,12 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import override_settings
+from django.utils import timezone
 
 from django_dhara import Snooze, revive
 from django_dhara.errors import TaskCanceled
 from django_dhara.models import Task, Worker
-from django_dhara.testing import run_all
+from django_dhara.testing import assert_not_published, assert_published, enqueued, fire, fire_all, run_all
 from example_project.shop import orders, tasks
 from example_project.shop.demo import open_shop, report, stage
 from example_project.shop.demo.crew import Crew
@@ -46,19 +47,35 @@ def tea(db):
     return Product.objects.create(name="Tea", price=4)
 
 
-def test_an_order_is_saved_with_its_receipt_task(tea):
+def test_an_order_is_saved_with_the_tasks_of_its_subscribers(tea):
     order = orders.place(tea, 1, "a@example.com")
-    [task] = Task.objects.all()
-    assert (task.function, task.idempotency_key, task.payload["args"]) == (
-        "example_project.shop.tasks.send_receipt",
-        f"receipt-{order.pk}",
-        [order.pk],
-    )
+    assert_published("order.placed", order_id=order.pk, times=1)
+    tasks = Task.objects.filter(function__in=stage.FUNCTIONS)
+    assert sorted(tasks.values_list("function", flat=True)) == sorted(stage.FUNCTIONS)
 
 
-def test_a_large_order_has_two_consumers(tea):
-    orders.place(tea, orders.LARGE, "a@example.com")
-    assert set(Task.objects.values_list("function", flat=True)) == set(stage.FUNCTIONS)
+def test_only_a_large_order_is_reordered(tea):
+    for quantity in (1, orders.LARGE):
+        orders.place(tea, quantity, "a@example.com")
+    run_all(queues=[tasks.QUEUE], include_scheduled=True)
+    tea.refresh_from_db()
+    assert tea.reordered == orders.LARGE
+    assert {result.return_value for result in enqueued(tasks.pack)} == {
+        "1 x Tea, for a@example.com",
+        "3 x Tea, for a@example.com",
+    }
+
+
+def test_each_order_is_in_one_nightly_report(tea):
+    midnight = timezone.now().replace(hour=0, minute=0, second=0, microsecond=0)
+    for hours in (1, 3, 25, 27):
+        order = orders.place(tea, 1, "a@example.com")
+        Order.objects.filter(pk=order.pk).update(placed_at=midnight + timedelta(hours=hours))
+    fired = fire_all(tasks.report_sales, since=midnight, until=timedelta(days=3))
+    run_all(queues=[tasks.QUEUE])
+    reports = [result.return_value for result in enqueued(tasks.report_sales)]
+    assert len(fired) == 3
+    assert reports == [{"orders": count, "total": 4.0 * count} for count in (1, 2, 1)]
 
 
 def test_a_declined_payment_leaves_neither_order_nor_task(tea):
@@ -66,6 +83,7 @@ def test_a_declined_payment_leaves_neither_order_nor_task(tea):
         orders.place(tea, orders.LARGE, "a@example.com", card_works=False)
     assert not Order.objects.exists()
     assert not Task.objects.exists()
+    assert_not_published("order.placed")
 
 
 def test_a_receipt_task_that_runs_twice_writes_one_receipt(tea):
@@ -108,9 +126,19 @@ def test_a_report_counts_what_it_finds_wrong(tea):
     )
 
 
+def test_a_report_has_what_the_nightly_report_returned(tea):
+    orders.place(tea, 3, "a@example.com")
+    fire(tasks.report_sales)
+    run_all(queues=[tasks.QUEUE])
+    found = report.read(rolled_back=0, killed=None)
+    assert (found.orders, found.events, found.sales) == (1, 1, {"orders": 1, "total": 12.0})
+
+
 FINE = report.Report(
     orders=2,
     rolled_back=1,
+    events=2,
+    sales={"orders": 2, "total": 1234.5},
     tasks={"COMPLETED": 2},
     failed_runs=0,
     lost_runs=0,
@@ -131,7 +159,10 @@ def told(found):
 
 
 def test_a_good_report_is_told():
-    assert "All as promised" in told(FINE)
+    said = told(FINE)
+    assert "All as promised" in said
+    assert re.search(r"events +2 order\.placed, each with 3 subscribers\n", said)
+    assert re.search(r"nightly report, run now +2 orders for 1,234\.50 since the last one\n", said)
 
 
 @pytest.mark.parametrize("what", ["duplicates", "strangers", "unserved", "pieces_off"])
@@ -151,6 +182,7 @@ def test_only_rows_of_the_demo_are_cleared(tea):
     assert list(Task.objects.values_list("id", flat=True)) == [foreign.id]
     assert list(Worker.objects.values_list("name", flat=True)) == ["mine"]
     assert not Order.objects.exists()
+    assert_not_published("order.placed")
 
 
 def test_a_demo_refuses_to_disturb_another(db):
@@ -288,6 +320,7 @@ def test_the_demo_keeps_its_promises_and_leaves_no_process(demo):
     code, said = finished(demo("--orders", "60"))
     assert code == 0, said
     assert "kill -9 demo-" in said
+    assert re.search(r"nightly report, run now +[1-9]\d* orders", said), said
     assert re.search(r"runs cut off by the kill +([1-9]\d*); \1 repeated", said), said
     for name in FINE.zeros:
         assert re.search(rf"{name} +0\n", said), said

@@ -5,14 +5,31 @@ import ast
 import importlib
 import importlib.util
 import re
+import sys
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from django.core.management import get_commands, load_command_class
 from django.core.management.base import DjangoHelpFormatter
+from django.db import transaction
 
-from django_dhara import checks, conf, doctor, results, tasks
+from django_dhara import (
+    checks,
+    conf,
+    doctor,
+    recurrence,
+    registry,
+    results,
+    schedule_checks,
+    schedules,
+    task,
+    tasks,
+    topics,
+)
 from django_dhara.run import execution
+from django_dhara.testing import assert_scheduled, enqueued, fire, run_all
+from example_project.shop.models import Order, Product
 
 pytestmark = pytest.mark.fast
 
@@ -65,7 +82,7 @@ def test_every_promise_names_the_tests_that_show_it():
 
 def test_every_check_has_a_section():
     page = (ROOT / "docs/reference/checks.md").read_text(encoding="utf-8")
-    source = Path(checks.__file__).read_text(encoding="utf-8")
+    source = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in (checks, schedule_checks))
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == sorted(set(re.findall(r"dhara\.[EW]\d{3}", source)))
 
 
@@ -176,3 +193,98 @@ def test_names_that_examples_import_exist():
         for module, names in re.findall(r"^from (django_dhara[\w.]*) import (.+)$", text, flags=re.MULTILINE):
             home = importlib.import_module(module)
             assert [name for name in names.split(", ") if not hasattr(home, name)] == [], page
+
+
+# ------------------------------------------------------------------------------- the examples of schedules and events
+
+
+@pytest.fixture
+def run_page(db, monkeypatch):
+    """Runs the examples of a page, each in the module that its first line names; what they define is gone after it."""
+    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "followers", {})
+    monkeypatch.setattr(topics, "_subscribers", {})
+
+    def module(name, **content):
+        made = sys.modules.get(name) or ModuleType(name)
+        monkeypatch.setitem(sys.modules, name, made)
+        vars(made).update(content)
+        return made
+
+    def run(page, **given):
+        for app in ("shop", "mail", "stock"):
+            module(app, __path__=[])
+        for name, content in given.items():
+            module(f"shop.{name}", **content)
+        text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+        for example in re.findall(r"^```python\n(.*?)^```", text, flags=re.MULTILINE | re.DOTALL):
+            path = re.match(r"# (\S+)\.py\n", example)
+            exec(example, vars(module(path[1].replace("/", ".") if path else "shop.more")))
+        return SimpleNamespace(
+            **{name: value for each in ("tasks", "more") for name, value in vars(module(f"shop.{each}")).items()}
+        )
+
+    return run
+
+
+def named(name):
+    """A task as if the module shop.tasks had it."""
+
+    def function(number):
+        if number < 0:
+            raise ValueError(number)
+
+    function.__name__ = function.__qualname__ = name
+    function.__module__ = "shop.tasks"
+    return task(max_attempts=1)(function)
+
+
+def test_the_examples_of_schedules_run(run_page):
+    page = run_page("schedules.md", tasks={"send_statement": named("send_statement")}, models={"Order": Order})
+    assert_scheduled(page.clean_up, recurrence.cron("0 3 * * *", tz="Europe/Berlin"))
+    assert schedules.get("shop.tasks.import_products all").payload["args"] == ["all"]
+    page.save_customer(SimpleNamespace(pk=7, statement_at="0 6 1 * *", save=lambda: None))
+    assert_scheduled(page.send_statement, recurrence.cron("0 6 1 * *"), 7)
+    Order.objects.create(product=Product.objects.create(name="Tea", price=4), quantity=1, customer="a@example.com")
+    fire(page.report_sales)
+    fire(page.report_sales)
+    run_all()
+    assert [result.return_value for result in enqueued(page.report_sales)] == [1, 0]
+
+
+def test_the_example_of_how_to_test_schedules_runs(run_page):
+    run_page("schedules.md", tasks={"send_statement": named("send_statement")}, models={"Order": Order})
+    tea = Product.objects.create(name="Tea", price=4)
+    text = (ROOT / "docs/testing.md").read_text(encoding="utf-8")
+    [example] = re.findall(r"^```python\n([^`]*class ReportTests.*?)^```", text, flags=re.MULTILINE | re.DOTALL)
+    vars(sys.modules["shop.tasks"])["report_sales"] = vars(sys.modules["shop.more"])["report_sales"]
+    made = {"place_order": lambda: Order.objects.create(product=tea, quantity=1, customer="a@example.com")}
+    exec(example, made)
+    tests = [name for name in vars(made["ReportTests"]) if name.startswith("test_")]
+    assert len(tests) == 3
+    for name in tests:
+        with transaction.atomic():
+            getattr(made["ReportTests"](name), name)()
+            transaction.set_rollback(True)
+
+
+def test_every_option_of_a_schedule_is_on_its_page():
+    page = (ROOT / "docs/schedules.md").read_text(encoding="utf-8")
+    [table] = re.findall(r"^\| option \|.*\n((?:\|.*\n)+)", page, flags=re.MULTILINE)
+    names = {name for row in table.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[1])}
+    assert names == {"tz", *recurrence.Options.__annotations__}
+
+
+def test_the_examples_of_events_run(run_page, monkeypatch, capsys):
+    monkeypatch.setattr(topics, "replay", lambda topic, subscriber, since: print("replayed", topic.name, since.days))
+    page = run_page("events.md", tasks={"charge_card": named("charge_card")})
+    sys.modules["shop.orders"].place(SimpleNamespace(pk=7, save=lambda: None))
+    failed = page.charge_card.enqueue(-1)
+    run_all()
+    assert sorted(result.task.name for result in enqueued()) == [
+        "charge_card",
+        "reserve",
+        "send_receipt",
+        "tell_support",
+    ]
+    assert capsys.readouterr().out == f"replayed order.placed 7\n{failed.id} [-1] builtins.ValueError\n"

@@ -584,6 +584,7 @@ def test_a_key_of_a_rolled_back_savepoint_is_free(db):
 # ---------------------------------------------------------------------------------------------------- racing for a key
 
 
+@pytest.mark.thorough
 def test_fifty_racers_for_one_key_make_one_task_and_all_get_its_id(callers):  # F09
     barrier = Barrier(50)
 
@@ -629,6 +630,7 @@ def race_in_transactions(racers, key):
     return [future.result(30) for future in futures]
 
 
+@pytest.mark.thorough
 def test_racers_whose_transactions_roll_back_or_replay_make_one_task_and_keep_their_other_writes(callers):
     racers = callers(50)
     for round_ in range(4):
@@ -694,8 +696,12 @@ def test_above_read_committed_what_is_seen_is_found(commits):
 
 
 def on_a_connection_of_its_own(monkeypatch, other):
-    insert = enqueue_module._insert
-    monkeypatch.setattr(enqueue_module, "_insert", lambda connection, backend, rows: insert(other, backend, rows))
+    def execute(statement, parameters):
+        with other.cursor() as cursor:
+            cursor.execute(statement, parameters)
+            return cursor.fetchall()
+
+    monkeypatch.setattr(enqueue_module.sql, "on", lambda alias: execute)
 
 
 def before_the_commit(monkeypatch, other):
@@ -1205,7 +1211,7 @@ def test_without_notify_nothing_is_sent(ear, quiet):
 
 def test_a_notification_that_fails_harms_neither_the_task_nor_the_caller(commits, monkeypatch, caplog):
     monkeypatch.setattr(notify, "_sent", {})
-    monkeypatch.setattr(notify, "_NOTIFY", "SELECT no_such_function(%s, %s)")
+    monkeypatch.setattr(notify, "_NOTIFY", "SELECT no_such_function(%(channel)s, %(queues)s)")
     result = add.enqueue(1)
     with transaction.atomic():
         add.enqueue(2)

@@ -207,6 +207,7 @@ def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, m
     assert mine.may_bring(one_sided)
 
 
+@pytest.mark.thorough
 def test_a_late_task_starts_with_the_next_whole_look_of_an_idle_worker(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a look took ten times as long
     backend = task_backends["default"]

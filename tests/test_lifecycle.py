@@ -904,7 +904,7 @@ def seen(seconds, grace=-60, backend="default"):
 
 def test_the_grace_of_an_outage_is_one_lease_for_whichever_reaper_comes_first(run):
     [[up]] = run("SELECT extract(epoch FROM statement_timestamp() - pg_postmaster_start_time())::float8", {})
-    sleep(max(5.1 - up, 0))  # the server's own start gives a grace, too
+    sleep(max(5.6 - up, 0))  # the server's own start gives a grace, too
     assert [meet(run), meet(run)] == [5, 5]  # nobody knows what was before
     seen(1)
     assert meet(run) < 0

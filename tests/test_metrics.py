@@ -12,7 +12,7 @@ from django.test import Client
 from django.urls import include, path
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_dhara import enqueue_many, stats
+from django_dhara import enqueue_many, publish, stats
 from django_dhara.access import tokens
 from django_dhara.database import sql
 from django_dhara.metrics import queue, urls
@@ -24,6 +24,7 @@ from django_dhara.telemetry import counters
 from django_dhara.worker import health
 from tests.app import tasks
 from tests.rows import WORKER, a_task, ago
+from tests.test_agenda import a_schedule, without_tables
 from tests.test_probes import worker_row
 
 pytestmark = pytest.mark.fast
@@ -129,6 +130,41 @@ def test_queues_tasks_and_workers(look):
     assert (found["dhara_slots", "default", "all"], found["dhara_slots", "default", "busy"]) == (3, 1)
 
 
+def test_schedules_by_status(look):
+    for name, columns in {
+        "late": {"due_at": ago(100)},
+        "later": {"due_at": ago(200), "skipped": 2},
+        "soon": {"skipped": 4},
+        "paused": {"due_at": ago(900), "paused_at": ago(1), "skipped": 9},
+        "ended": {"due_at": None},
+    }.items():
+        a_schedule(name, **columns)
+    found = told(look)
+    statuses = {key[2]: value for key, value in found.items() if key[0] == "dhara_schedules"}
+    assert statuses == {"active": 1, "late": 2, "paused": 1, "ended": 1}
+    assert 200 <= found["dhara_schedule_late_seconds", "default"] < 210
+    assert found["dhara_schedule_skipped_slots", "default"] == 4
+
+
+def test_before_schedules_have_tables_they_are_missing_and_all_else_is_told(look):
+    with without_tables():
+        found = told(look)
+    assert ("dhara_schedule_late_seconds", "default") not in found
+    assert found["dhara_look_failed", "default", "schedules of default"] == 0
+    assert ("dhara_tasks", "default", "ready") in found
+
+
+def test_events_are_counted_at_their_commit_by_topic_and_whether_somebody_hears_them(
+    db, monkeypatch, django_capture_on_commit_callbacks
+):
+    monkeypatch.setattr(counters, "PUBLISHED", counters.Counts("backend", "topic", "heard"))
+    publish("order.lost", order=0)  # never commits
+    with django_capture_on_commit_callbacks(execute=True):
+        publish("order.lost", order=1)
+        publish("order.lost", order=2)
+    assert told(ProcessFamilies())["dhara_events_published_total", "default", "order.lost", "no"] == 2
+
+
 def test_the_table_and_the_oldest_snapshot(look, other_session):
     with transaction.atomic(using="default"), other_session.cursor() as cursor:
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
@@ -190,6 +226,7 @@ def test_a_silent_database_costs_one_deadline_and_the_others_are_told(a_silent_d
         "tasks of far",
         "queues of far",
         "workers of far",
+        "schedules of far",
         "tables",
     }
     assert not any(value for (alias, _), value in failed.items() if alias == "default")
@@ -333,11 +370,14 @@ import sys, django
 django.setup()
 from django_dhara import meter
 from tests.app.tasks import add
-for _ in range(int(sys.argv[1])): meter.ENQUEUED.add("default", "q", "f")
+for _ in range(int(sys.argv[1])):
+    meter.ENQUEUED.add("default", "q", "f")
+    meter.PUBLISHED.add("default", "order.placed", "yes")
 from django_dhara.metrics import urls
-found = {s.labels["function"]: s.value for f in urls.registry().collect() if f.name == "dhara_tasks_enqueued"
+families = {"dhara_tasks_enqueued", "dhara_events_published"}
+found = {tuple(s.labels.values())[2:]: s.value for f in urls.registry().collect() if f.name in families
          for s in f.samples if s.name.endswith("_total")}
-print(found["f"], found["tests.app.tasks.add"])
+print(found["f",], found["tests.app.tasks.add",], found["yes",])
 """
 
 
@@ -352,7 +392,7 @@ def test_the_processes_of_a_site_add_up_in_the_files_of_prometheus(tmp_path, mon
         ).stdout.strip()
         for number in ("3", "4")
     ]
-    assert said == ["3.0 0", "7.0 0"]
+    assert said == ["3.0 0 3.0", "7.0 0 7.0"]
 
 
 def test_without_prometheus_client_one_line_says_what_to_install(monkeypatch):

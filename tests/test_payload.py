@@ -188,6 +188,7 @@ def test_the_callers_own_containers_are_not_handed_on():
     assert result == [[[1]]]
 
 
+@pytest.mark.thorough
 @given(st.lists(values), st.dictionaries(texts, values, max_size=3))
 def test_the_text_reads_back_as_the_normalised_value(args, kwargs):
     try:
@@ -201,6 +202,7 @@ def test_the_text_reads_back_as_the_normalised_value(args, kwargs):
     assert again == result
 
 
+@pytest.mark.thorough
 @given(st.lists(values), st.dictionaries(texts, values, max_size=3))
 def test_the_size_limit_is_exact(args, kwargs):
     try:
@@ -498,6 +500,7 @@ def test_many_brackets_are_not_depth():
     assert decode(encoded([[]] * 500, ["[" * 500]).text)[0] == [[[]] * 500, ["[" * 500]]
 
 
+@pytest.mark.thorough
 @given(st.text() | st.recursive(scalars.filter(lambda v: type(v) is not bytes), st.lists).map(json.dumps))
 def test_reading_a_row_raises_nothing_but_payload_errors(text):
     try:

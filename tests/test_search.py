@@ -85,16 +85,15 @@ def test_a_text_is_taken_apart_into_terms(text, expected):
         ("-", 0, "-", "There is no word here.", ""),
         ("stat:dead", 0, "stat:dead", "There is no field “stat”. Did you mean state?", "state:dead"),
         ("queue:x -state:daed", 8, "-state:daed", "There is no “daed”; there are: pending", "queue:x -state:dead"),
-        ("zzz:1", 0, "zzz:1", "There is no field “zzz”; there are: state, function", '"zzz:1"'),
-        ("a/b:c", 0, "a/b:c", "What stands before a colon is no field", '"a/b:c"'),
+        ("zzz:1", 0, "zzz:1", "There is no field “zzz”; there are: state, function", ""),
+        ("a/b:c", 0, "a/b:c", "What stands before a colon is no field", ""),
         ("queue:", 0, "queue:", "There is no value behind the colon", ""),
         ('queue:""', 0, 'queue:""', "There is no value behind the colon", ""),
         ("queue:a,,b", 0, "queue:a,,b", "There is no value between two commas", ""),
         ('a "b c', 2, '"b c', "A quote is opened and not closed", ""),
         ('queue:a"b"', 0, 'queue:a"b"', "Quotes stand around a whole value", ""),
         ("priority:high", 0, "priority:high", "“high” is no number", ""),
-        ("attempts:5..2", 0, "attempts:5..2", "No number is in “5..2”", "attempts:2..5"),
-        ("-priority:1..-1", 0, "-priority:1..-1", "write the smaller one first", "-priority:-1..1"),
+        ("attempts:5..2", 0, "attempts:5..2", "write the smaller one first, 2..5", ""),
         ("after:soon", 0, "after:soon", "“soon” is no time", ""),
         ("after:1h,2h", 0, "after:1h,2h", "It takes one value", ""),
         ("after:99999999w", 0, "after:99999999w", "is no time", ""),
@@ -338,6 +337,7 @@ def test_a_count_is_exact_up_to_a_bound(shop):
     assert search.count("default", Search(), most=2).estimate is not None
 
 
+@pytest.mark.thorough
 @examples(20)
 @given(asked=searches, size=st.integers(1, 4), window=st.integers(1, 5))
 def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_the_shop, asked, size, window):

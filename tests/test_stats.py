@@ -231,6 +231,7 @@ def move_minutes(execute):
 PLANTED = {"copied_and_then_deleted": copied_and_then_deleted, "without_adding": without_adding}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bug", ["", *PLANTED])
 def test_two_who_roll_up_at_once_move_each_minute_once(sessions, monkeypatch, bug):
     if bug:  # the test notices
@@ -412,6 +413,27 @@ def test_what_waits_is_told_by_queue(db):
     assert (found["later"].ready, found["later"].scheduled, found["later"].ready_since) == (0, 1, None)
     assert (found["empty"].ready, bool(found["empty"].paused_at)) == (0, True)
     assert {each.queue for each in stats.waiting("default", None)} == {"empty", "later", "mail", "theirs"}
+
+
+def test_queues_with_waiting_tasks_are_found_without_reading_the_tasks(db):
+    a_task()
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO dhara_task (id, backend, function, queue, payload, run_at)"
+            " SELECT gen_random_uuid(), backend, function, 'queue ' || n % 50, payload, run_at"
+            " FROM dhara_task, generate_series(1, 20000) AS n"
+        )
+        cursor.execute("ANALYZE dhara_task")
+        cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {present._WAITING}", {"backend": "default"})
+        [[[found]]] = cursor.fetchall()
+    [lanes] = [node for node in nodes(found["Plan"]) if node["Node Type"] == "Recursive Union"]
+    assert (lanes["Actual Rows"], lanes["Shared Hit Blocks"] < 500) == (51, True), lanes["Shared Hit Blocks"]
+
+
+def nodes(plan):
+    yield plan
+    for part in plan.get("Plans", ()):
+        yield from nodes(part)
 
 
 def test_an_afternoon_needs_a_person_in_this_order(db):

@@ -317,6 +317,7 @@ def test_one_task_at_a_time_can_be_run(db):
     assert run_one() is None
 
 
+@pytest.mark.thorough
 def test_a_task_that_enqueues_itself_for_ever_is_told(db):
     chain.enqueue(100)
     with pytest.raises(RuntimeError, match=r"After 10 runs .*test_testing\.chain \(10\)"):
@@ -1154,6 +1155,7 @@ CONFIGURED = (
 )
 
 
+@pytest.mark.thorough
 def test_pytests_report_of_a_failing_test_says_why_its_tasks_failed(project):
     code = CONFIGURED + (
         "from django.test import SimpleTestCase\n"

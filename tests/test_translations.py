@@ -113,6 +113,7 @@ def test_there_are_german_and_french():
     assert str(State.DEAD.label) == "Dead"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("language", "words"),
     [

@@ -11,6 +11,7 @@ from itertools import product
 from django_dhara import enqueue as enqueue_module
 from django_dhara import lifecycle
 from django_dhara.lifecycle import Report, Wanted
+from django_dhara.lifecycle import insert as insert_module
 from django_dhara.states import ARROWS, FINAL, State
 from tests import model
 from tests.app.tasks import add
@@ -63,9 +64,9 @@ def look_then_insert(monkeypatch):
             insert(connection, backend, free)
 
     monkeypatch.setattr(enqueue_module, "_insert_fresh", _insert_fresh)
-    for name in ("_INSERT_ONE", "_INSERT_MANY"):
-        bold = re.sub(r"ON CONFLICT .* DO NOTHING", "", getattr(enqueue_module, name))
-        monkeypatch.setattr(enqueue_module, name, bold)
+    for name in ("_INSERT_ONE", "_INSERT_KEYED"):
+        bold = re.sub(r"ON CONFLICT .* DO NOTHING", "", getattr(insert_module, name))
+        monkeypatch.setattr(insert_module, name, bold)
 
 
 #: Where an operator puts a task: another queue, a priority, seconds from now.

@@ -31,6 +31,13 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} has been paused for an hour"
           description: "Nothing is claimed from it until somebody resumes it, in the admin or by `resume`."
+      - alert: DharaScheduleLate
+        expr: max without (instance, job) (dhara_schedule_late_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule of {{ $labels.backend }} is {{ $value | humanizeDuration }} late"
+          description: "No worker takes its slot. `manage.py dhara_doctor` names the schedule and the cause."
       - alert: DharaTasksDead
         expr: >
           sum by (backend, queue, function) (

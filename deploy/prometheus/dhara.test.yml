@@ -32,6 +32,19 @@ tests:
             exp_annotations:
               summary: "Queue email is 12m 0s behind"
               description: "Its oldest ready task waits for that long. More workers, or --queues that serves it."
+  - name: a schedule whose slot nobody takes
+    interval: 1m
+    input_series:
+      - {series: 'dhara_schedule_late_seconds{instance="site-1", backend="default"}', values: "0+60x20"}
+    alert_rule_test:
+      - {alertname: DharaScheduleLate, eval_time: 7m}
+      - alertname: DharaScheduleLate
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, backend: default}
+            exp_annotations:
+              summary: "A schedule of default is 8m 0s late"
+              description: "No worker takes its slot. `manage.py dhara_doctor` names the schedule and the cause."
   - name: dead tasks of two workers add up
     interval: 1m
     input_series:

@@ -8,7 +8,7 @@ may be a misspelt `REDACT`.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from django.utils.module_loading import import_string
@@ -50,6 +50,22 @@ def shown(function: str, text: str) -> Shown:
     except Exception:  # noqa: BLE001 - the project's code
         log_lines.ARGUMENTS_HIDDEN.log_throttled(function, function=function, exc_info=True)
         return Shown("", is_redacted=True, is_hidden=True)
+
+
+def shown_event(subscribers: Iterable[str], text: str) -> Shown:
+    """Redact the arguments of an event, which each of its subscribers gets.
+
+    Without a subscriber they are hidden, since the project's function decides by the path of a function.
+    """
+    if not is_redacting():
+        return Shown(text)
+    found = Shown("", is_redacted=True, is_hidden=True)
+    for function in subscribers:
+        found = shown(function, text)
+        if found.is_hidden:
+            break
+        text = found.text
+    return found
 
 
 def _redacted(function: str, text: str) -> Any:

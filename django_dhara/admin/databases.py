@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from django.http import HttpRequest
 
+from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.databases import aliases
 
-__all__ = ["PARAMETER", "TooSlow", "aliases", "chosen", "named", "time_limit"]
+__all__ = ["PARAMETER", "TooSlow", "aliases", "chosen", "named", "now", "time_limit"]
 
 #: The query parameter for the database.
 PARAMETER = "database"
@@ -23,3 +26,9 @@ def chosen(request: HttpRequest) -> str:
 def named(alias: str) -> dict[str, str]:
     """The query parameter for a database; empty if there is only one."""
     return {PARAMETER: alias} if len(aliases()) > 1 else {}
+
+
+def now(alias: str) -> datetime:
+    """The time of a database."""
+    [[found]] = sql.on(alias)("/* dhara:now */ SELECT statement_timestamp()", {})
+    return found  # type: ignore[no-any-return]

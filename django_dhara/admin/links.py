@@ -74,6 +74,11 @@ class Links:
             "snapshot": ("", ""),
             "late": (self.workers(status="late"), _("Late workers")),
             "lost": (self.workers(status="lost_lately"), _("Lost workers")),
+            "schedule_dead": (self.dead(function=item.function), _("Dead tasks")),
+            **dict.fromkeys(
+                ("schedule_late", "schedule_skipping"), (self._to("schedule_changelist", {}), _("Schedules"))
+            ),
+            "unheard": (self._to("event_changelist", {}), _("Events")),
             **dict.fromkeys(("no_workers", "unserved"), (self.workers(), _("Workers"))),
         }
         return pages[item.kind]

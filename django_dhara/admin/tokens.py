@@ -27,9 +27,17 @@ from django_dhara.models import Token
 
 #: The permissions that a user needs to give a scope to a token.
 _OF_SCOPE = {
-    "read": ("view_task", "view_queue", "view_worker"),
-    "enqueue": ("add_task",),
-    "operate": ("view_task", "cancel_task", "revive_task", "pause_queue"),
+    "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event"),
+    "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
+    "operate": (
+        "view_task",
+        "cancel_task",
+        "revive_task",
+        "pause_queue",
+        "pause_schedule",
+        "run_schedule",
+        "delete_schedule",
+    ),
 }
 
 

@@ -6,10 +6,13 @@ access.py      sessions with permissions, bearer tokens, and a limit for wrong t
 body.py        reads a body of strict JSON, up to a maximum size
 problems.py    turns every error into a problem document (RFC 9457)
 schemas.py     requests and answers
+planned.py     those of schedules and events
 tasks.py       tasks: enqueue, list, show, cancel, retry
 calls.py       turns a request into a call of a registered function
 finding.py     turns the filters of a request into a search
 changes.py     cancel or retry all tasks that match
+schedules.py   schedules: list, show, set, pause, run now, remove
+events.py      topics and events: list, publish
 fleet.py       queues, workers, counts
 openapi.py     the OpenAPI description, and a page made from it
 """

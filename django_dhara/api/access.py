@@ -66,6 +66,13 @@ RETRY = Needs("operate", ("dhara.view_task", "dhara.revive_task"))
 #: For bulk changes. The change itself requires the permission of its verb, too.
 CHANGE = Needs("operate", ("dhara.view_task",))
 PAUSE = Needs("operate", ("dhara.pause_queue",))
+SEE_SCHEDULES = Needs("read", ("dhara.view_schedule",))
+SET_SCHEDULE = Needs("enqueue", ("dhara.add_schedule", "dhara.change_schedule"))
+PAUSE_SCHEDULE = Needs("operate", ("dhara.pause_schedule",))
+RUN_SCHEDULE = Needs("operate", ("dhara.run_schedule",))
+REMOVE_SCHEDULE = Needs("operate", ("dhara.delete_schedule",))
+SEE_EVENTS = Needs("read", ("dhara.view_event",))
+PUBLISH = Needs("enqueue", ("dhara.add_event",))
 
 
 def caller_of(request: HttpRequest) -> Caller:

@@ -96,7 +96,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
         with _limited(call.task, is_keyed=item.idempotency_key is not None):
             return enqueue_many([call])[0]
     except (ArgumentsError, PayloadError) as error:
-        raise _unfit(error, item) from None
+        raise unfit(error, item.payload) from None
     except IdempotencyConflict as error:
         raise _conflict(error, call, caller) from None
 
@@ -138,7 +138,7 @@ def _check(call: Call, item: NewTask) -> None:
     try:
         check(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
-        raise _unfit(error, item) from None
+        raise unfit(error, item.payload) from None
 
 
 def _limited(task: DjangoTask, *, is_keyed: bool) -> AbstractContextManager[None]:
@@ -148,12 +148,13 @@ def _limited(task: DjangoTask, *, is_keyed: bool) -> AbstractContextManager[None
     return sql.time_limit(backend_of(task).settings.database, project.usable().api_statement_seconds)
 
 
-def _unfit(error: ArgumentsError | PayloadError, item: NewTask) -> Problem:
+def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
+    """The problem of a `payload` that the function or the database does not take."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     found = _PATH.fullmatch(str(error))
     if found is None:
         return Problem(kind, str(error), field="payload")
-    is_explicit = bool(item.payload) and item.payload.keys() <= _EXPLICIT
+    is_explicit = bool(given) and given.keys() <= _EXPLICIT
     path = f".{found[1]}{found[2]}" if is_explicit else found[2]
     return Problem(kind, found[3], field=f"payload{path}")
 

@@ -70,20 +70,25 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
     if asked is None:
         return Page([], None)
     try:
-        found = search.page(alias, asked, cursor=_decoded(cursor), size=offset + limit)
+        found = search.page(alias, asked, cursor=decoded(cursor), size=offset + limit)
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     if found.older and len(found.ids) < offset:
         raise Problem("invalid", "The offset is more than one call searches. Follow `next` instead.", field="offset")
-    return Page(found.ids[offset:], _encoded(found.older) if found.older else None)
+    return Page(found.ids[offset:], encoded(found.older) if found.older else None)
 
 
-def _encoded(cursor: str) -> str:
+def encoded(cursor: str) -> str:
     """A cursor in characters that need no escape in an address."""
     return urlsafe_b64encode(cursor.encode()).decode().rstrip("=")
 
 
-def _decoded(cursor: str | None) -> str:
+def decoded(cursor: str | None) -> str:
+    """The text of a cursor; empty for the first page.
+
+    Raises:
+        CursorError: `encoded` did not make it.
+    """
     if cursor is None:
         return ""
     try:

@@ -27,9 +27,9 @@ _OF_STATUS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-Af
 #: Code in descriptions. The text is escaped already.
 _CODE = re.compile(r"`([^`<>]+)`")
 #: Models whose fields are parameters. They are not schemas of their own.
-_QUERIES = ("Listing", "OfBackend", "OfRange")
+_QUERIES = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
 #: The order in the document.
-_TAGS = ("tasks", "changes", "queues", "workers", "stats")
+_TAGS = ("tasks", "changes", "schedules", "events", "queues", "workers", "stats")
 #: Calls for a task that was enqueued.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}

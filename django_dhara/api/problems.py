@@ -41,6 +41,7 @@ KINDS = {
     "method-not-allowed": Kind(405, "The method is not allowed here"),
     "idempotency-conflict": Kind(409, "The idempotency key is taken"),
     "wrong-status": Kind(409, "The task is in another status"),
+    "other-source": Kind(409, "The schedule was made elsewhere"),
     "too-large": Kind(413, "Too large"),
     "unsupported-media-type": Kind(415, "The body must be JSON"),
     "throttled": Kind(429, "Too many wrong tokens"),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 
 from django.http import HttpRequest
 from pydantic import BaseModel
 
-from django_dhara import project
+from django_dhara import project, registry
+from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
@@ -46,3 +47,14 @@ def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
 def limited(alias: str) -> AbstractContextManager[None]:
     """Limit each statement on the database `alias` to `API_STATEMENT_SECONDS`."""
     return sql.time_limit(alias, project.usable().api_statement_seconds)
+
+
+def functions(caller: Caller) -> list[str]:
+    """The paths of the functions whose own queue this caller may use.
+
+    If a module cannot be imported, its functions are missing.
+    """
+    with suppress(Exception):
+        registry.discover()
+    found = {path: registry.known(path) for _, _, path in registry.loaded()}
+    return sorted(path for path, task in found.items() if task and caller.has(task.queue_name))

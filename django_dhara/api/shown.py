@@ -62,9 +62,9 @@ def task(row: Any, alias: str) -> schemas.Task:
     return schemas.Task(
         **_common(row),
         payload=payload(row.function, row.payload_text),
-        result=_read(row.result_text),
-        progress=_read(row.progress_text),
-        metadata=_object(_read(row.metadata_text)),
+        result=read(row.result_text),
+        progress=read(row.progress_text),
+        metadata=_object(read(row.metadata_text)),
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
@@ -107,11 +107,15 @@ def enqueued(result: TaskResult, max_attempts: int) -> schemas.Enqueued:
 
 def payload(function: str, text: str) -> Any:
     """Arguments as DHARA["REDACT"] returns them. None: they must not be shown."""
-    found = redaction.shown(function, text)
-    return None if found.is_hidden else _object(_read(found.text))
+    return arguments(redaction.shown(function, text))
 
 
-def _read(text: str | None) -> Any:
+def arguments(found: redaction.Shown) -> Any:
+    """Redacted arguments as a value. None: they must not be shown, or cannot be read."""
+    return None if found.is_hidden else _object(read(found.text))
+
+
+def read(text: str | None) -> Any:
     """The value of a column. None if only PostgreSQL can read it."""
     try:
         value = None if text is None else json.loads(text)

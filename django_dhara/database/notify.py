@@ -15,7 +15,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django.db import connections
+from django_dhara.database import sql
+from django_dhara.database.sql import Execute
 
 if TYPE_CHECKING:
     import psycopg
@@ -33,7 +34,7 @@ SELF_TEST_SECONDS = 2.0
 #: there is about one test in that time, however many workers there are.
 REPEAT_SECONDS = 60.0
 
-_NOTIFY = "SELECT pg_notify(%s, queue) FROM unnest(%s::text[]) AS queue"
+_NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
 _TOKEN_MARK = "\x01"
 
 _sent: dict[tuple[str, str], float] = {}
@@ -60,8 +61,12 @@ def send(database: str, alias: str, queues: Iterable[str]) -> None:
     if len(_sent) > 10_000:
         _sent.clear()
     _sent.update({(alias, queue): now for queue in due})
-    with connections[database].cursor() as cursor:
-        cursor.execute(_NOTIFY, [channel(alias), due])
+    send_on(sql.on(database), alias, due)
+
+
+def send_on(execute: Execute, alias: str, queues: Iterable[str]) -> None:
+    """Wake the workers of these queues; on a worker's own session, too."""
+    execute(_NOTIFY, {"channel": channel(alias), "queues": list(queues)})
 
 
 class Listener:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import Any
 
 from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.models.expressions import Expression
-from django.utils import timezone
 from psycopg import sql
+
+from django_dhara.timing import utc  # noqa: F401 - its path in the first release
 
 #: Runs one statement with named parameters and returns its rows.
 Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
@@ -130,12 +130,6 @@ def _remedy(alias: str, state: str | None) -> str | None:
     if state in NOT_MIGRATED:
         return f"DATABASES[{alias!r}] lacks tables of django_dhara: run `manage.py migrate --database {alias}`."
     return None
-
-
-def utc(when: datetime) -> datetime:
-    """A time that Django has read, in UTC. Without USE_TZ it is naive and means the time in TIME_ZONE."""
-    aware = timezone.make_aware(when, timezone.get_default_timezone()) if timezone.is_naive(when) else when
-    return aware.astimezone(UTC)
 
 
 #: Rows of `pg_stat_activity` whose details are hidden from a role without pg_read_all_stats.

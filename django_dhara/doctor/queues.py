@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from django_dhara import registry
 from django_dhara.doctor.case import LANES, BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
 from django_dhara.models import SUSPECTED, WAITING
+from django_dhara.operate import fleet
 from django_dhara.worker.maintenance import retention
 
 UNKNOWN_FUNCTION = Trouble(
@@ -59,19 +59,19 @@ NOT_SERVED = Trouble(
 
 
 def unserved_queues(case: BackendCase) -> Iterator[Finding]:
-    if not case.alive:
-        return
-    long = case.limits.ready_seconds
-    waits = {queue: seconds for queue, seconds in case.ready_queues.items() if seconds > long}
-    unserved = [queue for queue in waits if not any(_serves(worker, queue) for worker in case.claiming)]
-    unserved = sorted(set(unserved) - case.paused.keys())
-    if unserved:
-        what = listed([f"{queue} (its oldest ready task has waited for {span(waits[queue])})" for queue in unserved])
-        yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(unserved))
+    waits = _late_queues(case, are_served=False)
+    if waits and case.alive:
+        what = listed([f"{queue} (its oldest ready task has waited for {span(waits[queue])})" for queue in waits])
+        yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(waits))
 
 
-def _serves(worker: Any, queue: str) -> bool:
-    return queue in worker.queues if worker.queues else queue not in worker.exclude
+def _late_queues(case: BackendCase, *, are_served: bool) -> dict[str, float]:
+    """Queues whose oldest ready task has waited for too long, and how long, in seconds. Paused ones do not count."""
+    return {
+        queue: seconds for queue, seconds in sorted(case.ready_queues.items())
+        if seconds > case.limits.ready_seconds and queue not in case.paused
+        and are_served == any(fleet.takes(queue, worker.queues, worker.exclude) for worker in case.claiming)
+    }  # fmt: skip
 
 
 PAUSED = Trouble(
@@ -99,13 +99,9 @@ BACKLOG = Trouble(
 
 
 def backlog(case: BackendCase) -> Iterator[Finding]:
-    served = {queue for queue in case.ready_queues if any(_serves(worker, queue) for worker in case.claiming)}
-    for queue in sorted(served - case.paused.keys()):
-        waits = case.ready_queues[queue]
-        if waits > case.limits.ready_seconds:
-            yield BACKLOG.seen(
-                f"the oldest ready task of {queue} has waited for {span(waits)}", queue=queue, seconds=waits
-            )
+    for queue, seconds in _late_queues(case, are_served=True).items():
+        what = f"the oldest ready task of {queue} has waited for {span(seconds)}"
+        yield BACKLOG.seen(what, queue=queue, seconds=seconds)
 
 
 SUSPECTS = Trouble(

@@ -1,18 +1,19 @@
-"""Checks that compare the tables with the models: what is missing, invalid, different or additional."""
+"""Checks of the tables: what is missing, invalid or additional. What exists is compared with the models by name."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 from django.apps import apps
 from django.db import connections, models
-from django.db.models.functions import Now
 
 from django_dhara.doctor.case import Case
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed
 from django_dhara.worker.registration import NEEDED
+
+#: The tables of the models that exist.
+_OURS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
 WAITED_FOR = Trouble(
     "dhara.D030", Severity.ERROR,
@@ -44,115 +45,35 @@ COLUMN_MISSING = Trouble(
     "Restore it from a backup, or create it again without its data:\n"
     "{command}",
 )  # fmt: skip
-COLUMN_TYPE = Trouble(
-    "dhara.D033", Severity.WARNING,
-    "A column has another type than its model",
-    "Statements cast their values to the type of the model. They fail, lose precision, or cannot use an index.",
-    "ALTER TABLE {table}\n"
-    "ALTER COLUMN {column} TYPE {type};",
-)  # fmt: skip
-COLUMN_NULL = Trouble(
-    "dhara.D034", Severity.ERROR,
-    "A column is NOT NULL, but its model allows NULL",
-    "Enqueues, claims or settles that leave it empty fail.",
-    "ALTER TABLE {table}\n"
-    "ALTER COLUMN {column} DROP NOT NULL;",
-)  # fmt: skip
-COLUMN_LOOSE = Trouble(
-    "dhara.D035", Severity.WARNING,
-    "A column allows NULL, or has another default than its model",
-    "Workers may be unable to read rows that somebody writes by hand, or that an older version writes.",
-    "{command}",
-)  # fmt: skip
-
-
-class _Column(NamedTuple):
-    table: str
-    name: str
-    type: str
-    is_null: bool
-    #: As PostgreSQL shows it. Empty: the column has none. None: it is not compared.
-    default: str | None
-
-
-_COLUMNS = """
-SELECT wanted.number, relation.oid IS NOT NULL AS has_table, attribute.attname IS NOT NULL AS has_column,
-       format_type(to_regtype(wanted.type), NULL) AS wanted_type,
-       format_type(attribute.atttypid, attribute.atttypmod) AS type,
-       NOT attribute.attnotnull AS is_null, coalesce(pg_get_expr(adbin, adrelid), '') AS default
-FROM unnest(%(numbers)s::int[], %(tables)s::text[], %(names)s::text[], %(types)s::text[])
-     AS wanted(number, table_name, column_name, type)
-LEFT JOIN pg_class AS relation ON relation.oid = to_regclass(quote_ident(wanted.table_name))
-LEFT JOIN pg_attribute AS attribute ON attrelid = relation.oid AND attname = wanted.column_name AND NOT attisdropped
-LEFT JOIN pg_attrdef AS value ON adrelid = attrelid AND adnum = attnum
-ORDER BY wanted.number
+#: Names of 0.1.0, which also compared types and defaults.
+COLUMN_TYPE = COLUMN_NULL = COLUMN_LOOSE = COLUMN_MISSING
+_COLUMNS = f"""
+SELECT relname AS table, attname AS name, attnotnull AND NOT atthasdef AND attidentity = '' AS is_required
+FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid
+WHERE attrelid IN {_OURS} AND attnum > 0 AND NOT attisdropped
 """
 
 
 def columns(case: Case) -> Iterator[Finding]:
-    wanted = [_column(case, model, field) for model in _models() for field in model._meta.local_fields]  # noqa: SLF001
-    found = case.rows(
-        _COLUMNS,
-        numbers=list(range(len(wanted))),
-        tables=[column.table for column in wanted],
-        names=[column.name for column in wanted],
-        types=[column.type for column in wanted],
-    )
-    seen = set[str]()
-    for column, row in zip(wanted, found, strict=True):
-        if row.has_column:
-            yield from _compared(column, row)
-        elif row.has_table or column.table not in seen:
-            what = f"{column.table}.{column.name} does not exist" if row.has_table else f"no table {column.table}"
-            yield COLUMN_MISSING.seen(what, command=_creation(column, row.has_table), table=column.table)
-            seen.add(column.table)
+    found = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_tables())}
+    tables, editor = {table for table, _ in found}, connections[case.database].schema_editor()
+    for model in _models():
+        table = model._meta.db_table  # noqa: SLF001
+        if table not in tables:
+            do = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
+            yield COLUMN_MISSING.seen(f"no table {table}", command=do, table=table)
+            continue
+        for field in model._meta.local_fields:  # noqa: SLF001
+            if (table, field.column) not in found:
+                definition, values = editor.column_sql(model, field)
+                command = _command(editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values)
+                yield COLUMN_MISSING.seen(f"{table}.{field.column} does not exist", command=command, table=table)
 
 
-def _column(case: Case, model: Any, field: Any) -> _Column:
-    type_: str = field.db_type(connections[case.database])
-    default: str | None = ""
-    if field.db_default is not models.NOT_PROVIDED:
-        default = "statement_timestamp" if isinstance(field.db_default, Now) else _literal(field.db_default)
-    return _Column(model._meta.db_table, field.column, type_, field.null, None if field.primary_key else default)  # noqa: SLF001
-
-
-def _creation(column: _Column, has_table: bool) -> str:
-    if not has_table:
-        return f"Run the CREATE TABLE {column.table} that `manage.py sqlmigrate dhara` prints for its migration."
-    default = f" DEFAULT {_shown(column.default)}" if column.default else ""
-    null = "" if column.is_null else " NOT NULL"
-    return f"ALTER TABLE {column.table} ADD COLUMN {column.name} {column.type}{default}{null};"
-
-
-def _shown(default: str) -> str:
-    return f"{default}()" if default == "statement_timestamp" else default
-
-
-def _literal(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return f"'{value}'" if isinstance(value, str) else f"{value:g}"
-
-
-def _compared(column: _Column, row: Any) -> Iterator[Finding]:
-    where, names = f"{column.table}.{column.name}", {"table": column.table, "column": column.name}
-    change = f"ALTER TABLE {column.table} ALTER COLUMN {column.name}"
-    if row.type != row.wanted_type:
-        yield COLUMN_TYPE.seen(f"{where} is {row.type}, not {row.wanted_type}", type=row.wanted_type, **names)
-    if column.is_null and not row.is_null:
-        yield COLUMN_NULL.seen(f"{where} is NOT NULL", **names)
-    if row.is_null and not column.is_null:
-        yield COLUMN_LOOSE.seen(f"{where} may be NULL", command=f"{change} SET NOT NULL;", **names)
-    if column.default is not None and (has := _default(row.default)) != column.default:
-        default = _shown(column.default)
-        command = f"{change} SET DEFAULT {default};" if default else f"{change} DROP DEFAULT;"
-        what = f"{where} has {f'the default {has}' if has else 'no default'}, its model has {default or 'none'}"
-        yield COLUMN_LOOSE.seen(what, command=command, **names)
-
-
-def _default(text: str) -> str:
-    plain = _plain(text)
-    return f"{float(plain):g}" if re.fullmatch(r"-?[\d.]+", plain) else plain
+def _command(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
+    """A statement of Django's schema editor as text. The editor's own way needs Django's connection."""
+    text = str(statement)
+    return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
 
 FOREIGN_COLUMN = Trouble(
@@ -166,15 +87,8 @@ FOREIGN_COLUMN = Trouble(
 
 def foreign_columns(case: Case) -> Iterator[Finding]:
     ours = {(model._meta.db_table, field.column) for model in _models() for field in model._meta.local_fields}  # noqa: SLF001
-    found = case.rows(
-        """
-        SELECT relname AS table, attname AS name FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid
-        WHERE attrelid IN (SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)
-              AND attnum > 0 AND NOT attisdropped AND attnotnull AND NOT atthasdef AND attidentity = ''""",
-        tables=_tables(),
-    )
-    for row in found:
-        if (row.table, row.name) not in ours:
+    for row in case.rows(_COLUMNS, tables=_tables()):
+        if row.is_required and (row.table, row.name) not in ours:
             yield FOREIGN_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
@@ -191,13 +105,8 @@ INDEX_INVALID = Trouble(
     "statement uses it.",
     "{command}",
 )  # fmt: skip
-INDEX_OTHER = Trouble(
-    "dhara.D039", Severity.WARNING,
-    "An index differs from its model",
-    "Statements that use it may read more than they need, or the whole table.",
-    "DROP INDEX CONCURRENTLY {name};\n"
-    "{command}",
-)  # fmt: skip
+#: A name of 0.1.0, which also compared definitions.
+INDEX_OTHER = INDEX_MISSING
 INDEX_FOREIGN = Trouble(
     "dhara.D040", Severity.INFO,
     "The table of tasks has an additional index",
@@ -206,84 +115,44 @@ INDEX_FOREIGN = Trouble(
     "DROP INDEX CONCURRENTLY {name};\n"
     "Keep it if one of your queries needs it.",
 )  # fmt: skip
-_INDEXES = """
+_INDEXES = f"""
 SELECT relation.relname AS table, index.relname AS name, indisvalid AND indisready AS is_valid,
        pg_get_indexdef(index.oid) AS definition
 FROM pg_index JOIN pg_class AS index ON index.oid = indexrelid JOIN pg_class AS relation ON relation.oid = indrelid
-WHERE indrelid IN (SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)
+WHERE indrelid IN {_OURS}
 ORDER BY index.relname
 """
 
 
-class _Index(NamedTuple):
-    table: str
-    #: None: Django chose the name.
-    name: str | None
-    command: str
-
-
 def indexes(case: Case) -> Iterator[Finding]:
-    found, existing = case.rows(_INDEXES, tables=_tables()), _existing(case)
-    wanted = [index for index in _wanted_indexes(case) if index.table in existing]
-    named = {row.name: row for row in found}
-    ours, names = {_shape(index.command) for index in wanted}, {index.name for index in wanted}
-    there = {(row.table, _shape(row.definition)) for row in found}
-    for index in wanted:
-        row = named.get(index.name)
-        if row is not None and _shape(row.definition) != _shape(index.command):
-            what = f"{index.name} is {row.definition}"
-            yield INDEX_OTHER.seen(what, name=index.name, command=_concurrently(index.command))
-        elif row is None and (index.table, _shape(index.command)) not in there:
-            what = f"{index.table} has no index {index.name or _shape(index.command)}"
-            yield INDEX_MISSING.seen(what, name=index.name, command=_concurrently(index.command))
+    found, editor = case.rows(_INDEXES, tables=_tables()), connections[case.database].schema_editor()
+    there, ours = {row.name for row in found}, set[str]()
+    for model in _existing(case):
+        for name, command in _wanted_indexes(editor, model):
+            ours.add(name)
+            if name not in there:
+                what = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
+                yield INDEX_MISSING.seen(what, name=name, command=_command(editor, command))
     for row in found:
         if not row.is_valid:
-            is_ours = row.name in names
-            do = f"REINDEX INDEX CONCURRENTLY {row.name};" if is_ours else f"DROP INDEX CONCURRENTLY {row.name};"
+            do = f"{'REINDEX' if row.name in ours else 'DROP'} INDEX CONCURRENTLY {row.name};"
             yield INDEX_INVALID.seen(f"{row.name} on {row.table} is invalid", command=do, name=row.name)
-        elif row.table == "dhara_task" and row.name not in names and _shape(row.definition) not in ours:
+        elif row.table == "dhara_task" and row.name not in ours:
             yield INDEX_FOREIGN.seen(row.definition, name=row.name)
 
 
-def _wanted_indexes(case: Case) -> Iterator[_Index]:
-    """The indexes of the models, with the commands that create them."""
-    editor = connections[case.database].schema_editor()
-    for model in _models():
-        meta: Any = model._meta  # noqa: SLF001
-        table = meta.db_table
-        for index in meta.indexes:
-            yield _Index(table, index.name, str(index.create_sql(model, editor)))
-        for one in meta.constraints:
-            if isinstance(one, models.UniqueConstraint):
-                yield _Index(table, one.name, _as_index(str(one.create_sql(model, editor)), table, one.name))
-        for field in meta.local_fields:
-            if field.unique:
-                command = f"CREATE UNIQUE INDEX {table}_{field.column}_key ON {table} ({field.column})"
-                yield _Index(table, None, command)
-
-
-def _as_index(command: str, table: str, name: str) -> str:
-    """The CREATE INDEX for a unique constraint. Django adds one without a condition by ALTER TABLE."""
-    added = re.search(r" UNIQUE \((.*)\)", command)
-    return f"CREATE UNIQUE INDEX {name} ON {table} ({added[1]})" if added and "INDEX" not in command else command
-
-
-def _concurrently(command: str) -> str:
-    return (
-        re.sub(r"^CREATE (UNIQUE )?INDEX", r"CREATE \1INDEX CONCURRENTLY", command.replace('"', "")).rstrip(";") + ";"
-    )
-
-
-def _shape(definition: str) -> str:
-    """Uniqueness, columns and condition of an index, in a form that can be compared."""
-    kind = "unique " if definition.startswith("CREATE UNIQUE") else ""
-    return kind + _plain(re.sub(r"^.*? ON \S+ (USING btree )?", "", definition))
-
-
-def _plain(expression: str) -> str:
-    """An expression without what PostgreSQL adds to it: casts, parentheses and quotes around names."""
-    text = re.sub(r"::[a-z]+( varying| precision| with time zone| without time zone)?(\[\])?", "", expression)
-    return " ".join(re.sub(r'[()";]', " ", text).replace(" ,", ",").split())
+def _wanted_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
+    """The names of a model's indexes, and the commands that create them."""
+    meta = model._meta  # noqa: SLF001
+    for index in meta.indexes:
+        yield index.name, str(index.create_sql(model, editor, concurrently=True))
+    for one in meta.constraints:
+        if isinstance(one, models.UniqueConstraint):
+            yield one.name, str(one.create_sql(model, editor)).replace("UNIQUE INDEX", "UNIQUE INDEX CONCURRENTLY")
+    for field in meta.local_fields:
+        if field.unique:  # PostgreSQL has chosen the name
+            name = f"{meta.db_table}_{'pkey' if field.primary_key else f'{field.column}_key'}"
+            yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({field.column})"
 
 
 CONSTRAINT_MISSING = Trouble(
@@ -304,21 +173,18 @@ NOT_VALID = Trouble(
 
 def constraints(case: Case) -> Iterator[Finding]:
     found = case.rows(
-        """
+        f"""
         SELECT conname AS name, relname AS table, convalidated AS is_valid
         FROM pg_constraint JOIN pg_class ON pg_class.oid = conrelid
-        WHERE contype IN ('c', 'f', 'n')
-              AND conrelid IN (SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)""",
+        WHERE contype IN ('c', 'f', 'n') AND conrelid IN {_OURS}""",
         tables=_tables(),
     )
-    names, existing = {row.name for row in found}, _existing(case)
-    editor = connections[case.database].schema_editor()
-    for model in _models():
+    names, editor = {row.name for row in found}, connections[case.database].schema_editor()
+    for model in _existing(case):
         for one in model._meta.constraints:  # noqa: SLF001
-            table = model._meta.db_table  # noqa: SLF001
-            if isinstance(one, models.CheckConstraint) and one.name not in names and table in existing:
-                command = str(one.create_sql(model, editor))
-                yield CONSTRAINT_MISSING.seen(f"{table} has no {one.name}", command=f"{command};".replace('"', ""))
+            if isinstance(one, models.CheckConstraint) and one.name not in names:
+                what = f"{model._meta.db_table} has no {one.name}"  # noqa: SLF001
+                yield CONSTRAINT_MISSING.seen(what, command=_command(editor, one.create_sql(model, editor)))
     for row in found:
         if not row.is_valid:
             yield NOT_VALID.seen(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
@@ -352,10 +218,10 @@ STORAGE: dict[str, dict[str, float]] = {
 
 def storage(case: Case) -> Iterator[Finding]:
     found = case.rows(
-        """
+        f"""
         SELECT relname AS table, option_name AS name, option_value AS value
         FROM pg_class LEFT JOIN LATERAL pg_options_to_table(reloptions) ON true
-        WHERE oid IN (SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)""",
+        WHERE oid IN {_OURS}""",
         tables=_tables(),
     )
     has = {(row.table, row.name): row.value for row in found}
@@ -405,12 +271,12 @@ TRIGGER = Trouble(
     "DROP TRIGGER {name} ON {table};\n"
     "Keep it if you need it. Signals of django_dhara cost less.",
 )  # fmt: skip
-_TABLES = """
+_TABLES = f"""
 SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_active(oid) AS hides,
        has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'INSERT')
            AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE') AS may,
        quote_ident(current_user) AS role
-FROM pg_class WHERE oid IN (SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)
+FROM pg_class WHERE oid IN {_OURS}
 ORDER BY relname
 """
 
@@ -436,10 +302,11 @@ def attachments(case: Case) -> Iterator[Finding]:
         yield TRIGGER.seen(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 
-def _existing(case: Case) -> set[str]:
-    found = case.rows("SELECT name FROM unnest(%(tables)s::text[]) AS name "
-                      "WHERE to_regclass(quote_ident(name)) IS NOT NULL", tables=_tables())  # fmt: skip
-    return {row.name for row in found}
+def _existing(case: Case) -> list[Any]:
+    """The models whose tables exist."""
+    found = case.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_OURS}", tables=_tables())
+    names = {row.name for row in found}
+    return [model for model in _models() if model._meta.db_table in names]  # noqa: SLF001
 
 
 def _models() -> list[Any]:

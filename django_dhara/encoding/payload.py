@@ -112,6 +112,11 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
     return args, kwargs
 
 
+def followed(text: str) -> str | None:
+    """The id of the task whose end the task with these arguments follows, or None; see `lifecycle/ended.py`."""
+    return _DECODER.decode(text).get("ended") if '"ended"' in text else None
+
+
 def canonical_hash(encoded: Encoded) -> bytes:
     """Hash the arguments to 16 bytes. Calls with equal arguments have equal hashes, whatever the order of keys.
 
@@ -137,8 +142,9 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
     return fitting(compact(normalised(value, name, Walk(max_bytes))), name, max_bytes)
 
 
-#: The key in the metadata where tracers store their context. Callers cannot use it.
-TRACE_KEY = "dhara.trace"
+#: Keys of the metadata that callers cannot use: tracers store their context there, and schedules the slot of a task.
+TRACE_KEY, SLOT_KEY = "dhara.trace", "dhara.slot"
+OWN_KEYS = {TRACE_KEY: "tracers", SLOT_KEY: "schedules"}
 
 
 def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
@@ -149,8 +155,8 @@ def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:
     """
     if not isinstance(metadata, Mapping):
         raise PayloadTypeError(f"metadata must be a mapping, not {type(metadata).__qualname__}")
-    if TRACE_KEY in metadata:
-        raise PayloadError(f"metadata has the key {TRACE_KEY!r}, which is reserved for tracers")
+    for key in OWN_KEYS.keys() & metadata.keys():
+        raise PayloadError(f"metadata has the key {key!r}, which is reserved for {OWN_KEYS[key]}")
     return encode_value(metadata, "metadata", max_bytes=max_bytes)
 
 

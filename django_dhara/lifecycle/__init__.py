@@ -1,9 +1,13 @@
-"""Every write to a task after its insert. Each change of state in `states.py` has one function here.
+"""Every write to a task. Each change of state in `states.py` has one function here.
 
+    insert.py  new -> pending
     claim.py   pending -> running
     settle.py  what a run and its worker write: settle, start, renew, report, beat
     rescue.py  what the reaper writes: rescue, spare, prune
     change.py  what people ask for: cancel, revive, copy, run now, put off, move, delete
+    ended.py   what follows from an end, for the three above
+    lanes.py   where a claim looks
+    twins.py   whether a unique task waits already
 
 These rules make concurrent statements safe:
 
@@ -48,6 +52,7 @@ from django_dhara.lifecycle.claim import (
     due,
     read_contents,
 )
+from django_dhara.lifecycle.insert import NewTask
 from django_dhara.lifecycle.rescue import Rescued, count_expired, has_abandoned, meet, prune, rescue, spare
 from django_dhara.lifecycle.settle import (
     Ending,
@@ -70,6 +75,7 @@ __all__ = [
     "Claimed",
     "Due",
     "Ending",
+    "NewTask",
     "Renewal",
     "Report",
     "Rescued",

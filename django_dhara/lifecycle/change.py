@@ -12,6 +12,7 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
+from django_dhara.lifecycle.ended import MARK, with_followers
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
 #: will not be retried. `finished`: it had already finished, and nothing was changed.
@@ -56,10 +57,14 @@ command AS (
     SELECT worker_id, 'CANCEL', jsonb_build_object('task', id, 'lease', lease), statement_timestamp()
     FROM changed WHERE state = 'RUNNING' AND is_new
 )
+{after_the_end}
 SELECT id, CASE state WHEN 'PENDING' THEN 'canceled' ELSE 'requested' END, backend,
        CASE state WHEN 'RUNNING' THEN queue END
 FROM changed
 """
+
+#: Those tasks of `_CANCEL` that have ended by it.
+_CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state = 'PENDING'"
 
 #: The counters start at 0 again. The rows of earlier attempts stay.
 _REVIVE = """/* dhara:revive */
@@ -237,7 +242,11 @@ def _change(
     tally = Tally({})
     done = set()
     parameters = {"id": ids, **given}
-    rows = execute(statement.format(skip_locked="" if wait else "SKIP LOCKED"), parameters)
+    statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", after_the_end=MARK)
+    statement, followers = with_followers(
+        statement, "SELECT id, 'CANCELED' AS state FROM changed WHERE state = 'PENDING'"
+    )
+    rows = execute(statement, parameters | followers)
     for id_, answer, backend, queue in rows:
         tally.changed.setdefault(answer, []).append(id_)
         done.add(id_)

@@ -15,7 +15,8 @@ from uuid import UUID
 
 from django_dhara import _moved
 from django_dhara.database.sql import Execute, compiled, condition, number, text
-from django_dhara.models import WAITING, Task
+from django_dhara.lifecycle.lanes import IN_READY_INDEX, OF_ALL_QUEUES, OF_NAMED_QUEUES
+from django_dhara.models import Task
 
 
 @dataclass(slots=True)
@@ -224,47 +225,6 @@ def _command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
         return WorkerCommand(id_, verb, None)
 
 
-#: The condition of the index `dhara_task_ready`.
-_IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
-
-#: Finds the lanes. The recursive query jumps along the index `dhara_task_ready` from the first task of a lane to the
-#: first of the next lane, and does not read the tasks in between. So a million scheduled tasks of a higher priority do
-#: not slow down a claim. The known lanes come from `place`, and this query searches the gaps between them for new ones.
-_LANES_OF_NAMED_QUEUES = f"""gap AS MATERIALIZED (
-    SELECT queue, priority, lead(priority, 1, 101::smallint) OVER (PARTITION BY queue ORDER BY priority) AS until
-    FROM (SELECT queue, priority FROM place
-          UNION ALL SELECT unnest(%(queues)s::text[]), (-101)::smallint) AS edge
-),
-lane(queue, priority, run_at, id, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until FROM gap
-    UNION ALL
-    SELECT lane.queue, next.priority, next.run_at, next.id, lane.until
-    FROM lane CROSS JOIN LATERAL (
-        SELECT priority, run_at, id FROM dhara_task
-        WHERE {_IN_READY_INDEX} AND queue = lane.queue AND priority > lane.priority AND priority < lane.until
-              AND run_at >= %(since)s::timestamptz
-        ORDER BY priority, run_at, id LIMIT 1) AS next
-)"""
-_LANES_OF_ALL_QUEUES = f"""gap AS MATERIALIZED (
-    SELECT queue, priority, lead(queue) OVER edges AS until_queue, lead(priority) OVER edges AS until
-    FROM (SELECT queue, priority FROM place UNION ALL SELECT '', 0::smallint) AS edge
-    WINDOW edges AS (ORDER BY queue, priority)
-),
-lane(queue, priority, run_at, id, until_queue, until) AS (
-    SELECT queue, priority, NULL::timestamptz, NULL::uuid, until_queue, until FROM gap
-    UNION ALL
-    SELECT next.queue, next.priority, next.run_at, next.id, lane.until_queue, lane.until
-    FROM lane CROSS JOIN LATERAL (
-        (SELECT queue, priority, run_at, id FROM dhara_task
-         WHERE {_IN_READY_INDEX} AND (queue, priority) > (lane.queue, lane.priority)
-               AND (queue, priority) < (lane.until_queue, lane.until) AND run_at >= %(since)s::timestamptz
-         ORDER BY queue, priority, run_at, id LIMIT 1)
-        UNION ALL  -- the last gap has no end
-        (SELECT queue, priority, run_at, id FROM dhara_task
-         WHERE lane.until IS NULL AND {_IN_READY_INDEX} AND (queue, priority) > (lane.queue, lane.priority)
-               AND run_at >= %(since)s::timestamptz
-         ORDER BY queue, priority, run_at, id LIMIT 1)) AS next
-)"""
 #: May this worker claim from the queue? It must not be excluded or paused.
 _IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
     SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL)"""
@@ -413,8 +373,8 @@ def _parts(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
     if named:
         suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
-        "lanes": _LANES_OF_NAMED_QUEUES if named else _LANES_OF_ALL_QUEUES,
-        "in_ready_index": _IN_READY_INDEX,
+        "lanes": OF_NAMED_QUEUES if named else OF_ALL_QUEUES,
+        "in_ready_index": IN_READY_INDEX,
         "lane_is_open": _IS_OPEN.format(queue="lane.queue"),
         "tasks_of_due": _tasks_of(ready, alias, "due", "(run_at, id) >= (due.run_at, due.id)", limit="due.share"),
         "tasks_of_full_share": _tasks_of(

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, compiled, condition, text
+from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
 
@@ -130,6 +131,7 @@ history AS (
            'Worker ' || worker_id || ' died or was out of reach: its lease ran out at ' || lease_until || '.', ''
     FROM rescued WHERE free = 0
 )
+{after_the_end}
 SELECT id, function, queue, state FROM rescued
 """
 
@@ -155,9 +157,10 @@ def rescue(
         until: Unix time in seconds. If the statement reaches the server later, it does nothing.
     """
     parameters = {"backend": backend, "max_lost": max_lost, "grace": grace_seconds, "limit": limit, "until": until}
+    statement, followers = with_followers(_rescue(alias), "SELECT id, state FROM rescued")
     return [
         Rescued(id_, function, queue, State(state))
-        for id_, function, queue, state in execute(_rescue(alias), parameters)
+        for id_, function, queue, state in execute(statement, parameters | followers)
     ]
 
 
@@ -211,7 +214,8 @@ def _rescue(alias: str) -> str:
     in_time = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
     tasks = Task.objects.abandoned().filter(up_long_enough, in_time, condition(_HAS_NO_HEARTBEAT))
     budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at")
-    return _RESCUE.format(abandoned=_abandoned(alias, tasks, *budget), most_unstarted=MOST_UNSTARTED)
+    abandoned = _abandoned(alias, tasks, *budget)
+    return _RESCUE.format(abandoned=abandoned, most_unstarted=MOST_UNSTARTED, after_the_end=MARK)
 
 
 def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:

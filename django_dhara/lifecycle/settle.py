@@ -13,6 +13,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
+from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.states import Completed, Discarded, Error, Failed, HandedBack, Interrupted, Outcome, State, TimedOut
 
 
@@ -64,7 +65,7 @@ class Settled(NamedTuple):
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
 #: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. An interrupted or handed
 #: back task keeps its `run_at`, and so its position in the queue.
-_SETTLE = """/* dhara:settle */
+_SETTLE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT *, 'RUNNING' AS state FROM unnest(
         %(id)s::uuid[], %(lease)s::bigint[], %(verb)s::text[], %(seconds)s::float8[], %(ago)s::float8[],
@@ -119,6 +120,7 @@ history AS (
            class, coalesce(message, ''), coalesce(traceback, '')
     FROM settled WHERE failed OR (verb = 'interrupt' AND state = 'DEAD')
 )
+{MARK}
 SELECT nr, state FROM settled
 """
 
@@ -134,7 +136,8 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     now = monotonic()
     columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    rows = execute(_SETTLE, parameters | {"worker": worker, "max_interrupted": max_interrupted})
+    statement, followers = with_followers(_SETTLE, "SELECT id, state FROM settled")
+    rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     answers: list[Settled | None] = [None] * len(endings)
     for number, state in rows:
         answers[number - 1] = _SETTLED[state]

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django_dhara import stats
 from django_dhara.humanize import capped, clipped, grouped, plain, pointed, rate, short_time, span
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerSeen
+from django_dhara.stats.schedules import Agenda
 
 _SIGNS = {"harm": "!", "warning": "^", "notice": "-"}
 #: The most rows of a table if the height is not limited.
@@ -84,6 +85,24 @@ def _numbers(overview: Overview) -> Iterator[str]:
             "run": short_time(total.run_time(0.5)),
             "runs": short_time(total.run_time(0.95)),
         }
+    if overview.agenda and any(overview.agenda.schedules[:4]):
+        yield _schedules(overview, overview.agenda)
+
+
+def _schedules(overview: Overview, agenda: Agenda) -> str:
+    """The number of schedules, and the next slots."""
+    numbers = agenda.schedules
+    states = [(_("%s late"), numbers.late), (_("%s paused"), numbers.paused), (_("%s ended"), numbers.ended)]
+    told = ", ".join(text % grouped(number) for text, number in states if number)
+    coming = [f"{clipped(each.name)} {span(_until(overview, each.due_at))}" for each in agenda.next_slots]
+    return _("Schedules %(number)s  Next %(next)s") % {
+        "number": grouped(sum(numbers[:4])) + (f" ({told})" if told else ""),
+        "next": ", ".join(coming) or "–",
+    }
+
+
+def _until(overview: Overview, when: datetime) -> int:
+    return max(round((when - overview.now).total_seconds()), 0)
 
 
 def _attention(overview: Overview) -> list[Line]:
@@ -219,6 +238,8 @@ def as_json(overview: Overview) -> dict[str, object]:
         "points": [*map(_step, past.points)] if past else None,
         "waiting": [each._asdict() for each in overview.waiting] if overview.waiting is not None else None,
         "workers": [each._asdict() for each in overview.workers] if overview.workers is not None else None,
+        "schedules": overview.agenda.schedules._asdict() if overview.agenda else None,
+        "next_slots": [each._asdict() for each in overview.agenda.next_slots] if overview.agenda else None,
         "attention": [
             {
                 "kind": item.kind,

@@ -46,11 +46,13 @@ _Value = TypeVar("_Value")
 
 
 class ProcessFamilies(Collector):
-    """The metrics of any process: its enqueues."""
+    """The metrics of any process: its enqueues and events."""
 
     def collect(self) -> Iterator[Metric]:
         text = "Tasks that this process enqueued and committed."
         yield of_counts("dhara_tasks_enqueued", text, counters.ENQUEUED, zeros=enqueueable())
+        text = "Events that this process published, and whether anybody subscribes to their topic."
+        yield of_counts("dhara_events_published", text, counters.PUBLISHED)
 
     def describe(self) -> Iterable[Metric]:
         return ()

@@ -28,6 +28,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics.families import gauge
+from django_dhara.stats import schedules
 from django_dhara.telemetry import counters, log_lines
 
 #: How long collected values are reused.
@@ -82,6 +83,7 @@ class Look:
             self._try(alias, f"tasks of {backend.alias}", partial(self._tasks, backend))
             self._try(alias, f"queues of {backend.alias}", partial(self._queues, backend))
             self._try(alias, f"workers of {backend.alias}", partial(self._workers, backend))
+            self._try(alias, f"schedules of {backend.alias}", partial(self._schedules, backend))
         for alias in aliases:
             self._try(alias, "tables", partial(self._tables, alias))
         for name, (text, labels) in _GAUGES.items():
@@ -129,6 +131,18 @@ class Look:
         self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in living)
         self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in living)
 
+    def _schedules(self, backend: DharaBackend) -> None:
+        database, of = backend.settings.database, backend.alias
+        execute = sql.on(database)
+        with sql.time_limit(database, STATEMENT_SECONDS):
+            if not schedules.has_tables(execute):
+                return
+            found = schedules.schedules(execute, of)
+        for status in ("active", "late", "paused", "ended"):
+            self._values["dhara_schedules"][of, status] = getattr(found, status)
+        self._values["dhara_schedule_late_seconds"][(of,)] = found.late_seconds
+        self._values["dhara_schedule_skipped_slots"][(of,)] = found.skipped
+
     def _tables(self, alias: str) -> None:
         with sql.time_limit(alias, STATEMENT_SECONDS):
             rows: Any = sql.on(alias)(_TABLES, {})
@@ -173,6 +187,9 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_queue_paused": ("1 while the queue is paused.", ("backend", "queue")),
     "dhara_workers": ("Workers; the last heartbeat of a late one is older than its lease.", ("backend", "status")),
     "dhara_slots": ("Slots for plain functions in all workers, and those in use.", ("backend", "status")),
+    "dhara_schedules": ("Schedules by status; no worker takes the slots of late ones.", ("backend", "status")),
+    "dhara_schedule_late_seconds": ("How long the slot of the most overdue schedule has been due.", ("backend",)),
+    "dhara_schedule_skipped_slots": ("The most slots in a row that a schedule has skipped.", ("backend",)),
     "dhara_table_rows": ("Rows as estimated by PostgreSQL; dead ones wait for vacuum.", ("database", "kind")),
     "dhara_table_bytes": ("Size of the table of tasks, and of the index that claims use.", ("database", "part")),
     "dhara_vacuum_age_seconds": ("Time since the last vacuum of the table of tasks.", ("database",)),

@@ -1,13 +1,13 @@
 """Shared counters for the processes of a site. Without them, each scrape would see the counters of only one process.
 
 If `PROMETHEUS_MULTIPROC_DIR` is set, prometheus-client keeps counters in files that all processes read. Our enqueues
-are then counted there as well, from the start of the process.
+and events are then counted there as well, from the start of the process.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from prometheus_client import CollectorRegistry, Counter
 from prometheus_client.metrics_core import Metric
@@ -19,6 +19,8 @@ from django_dhara.telemetry import counters
 
 NAME = "dhara_tasks_enqueued"
 _TEXT = "Tasks that the processes of this site enqueued and committed."
+_EVENTS = "dhara_events_published"
+_EVENTS_TEXT = "Events that the processes of this site published, and whether anybody subscribes to their topic."
 
 
 def is_on() -> bool:
@@ -26,22 +28,31 @@ def is_on() -> bool:
 
 
 def install() -> None:
-    """Count enqueues in the files as well, if they are in use. Further calls have no effect."""
-    if is_on() and counters.ENQUEUED.also is None:
-        counter = Counter(NAME, _TEXT, counters.ENQUEUED.labels, registry=CollectorRegistry())
-        counters.ENQUEUED.also = lambda values, amount: counter.labels(*values).inc(amount)
+    """Count enqueues and events in the files as well, if they are in use. Further calls have no effect."""
+    if is_on():
+        _share(NAME, _TEXT, counters.ENQUEUED)
+        _share(_EVENTS, _EVENTS_TEXT, counters.PUBLISHED)
+
+
+def _share(name: str, text: str, counts: counters.Counts) -> None:
+    if counts.also is None:
+        counter = Counter(name, text, counts.labels, registry=CollectorRegistry())
+        counts.also = lambda values, amount: counter.labels(*values).inc(amount)
 
 
 class SharedFamilies(Collector):
-    """The enqueues of all processes of the site, read from their files. Other counters in the files are not
+    """The enqueues and events of all processes of the site, read from their files. Other counters in the files are not
     reported."""
 
     def collect(self) -> Iterator[Metric]:
-        labels = counters.ENQUEUED.labels
-        counted: dict[tuple[str, ...], float] = {
-            tuple(sample.labels[label] for label in labels): sample.value
-            for family in MultiProcessCollector(None).collect()  # type: ignore[no-untyped-call]
-            if family.name == NAME
-            for sample in family.samples
-        }
-        yield families.counter(NAME, _TEXT, labels, families.with_zeros(counted, families.enqueueable(), 0))
+        files = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]
+        counted = _read(files.get(NAME), counters.ENQUEUED.labels)
+        zeros = families.with_zeros(counted, families.enqueueable(), 0)
+        yield families.counter(NAME, _TEXT, counters.ENQUEUED.labels, zeros)
+        labels = counters.PUBLISHED.labels
+        yield families.counter(_EVENTS, _EVENTS_TEXT, labels, _read(files.get(_EVENTS), labels))
+
+
+def _read(family: Metric | None, labels: Sequence[str]) -> dict[tuple[str, ...], float]:
+    samples = family.samples if family else ()
+    return {tuple(sample.labels[label] for label in labels): sample.value for sample in samples}

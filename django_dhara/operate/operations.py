@@ -112,7 +112,7 @@ def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
 
 def _changed(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
     task_id = getattr(task, "id", task)
-    tally = change(verb, [_as_uuid(task_id)], database=_ours(alias).settings.database, wait=True)
+    tally = change(verb, [_as_uuid(task_id)], database=our_backend(alias).settings.database, wait=True)
     if tally.missing:
         raise TaskResultDoesNotExist(str(task_id))
     return tally.changed
@@ -269,7 +269,7 @@ def pause(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue.
     """
-    ours = _ours(backend)
+    ours = our_backend(backend)
     _check_name(ours, queue)
     return set_paused(queue, paused=True, backend=backend, database=ours.settings.database) is not None
 
@@ -285,7 +285,7 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue, and it was not paused.
     """
-    ours = _ours(backend)
+    ours = our_backend(backend)
     is_changed = set_paused(queue, paused=False, backend=backend, database=ours.settings.database) is not None
     if not is_changed:
         _check_name(ours, queue)
@@ -304,7 +304,7 @@ def forget_unknown(queue: str, *, backend: str) -> bool:
     from django_dhara.database import sql
     from django_dhara.operate import fleet
 
-    ours = _ours(backend)
+    ours = our_backend(backend)
     if fleet.is_known(ours, queue):
         return False
     return bool(sql.on(ours.settings.database)(_FORGET, {"backend": backend, "queue": queue}))
@@ -352,7 +352,12 @@ def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> date
     return rows[0][0] if rows else None
 
 
-def _ours(alias: str) -> DharaBackend:
+def our_backend(alias: str) -> DharaBackend:
+    """The backend with this alias in TASKS.
+
+    Raises:
+        TypeError: it is not a DharaBackend.
+    """
     backend = task_backends[alias]
     if not isinstance(backend, _backend_class()):
         raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, not DharaBackend.")

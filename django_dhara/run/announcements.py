@@ -5,24 +5,27 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dis import opmap
 from functools import partial
 from types import FrameType
 from typing import Any, ClassVar
+from uuid import UUID
 from weakref import WeakSet
 
 from django.dispatch import Signal
 from django.utils import timezone
 
 from django_dhara import signals
-from django_dhara.compat import TaskError, task_finished
+from django_dhara.compat import TaskError, task_enqueued, task_finished
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Rescued
 from django_dhara.models import Task
 from django_dhara.results import end_canceled, read_results
-from django_dhara.run.execution import Run, result
+from django_dhara.run.context import result
+from django_dhara.run.execution import Run
+from django_dhara.scheduling.tick import Started
 from django_dhara.signals import announce, is_heard
 from django_dhara.states import Completed, Discarded, Failed, Outcome, State, TimedOut
 
@@ -223,6 +226,18 @@ _ENDS = {
     State.DEAD: ((signals.task_dead, logging.ERROR), (task_finished, logging.ERROR)),
     State.CANCELED: ((signals.task_canceled, logging.INFO),),
 }
+
+
+def of_started(backend: type, database: str, started: Sequence[Started]) -> list[Call]:
+    """The signals for tasks that schedules have enqueued, as calls for the signal thread."""
+    heard = [signal for signal in (task_enqueued, signals.task_committed) if is_heard(signal, logging.DEBUG)]
+    return [partial(_started, backend, database, heard, [task.id for task in started])] if heard else []
+
+
+def _started(backend: type, database: str, heard: list[Signal], ids: list[UUID]) -> None:
+    for _, task_result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
+        for signal in heard:
+            announce(signal, backend, task_result=task_result)
 
 
 def of_lost(run: Run) -> list[Call]:

@@ -1,7 +1,7 @@
 """A child process, which runs one function at a time and can be killed whatever that function does.
 
-It is a fresh interpreter with the project's settings and tasks. `children.py` starts it with one end of a socket pair,
-over which both sides send tuples. The parent sends runs and changes of their state; the child sends progress,
+It is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a socket
+pair, over which both sides send tuples. The parent sends runs and changes of their state; the child sends progress,
 checkpoints and outcomes. A listening thread lets the function learn of a cancel, and ends the child when the parent is
 gone.
 """
@@ -145,13 +145,7 @@ class Child:
             reporter=self,
             lease_ends=float("inf"),
         )
-        run.outcome = execution.prepare(run)
-        if run.outcome is None:
-            isolation.fresh_numbers()
-            isolation.before_run()
-            run.outcome = self._call(run)
-            isolation.after_run(claim.function)
-            self._restore()
+        run.outcome = execution.run_task(run, self._call)
         self._take_signals()
         unknown = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None
@@ -160,6 +154,15 @@ class Child:
         self._send("ended", run.outcome, run.settled, unknown, counters.ENQUEUED.take())
 
     def _call(self, run: Run) -> Outcome:
+        isolation.fresh_numbers()
+        isolation.before_run()
+        outcome = self._call_stoppable(run)
+        isolation.after_run(run.claim.function)
+        self._restore()
+        return outcome
+
+    def _call_stoppable(self, run: Run) -> Outcome:
+        """Call the function. The parent can stop it until this returns."""
         run.started = monotonic()
         try:
             self._current = run

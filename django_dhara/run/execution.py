@@ -6,7 +6,6 @@ Whatever user code returns or raises becomes an outcome that can be stored. No e
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from asyncio import CancelledError
@@ -15,14 +14,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from time import monotonic
 from types import CoroutineType, TracebackType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol, TypeVar
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_dhara import celery_names, lifecycle, registry, results, retry
-from django_dhara.compat import DjangoTask, TaskContext, TaskError, task_started
+from django_dhara import lifecycle, registry, retry
+from django_dhara.compat import DjangoTask, TaskError, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.encoding import payload
@@ -38,7 +37,7 @@ from django_dhara.errors import (
     UnknownFunction,
 )
 from django_dhara.lifecycle import Claim, Ending
-from django_dhara.results import in_django_time
+from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_task, is_heard
 from django_dhara.states import (
     Completed,
@@ -54,6 +53,9 @@ from django_dhara.states import (
 )
 from django_dhara.tasks import MAX_DELAY, Task
 from django_dhara.telemetry import log_lines, tracing
+
+#: What a call of a function gives: its outcome, or something that leads to it.
+Ended = TypeVar("Ended")
 
 #: Seconds until a task is ready again whose function does not exist in this process. A newer worker may have it.
 UNKNOWN_DELAY_SECONDS = 15.0
@@ -102,6 +104,9 @@ class Run:
     task: DjangoTask | None = None
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
+    #: The id of the task whose end this one follows, and its result, which the function gets.
+    follows: str | None = None
+    followed: TaskResult | None = None
     outcome: Outcome | None = None
     #: What the function raised. Its traceback refers to this run, so the worker removes it when the run has ended.
     exception: BaseException | None = None
@@ -148,88 +153,49 @@ class Run:
         return self.claim.timeout or own or self.options.timeout_seconds
 
 
-class Context(TaskContext):
-    """The first argument of a function with `takes_context=True`."""
+def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
+    """Run a task: find its function, decode its arguments, call it, and judge how it ended.
 
-    __slots__ = ("_run",)
-    _run: Run
+    A step returns an outcome if the run ends there. The later steps are then left out.
 
-    if not TYPE_CHECKING:
-        __getattr__ = celery_names.missing_attribute
+    Args:
+        call: calls the function by `execute` or `aexecute`, which judge what it raises: on this thread, on the event
+            loop or in a child process. What it returns is returned.
+    """
+    try:
+        return find(run) or decode(run) or call(run)
+    except BaseException as error:
+        return judge(run, error)
 
-    def __init__(self, run: Run) -> None:
-        super().__init__(task_result=result(run, State.RUNNING))
-        object.__setattr__(self, "_run", run)
 
-    @property
-    def attempt(self) -> int:
-        """1 in the first run. Failed and lost runs count; snoozed and interrupted ones do not."""
-        return self._run.claim.attempt
+def find(run: Run) -> Outcome | None:
+    """Import the function. If it does not exist here, the task is handed back for a worker that has it."""
+    try:
+        run.task = registry.resolve(run.claim.function)
+    except UnknownFunction as error:
+        run.unknown, run.exception = True, error
+        return HandedBack(UNKNOWN_DELAY_SECONDS)
+    return None
 
-    @property
-    def lease(self) -> int:
-        """The number of this run's lease. It only grows, so an external system can reject writes of an older run."""
-        return self._run.claim.lease
 
-    @property
-    def canceled(self) -> bool:
-        """True if the function should stop: the task was canceled, or this run has lost it or exceeded its timeout.
+def decode(run: Run) -> Outcome | None:
+    """Decode the arguments. If that fails, the task is discarded, since a retry cannot help."""
+    try:
+        run.args, run.kwargs = payload.decode(run.claim.payload)
+        run.follows = payload.followed(run.claim.payload)
+    except PayloadError as error:
+        run.exception = error
+        return Discarded(describe(run, error))
+    return None
 
-        Long functions should check this and return early.
-        """
-        return self._run.canceled or self._run.abandoned
 
-    @property
-    def stopping(self) -> bool:
-        """True if the worker is about to stop: save a checkpoint and raise `Snooze(0)`, or finish in the drain time."""
-        return self._run.stopping
-
-    @property
-    def lease_at_risk(self) -> bool:
-        """True if the worker cannot reach the database. If that lasts, another worker will start this task, too."""
-        return self._run.at_risk
-
-    @property
-    def metadata(self) -> dict[str, Any]:
-        """The value of `using(metadata=...)`."""
-        return tracing.without_carrier(json.loads(self._run.claim.metadata or "{}")) or {}
-
-    @property
-    def checkpoint(self) -> Any:
-        """The last value that `save_checkpoint` stored, in this attempt or an earlier one. None if there is none."""
-        return json.loads(self._run.claim.checkpoint) if self._run.claim.checkpoint else None
-
-    def save_checkpoint(self, value: Any) -> None:
-        """Store how far the work has come, for the next attempt. Returns when the value is stored.
-
-        In an `async def` function use `await context.asave_checkpoint(value)`.
-
-        Raises:
-            PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
-            LeaseLost: this run has lost the task, and another may have it: stop.
-        """
-        text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
-        self._run.reporter.checkpoint(self._run, text)
-        self._run.claim.checkpoint = text
-
-    async def asave_checkpoint(self, value: Any) -> None:
-        """See `save_checkpoint()`."""
-        await sync_to_async(self.save_checkpoint, thread_sensitive=False)(value)
-
-    def progress(self, value: Any) -> None:
-        """Report how far the function is, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
-
-        Of several values in that time only the last is stored.
-
-        Raises:
-            PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
-        """
-        text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
-        self._run.reporter.progress(self._run, text)
+def prepare(run: Run) -> Outcome | None:
+    """Find the function and decode its arguments. Returns None if the run may start, or its outcome if it cannot."""
+    return run_task(run, lambda run: None)
 
 
 def execute(run: Run) -> Outcome:
-    """Run a plain function and return its outcome."""
+    """Call the plain function of a prepared run, and judge how it ended."""
     if tracing.tracer is None:
         return _execute(run)
     with tracing.running(run) as record_outcome:
@@ -241,6 +207,7 @@ def execute(run: Run) -> Outcome:
 def _execute(run: Run) -> Outcome:
     try:
         _announce_start(run)
+        _read_followed(run)
         return _execute_atomic(run) if run.is_atomic else complete(run, begin(run)())
     except BaseException as error:
         return judge(run, error)
@@ -264,7 +231,7 @@ def _execute_atomic(run: Run) -> Outcome:
 
 
 async def aexecute(run: Run) -> Outcome:
-    """Run an `async def` function and return its outcome."""
+    """Call the `async def` function of a prepared run, and judge how it ended."""
     if tracing.tracer is None:
         return await _aexecute(run)
     with tracing.running(run) as record_outcome:
@@ -279,38 +246,28 @@ async def _aexecute(run: Run) -> Outcome:
             await sync_to_async(_announce_start)(run)  # receivers may use the ORM, which fails on the event loop
         else:
             _announce_start(run)
+        if run.follows is not None:
+            await sync_to_async(_read_followed)(run)
         value = await begin(run)()
     except BaseException as error:
         return judge(run, error)
     return complete(run, value)
 
 
-def prepare(run: Run) -> Outcome | None:
-    """Find the function and decode its arguments. Returns None if the run may start, or its outcome if it cannot.
-
-    A task whose function does not exist here is handed back for a worker that has it. A task whose payload cannot be
-    decoded is discarded, since a retry cannot help.
-    """
-    try:
-        run.task = registry.resolve(run.claim.function)
-        run.args, run.kwargs = payload.decode(run.claim.payload)
-    except UnknownFunction as error:
-        run.unknown, run.exception = True, error
-        return HandedBack(UNKNOWN_DELAY_SECONDS)
-    except PayloadError as error:
-        run.exception = error
-        return Discarded(describe(run, error))
-    except BaseException as error:
-        return judge(run, error)
-    return None
+def _read_followed(run: Run) -> None:
+    """Read the result of the task that has ended, for a function that subscribes to it; see `topics.on`."""
+    if run.follows is not None:
+        run.followed = task_backends[run.alias].get_result(run.follows)
 
 
 def begin(run: Run) -> Callable[[], Any]:
     """Return the call of a prepared run as a function without arguments."""
     task = run.task
     assert task is not None
-    args = [Context(run), *run.args] if task.takes_context else run.args
-    return partial(_call, task.func, *args, **run.kwargs)
+    first: list[Any] = [Context(run)] if task.takes_context else []
+    if run.followed is not None:
+        first.append(run.followed)
+    return partial(_call, task.func, *first, *run.args, **run.kwargs)
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -417,25 +374,3 @@ def _own_delay(error: Snooze | Retry) -> float:
     except BaseException:
         delay = -1.0
     return min(delay, MAX_DELAY.total_seconds()) if delay >= 0 else retry.LAST_RESORT
-
-
-def result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:
-    """Build the TaskResult of the run's task without a query."""
-    claim = run.claim
-    earlier = json.loads(claim.history) if claim.history else []
-    task = run.task or results.missing_task(claim.function)
-    return results.make(
-        results.changed(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
-        id=str(claim.id),
-        state=state,
-        enqueued_at=in_django_time(claim.enqueued_at, run.options.database),
-        started_at=in_django_time(claim.started_at, run.options.database),
-        last_attempted_at=in_django_time(claim.attempted_at, run.options.database),
-        args=run.args,
-        kwargs=run.kwargs,
-        backend=run.alias,
-        errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in earlier] + list(errors),
-        worker_ids=[worker for _, _, worker in earlier] + [str(run.worker)],
-        counted=claim.attempt,
-        **{"finished_at": None, **named},
-    )

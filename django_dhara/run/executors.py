@@ -1,4 +1,4 @@
-"""Runs user code: threads for plain functions, one event loop for `async def`, and one thread for signal receivers.
+"""Runs functions: threads for plain ones, and one event loop for `async def`.
 
 An executor takes runs and passes each ended one to `done`, a callback of the control loop. It does not use the queue's
 database. Each run has a fresh context, so that its language, time zone and context variables do not affect the next
@@ -11,12 +11,11 @@ import asyncio
 import contextvars
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Coroutine
+from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from types import TracebackType
-from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
@@ -33,6 +32,8 @@ BLOCKED_SECONDS = 1.0
 BRIEF_THREADS, PATIENCE_SECONDS = 2, 0.002
 
 Done = Callable[[Run], None]
+#: Calls the function of a run and returns its outcome; None: the event loop has to call it.
+Call = Callable[[Run], Outcome | None]
 #: Stops the worker with exit code 1 and logs the reason.
 Fail = Callable[[str], None]
 
@@ -156,16 +157,21 @@ class PlainExecutor(Executor):
         for _ in range(self.size):
             self._tickets.put(False)
 
-    def _take(self, run: Run, call: Callable[[Run], Outcome | None]) -> None:
-        """Process one run from its preparation to its end; `call` calls the function."""
-        run.picked, run.thread = monotonic(), threading.get_ident()
-        run.outcome = None if _is_wanted(run) else HandedBack()
-        run.outcome = run.outcome or execution.prepare(run)
-        if run.outcome is None and run.is_async and self._pass_on is not None:
-            return self._pass_on(run)
-        if run.outcome is None:
-            run.outcome = call(run) if _record_start(run) and _may_start(run) else HandedBack()
-        return self._done(run)
+    def _take(self, run: Run, call: Call) -> None:
+        """Process one run from its claim to its end; `call` starts its function by `_start`."""
+        run.picked = now = monotonic()
+        run.thread = threading.get_ident()
+        run.outcome = execution.run_task(run, call) if _is_wanted(run, now) else HandedBack()
+        if run.outcome is None and self._pass_on is not None:
+            self._pass_on(run)
+        else:
+            self._done(run)
+
+    def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
+        """Call the function, unless the run is no longer wanted; None if the event loop has to call it."""
+        if run.is_async and self._pass_on is not None:
+            return None
+        return call(run) if _record_start(run) and _may_start(run) else HandedBack()
 
 
 class ThreadExecutor(PlainExecutor):
@@ -179,6 +185,7 @@ class ThreadExecutor(PlainExecutor):
     def __init__(self, size: int, done: Done, pass_on: Done, fail: Fail) -> None:
         super().__init__(size, done, pass_on, fail)
         self._context = contextvars.copy_context()
+        self._call = partial(self._start, _call_here)
         #: A thread was woken and has not looked for a run yet.
         self._is_waking = False
         self._active: set[int] = set()
@@ -219,7 +226,7 @@ class ThreadExecutor(PlainExecutor):
             self._taken += 1
             if self._waiting:
                 self._wake_one()
-            self._context.copy().run(self._take, run, _call_here)
+            self._context.copy().run(self._take, run, self._call)
             if run.abandoned:
                 return False
             if self.are_brief and len(self._active) > BRIEF_THREADS:
@@ -250,9 +257,9 @@ def _call_here(run: Run) -> Outcome:
     return outcome
 
 
-def _is_wanted(run: Run) -> bool:
+def _is_wanted(run: Run, now: float) -> bool:
     """Should the run start? Not if its lease may have expired while it waited, or if it was canceled or given up."""
-    return monotonic() <= run.lease_ends and not run.canceled and not run.abandoned
+    return now <= run.lease_ends and not run.canceled and not run.abandoned
 
 
 def _record_start(run: Run) -> bool:
@@ -270,8 +277,8 @@ def _may_start(run: Run) -> bool:
     `started`, while this function sets `started` before it reads `abandoned`. So at least one of them sees the other's
     change, and no function starts after its task has returned to the queue.
     """
-    run.started = monotonic()
-    if not _is_wanted(run):
+    run.started = now = monotonic()
+    if not _is_wanted(run, now):
         run.started = None
         return False
     run.on_begin(run)
@@ -384,13 +391,8 @@ class AsyncExecutor(Executor):
         # Each run gets a thread of its own for `sync_to_async`, which the ORM uses. By default asgiref shares one
         # thread, where one slow query would delay all other functions.
         run.picked = monotonic()
-        run.outcome = execution.prepare(run) if run.task is None else None
-        may_run = run.outcome is not None or not run.claim.tells_start or await _arecord_start(run)
-        if run.outcome is None and not (may_run and _may_start(run)):
-            run.outcome = HandedBack()
-        if run.outcome is not None:
-            return
-        run.outcome = await call_coroutine(run)
+        ended = execution.run_task(run, _start_coroutine)
+        run.outcome = await ended if isinstance(ended, Coroutine) else ended
 
     def _ended(self, run: Run, task: asyncio.Task[None]) -> None:
         del self._tasks[run]
@@ -399,6 +401,12 @@ class AsyncExecutor(Executor):
             run.outcome = execution.judge(run, error or asyncio.CancelledError())
         self._done(run)
         self._fill()
+
+
+async def _start_coroutine(run: Run) -> Outcome:
+    """Call an `async def` function, unless the run is no longer wanted."""
+    is_recorded = not run.claim.tells_start or await _arecord_start(run)
+    return await call_coroutine(run) if is_recorded and _may_start(run) else HandedBack()
 
 
 async def call_coroutine(run: Run) -> Outcome:
@@ -419,53 +427,3 @@ async def _clean_up(run: Run) -> None:
     except BaseException:  # canceled again, or a connection does not close: the run has ended anyway
         function = run.claim.function
         log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
-
-
-class SignalThread:
-    """The thread that calls the receivers of signals and writes the control loop's log records.
-
-    Receivers and log handlers belong to the project and may be slow, so they must not run on the control loop.
-    """
-
-    #: With more waiting calls than this the worker claims nothing new, since receivers are slower than the functions.
-    FULL = 10_000
-
-    def __init__(self, fail: Fail) -> None:
-        self._waiting: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
-        self._context = contextvars.copy_context()
-        self._thread = start_thread("dhara-signals", self._serve, fail)
-
-    def submit(self, call: Callable[[], Any]) -> None:
-        self._waiting.put(call)
-
-    @property
-    def waiting(self) -> int:
-        return self._waiting.qsize()
-
-    @property
-    def is_full(self) -> bool:
-        return self.waiting > self.FULL
-
-    @property
-    def lives(self) -> bool:
-        return self._thread.is_alive()
-
-    def close(self, timeout: float) -> None:
-        """Wait until all calls are made, at most `timeout` seconds."""
-        self._waiting.put(None)
-        self._thread.join(timeout)
-
-    def _serve(self) -> None:
-        while (call := self._waiting.get()) is not None:
-            self._context.copy().run(self._call, call)
-            if self._waiting.empty():
-                self._call(lambda: isolation.after_run("a signal receiver"))
-        isolation.close_all()
-
-    def _call(self, call: Callable[[], Any]) -> None:
-        try:
-            isolation.before_run()
-            call()
-        except BaseException:
-            with suppress(BaseException):  # the cause may be a broken log handler
-                log_lines.ANNOUNCEMENT_FAILED.log_throttled("", exc_info=True)

@@ -17,8 +17,8 @@ from django_dhara.encoding.payload import clean_text
 
 #: The most frames of a stack, of which the innermost are kept, and the most bytes of its text.
 FRAMES, MOST_BYTES = 60, 20_000
-#: The module that calls functions.
-_CALLER = "django_dhara.run.execution"
+#: The module that calls functions, and its functions inside which code of the project runs.
+_CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
 #: Takes an answer, which is stored in `Command.answer`.
 Tell = Callable[[Any], None]
@@ -77,8 +77,10 @@ def as_traceback(frames: Frames) -> TracebackType | None:
 
 def _from_call(frames: Frames) -> Frames:
     """Remove the frames outside of the function's call: threads and loops, which are the same for every run."""
-    modules = [frame.f_globals.get("__name__") for frame, _ in frames]
-    return frames[modules.index(_CALLER) :] if _CALLER in modules else frames
+    for index, (frame, _) in enumerate(frames):
+        if frame.f_globals.get("__name__") == _CALLER and frame.f_code.co_name in _STEPS:
+            return frames[index:]
+    return frames
 
 
 def _inwards(frame: FrameType) -> Frames:

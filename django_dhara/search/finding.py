@@ -19,12 +19,13 @@ from django.db import connections
 from django.db.models import Q
 from django.utils import timezone
 
-from django_dhara.database.sql import TooSlow, time_limit, utc
+from django_dhara.database.sql import TooSlow, time_limit
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import conditions
 from django_dhara.search.language import PAYLOAD, Search
 from django_dhara.search.moments import readable
 from django_dhara.search.sources import GATHER, Source, source, time_of, uncovered
+from django_dhara.timing import utc
 
 #: The most rows to read for a page. Smaller windows are tried if a larger one takes too long, because of large
 #: payloads.

@@ -161,11 +161,11 @@ def _is_search(text: str) -> bool:
 
 
 class _Wrong(Exception):
-    """What is wrong with a word, and a suggestion."""
+    """What is wrong with a word, and a suggestion for a part of it."""
 
-    def __init__(self, message: str, instead: str = "") -> None:
+    def __init__(self, message: str, part: str = "", instead: str = "") -> None:
         super().__init__(message)
-        self.instead = instead
+        self.part, self.instead = part, instead
 
 
 class Field(NamedTuple):
@@ -199,13 +199,13 @@ def _check_text(value: Value) -> Value:
     return value
 
 
-def _check_choice(choices: tuple[str, ...]) -> Callable[[Value], Value]:
+def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Value]:
     def check(value: Value) -> Value:
         word = _check_text(value).text.lower()
         if word not in choices:
             message = _("There is no “%(word)s”; there are: %(choices)s.")
-            instead = meant(word) or "".join(get_close_matches(word, choices, 1))
-            raise _Wrong(message % {"word": value.text, "choices": ", ".join(choices)}, instead)
+            near = meant(word) or "".join(f"{field}:{near}" for near in get_close_matches(word, choices, 1))
+            raise _Wrong(message % {"word": value.text, "choices": ", ".join(choices)}, f"{field}:{value.text}", near)
         return Value(word)
 
     return check
@@ -217,7 +217,7 @@ def _check_number(value: Value) -> Value:
     low, dots, high = value.text.partition("..")
     if dots and int(low) > int(high):
         message = _("No number is in “%(given)s”: write the smaller one first, %(instead)s.")
-        raise _Wrong(message % {"given": value.text, "instead": f"{high}..{low}"}, f"{high}..{low}")
+        raise _Wrong(message % {"given": value.text, "instead": f"{high}..{low}"})
     return Value(value.text)
 
 
@@ -252,7 +252,7 @@ _WORD = Field(_check_text, "", "")
 
 FIELDS: Mapping[str, Field] = {
     "state": Field(
-        _check_choice(STATES),
+        _check_choice("state", STATES),
         "state:dead,canceled",
         gettext_lazy("pending, running, completed, dead or canceled"),
     ),
@@ -271,7 +271,7 @@ FIELDS: Mapping[str, Field] = {
     "attempts": Field(_check_number, "attempts:>2", gettext_lazy("as the list counts them")),
     "worker": Field(_check_text, "worker:box7", gettext_lazy("an id or its beginning, a name, a host, or host:pid")),
     "is": Field(
-        _check_choice(KINDS),
+        _check_choice("is", KINDS),
         "is:scheduled",
         gettext_lazy("ready, scheduled, retrying, suspect (a worker died with it), late (its lease ran out), stopping"),
     ),
@@ -330,20 +330,13 @@ def _words(text: str) -> Iterator[_Word]:
 def _term(word: _Word, problems: list[Problem]) -> Term | None:
     """Parse a word. If it is not valid, add a problem and return None."""
     negated = word.text.startswith("-")
-    rest = word.text[negated:]
     try:
-        name, colon, given = _split(rest)
+        name, colon, given = _split(word.text[negated:])
         values = _values(given, most=1 if name in _SINGLE else MAX_VALUES, is_list=bool(colon))
-        check = _field(name, given).check if colon else _check_word
-    except _Wrong as wrong:
-        instead = f"{'-' if negated else ''}{wrong.instead}" if wrong.instead else ""
-        problems.append(Problem(word.position, word.text, str(wrong), instead))
-        return None
-    try:
+        check = _field(name).check if colon else _check_word
         kept = tuple(check(value) for value in values)
     except _Wrong as wrong:
-        instead = wrong.instead if ":" in wrong.instead else f"{name}:{wrong.instead}"
-        instead = f"{'-' if negated else ''}{instead}" if wrong.instead and len(values) == 1 else ""
+        instead = word.text.replace(wrong.part, wrong.instead, 1) if wrong.instead else ""
         problems.append(Problem(word.position, word.text, str(wrong), instead))
         return None
     return Term(name or TEXT, tuple(dict.fromkeys(kept)), negated)
@@ -358,11 +351,11 @@ def _split(text: str) -> tuple[str, str, str]:
         name = match.group()
         return (name if name.startswith(PAYLOAD) else name.lower()), ":", text[match.end() + 1 :]
     if ":" in text and not text.startswith('"'):
-        raise _Wrong(_("What stands before a colon is no field. In quotes it is a word."), _quoted(text))
+        raise _Wrong(_("What stands before a colon is no field. In quotes it is a word."))
     return "", "", text
 
 
-def _field(name: str, given: str) -> Field:
+def _field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
             raise _Wrong(_("Nobody can search by arguments: this project redacts them, and an answer would tell."))
@@ -372,13 +365,9 @@ def _field(name: str, given: str) -> Field:
     near = get_close_matches(name, FIELDS, 1, 0.5)
     if near:
         message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": near[0]}
-        raise _Wrong(message, f"{near[0]}:{given}" if near[0] != _ANY_PAYLOAD else "")
+        raise _Wrong(message, name, near[0] if near[0] != _ANY_PAYLOAD else "")
     message = _("There is no field “%(name)s”; there are: %(fields)s. In quotes it is a word.")
-    raise _Wrong(message % {"name": name, "fields": ", ".join(FIELDS)}, _quoted(f"{name}:{given}"))
-
-
-def _quoted(text: str) -> str:
-    return str(Value(text, exact=True))
+    raise _Wrong(message % {"name": name, "fields": ", ".join(FIELDS)})
 
 
 def _values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, time, timedelta
 
 from django.utils import timezone
 
-from django_dhara.database.sql import utc
 from django_dhara.models import READABLE
+from django_dhara.timing import utc
 
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _AGO = re.compile(r"(?:\d{1,9}[smhdw])+")

@@ -5,6 +5,7 @@ rollup.py       minutes are merged into 15 minutes, and those into two hours
 histogram.py    histograms of times, and their percentiles
 past.py         what happened in a period
 present.py      waiting tasks, running tasks and workers now
+schedules.py    schedules and topics now, and the rules for what needs attention
 trouble.py      what needs attention, the worst first
 glance.py       all of these together
 

@@ -12,6 +12,7 @@ from django_dhara.database.sql import TooSlow
 from django_dhara.stats import past, present, trouble
 from django_dhara.stats.past import RANGES, History, Range
 from django_dhara.stats.present import Standing, Waiting, WorkerSeen
+from django_dhara.stats.schedules import Agenda, agenda
 from django_dhara.stats.trouble import Facts, Item
 
 _Part = TypeVar("_Part")
@@ -27,6 +28,7 @@ class Overview:
     standing: Standing | None = None
     waiting: list[Waiting] | None = None
     workers: list[WorkerSeen] | None = None
+    agenda: Agenda | None = None
     attention: list[Item] = field(default_factory=list)
     #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
     hides_sessions: bool = False
@@ -62,12 +64,14 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     found.standing = _part(found, "standing", lambda: present.standing(alias, backend))
     found.waiting = _part(found, "waiting", lambda: present.waiting(alias, backend))
     found.workers = _part(found, "workers", lambda: present.workers(alias, backend))
+    found.agenda = _part(found, "schedules", lambda: agenda(alias, backend))
     died = _part(found, "died", lambda: present.died(alias, backend, range_.seconds))
     holders = _part(found, "holders", lambda: present.holders(alias))
     found.hides_sessions = bool(_part(found, "holders", lambda: present.hides_sessions(alias)))
     shortest = range_ == RANGES["5m"]
     lately = found.past if shortest else _part(found, "lately", lambda: past.history(alias, backend, RANGES["5m"]))
-    facts = Facts(now, range_, found.past, found.standing, found.waiting, found.workers, died, holders, lately)
+    now_seen = (found.standing, found.waiting, found.workers)
+    facts = Facts(now, range_, found.past, *now_seen, died, holders, lately, found.agenda)
     found.attention = trouble.attention(facts)
     return found
 

@@ -85,7 +85,8 @@ class Waiting(NamedTuple):
 
 
 # It finds the pairs of queue and priority that have waiting tasks with one index lookup each, like a claim, and then
-# runs a few short queries for each. The ORM has no WITH RECURSIVE.
+# runs a few short queries for each. With `backend =` in the recursion, PostgreSQL would read the index from the first
+# lane on, each time. The ORM has no WITH RECURSIVE.
 _WAITING = f"""/* dhara:stats_waiting */
 WITH RECURSIVE lane AS (
     (SELECT backend, queue, priority, run_at FROM dhara_task
@@ -95,7 +96,7 @@ WITH RECURSIVE lane AS (
     SELECT following.* FROM lane CROSS JOIN LATERAL (
         SELECT backend, queue, priority, run_at FROM dhara_task
         WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
-          AND (%(backend)s::text IS NULL OR backend = %(backend)s)
+          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
         ORDER BY backend, queue, priority, run_at LIMIT 1) AS following
 ),
 first AS (

@@ -5,22 +5,24 @@ It uses only the data that `past` and `present` have read.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.humanize import capped, grouped, isolated, span
+from django_dhara.stats import schedules
 from django_dhara.stats.past import History, Range, Tally
 from django_dhara.stats.present import COUNT_LIMIT, DEPTH_LIMIT, Died, Holder, Standing, Waiting, WorkerSeen
 
 Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
-    "no_workers", "unserved", "behind", "paused", "failing", "dead", "late", "lost", "snapshot", "suspects", "retries"
-]
+    "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
+    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard",
+]  # fmt: skip
 
 #: A queue is behind if a task has been ready for this long.
 BEHIND_SECONDS = 60
@@ -63,12 +65,13 @@ class Facts:
     holders: Sequence[Holder] | None
     #: The last 5 minutes, which show whether a problem continues.
     lately: History | None
+    agenda: schedules.Agenda | None = None
 
 
 def attention(facts: Facts) -> list[Item]:
     """Return what needs attention, the worst first."""
     found: list[Item] = []
-    for look in (_queues, _failing, _failed, _dead, _gone, _snapshots, _suspects, _retries):
+    for look in (_queues, _failing, _failed, _dead, _schedules, _gone, _snapshots, _suspects, _retries, _unheard):
         items = sorted(look(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
         found.extend(_few(items))
     return sorted(found, key=lambda item: _LEVELS.index(item.level))
@@ -99,7 +102,9 @@ def _without_workers(facts: Facts) -> dict[str, Item]:
     found: dict[str, Item] = {}
     if facts.workers is None or facts.waiting is None:
         return found
-    for backend in {queue.backend for queue in facts.waiting} - {w.backend for w in facts.workers if _lives(w)}:
+    for backend in {queue.backend for queue in facts.waiting} - {
+        w.backend for w in facts.workers if w.status == "alive"
+    }:
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready = sum(queue.ready for queue in queues)
@@ -310,12 +315,80 @@ def _retries(facts: Facts) -> Iterator[Item]:
         yield Item("retries", "notice", told, None, number=number)
 
 
+def _schedules(facts: Facts) -> Iterator[Item]:
+    served = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
+    for seen in facts.agenda.troubled if facts.agenda else ():
+        if seen.reason != "late" or facts.workers is not None:
+            yield of_schedules(seen, served)
+
+
+def of_schedules(seen: schedules.Troubled, served: Collection[str]) -> Item:
+    """The item for schedules that need attention.
+
+    Args:
+        served: the backends that have a worker.
+    """
+    is_late = seen.reason == "late"
+    remedy = _REMEDIES[schedules.cause(seen, served) if is_late else seen.reason]()
+    told = f"{_SCHEDULES[seen.reason](seen.number)} {remedy}" % {
+        "name": isolated(seen.name),
+        "function": isolated(seen.function),
+        "number": grouped(seen.number),
+        "skipped": grouped(seen.skipped),
+    }
+    kind: Any = f"schedule_{seen.reason}"
+    level: Level = "harm" if is_late else "warning"
+    return Item(kind, level, told, seen.since, seen.backend, function=seen.function, number=seen.number)
+
+
+_SCHEDULES: dict[str, Callable[[int], str]] = {
+    "late": lambda number: ngettext(
+        "Schedule %(name)s is late.",
+        "%(number)s schedules of %(function)s are late, such as %(name)s.",
+        number,
+    ),
+    "skipping": lambda number: ngettext(
+        "Schedule %(name)s skipped %(skipped)s slots in a row: its last task has not ended.",
+        "%(number)s schedules of %(function)s, such as %(name)s, skipped up to %(skipped)s slots in a row, since their "
+        "last tasks have not ended.",
+        number,
+    ),
+    "dead": lambda number: ngettext(
+        "The last tasks of schedule %(name)s are dead.",
+        "The last tasks of %(number)s schedules of %(function)s, such as %(name)s, are dead.",
+        number,
+    ),
+}
+_REMEDIES: dict[str, Callable[[], str]] = {
+    "no_worker": lambda: _("No worker is alive: start one."),
+    "no_function": lambda: _("This code does not have %(function)s: deploy it, or remove the schedule."),
+    "workers": lambda: _("Workers are alive: see in their logs whether they have %(function)s."),
+    "skipping": lambda: _("See what it waits for, or leave more time."),
+    "dead": lambda: _("Fix the cause, and retry them."),
+}
+
+
+def _unheard(facts: Facts) -> Iterator[Item]:
+    for seen in facts.agenda.unheard if facts.agenda else ():
+        told = _("Nobody subscribes to %(topic)s. Add a subscriber, or stop publishing it.")
+        yield Item("unheard", "notice", told % {"topic": isolated(seen.topic)}, seen.published_at, seen.backend)
+
+
 _MORE: dict[Kind, Callable[[int], str]] = {
     "no_workers": lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
     "unserved": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "behind": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "paused": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "failing": lambda more: ngettext("%s more function is failing.", "%s more functions are failing.", more),
+    **dict.fromkeys(
+        ("schedule_late", "schedule_skipping", "schedule_dead"),
+        lambda more: ngettext(
+            "%s more function has schedules that need attention.",
+            "%s more functions have schedules that need attention.",
+            more,
+        ),
+    ),
+    "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
     "snapshot": lambda more: ngettext("%s more holds an old snapshot.", "%s more hold old snapshots.", more),
 }
 
@@ -328,10 +401,6 @@ def in_words(range_: Range) -> str:
         "24h": _("the last 24 hours"),
         "7d": _("the last 7 days"),
     }[range_.name]
-
-
-def _lives(worker: WorkerSeen) -> bool:
-    return worker.status == "alive"
 
 
 def _depth(queue: Waiting) -> str:

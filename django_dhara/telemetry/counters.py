@@ -97,6 +97,8 @@ _NUMBERS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
 #: Tasks whose enqueue was committed.
 ENQUEUED = Counts("backend", "queue", "function")
+#: Events that were published; `heard`: whether anybody subscribes to the topic.
+PUBLISHED = Counts("backend", "topic", "heard")
 #: Tasks that the reaper of this process rescued.
 RESCUED = Counts("backend", "queue")
 #: Runs that lost their lease.

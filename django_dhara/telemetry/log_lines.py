@@ -330,6 +330,10 @@ MIGRATIONS_MISSING = _of_workers(
 STATEMENT_BUSY = _of_workers("statement.busy", INFO, "Worker %(worker)s tries again: %(reason)s")
 STATEMENT_FAILED = _of_workers("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
 SERVICE_WAITS = _of_workers("service.waits", WARNING, "%(service)s tries again: %(reason)s")
+SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "A schedule of the code is not written: %(reason)s")
+SCHEDULE_BROKEN = _of_workers(
+    "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and is tried again in an hour: %(reason)s"
+)
 LISTEN_WAITS = _of_workers("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
 LISTEN_LOST = _of_workers("listen.lost", WARNING, "The listening session was lost and is opened again: %(reason)s")
 LISTEN_DEAF = _of_workers(
@@ -350,6 +354,9 @@ API_BULK_BEGUN = Event(
 API_BULK_STOPPED = Event("api.bulk_stopped", INFO, "%(caller)s: stopped bulk change %(change_id)s by the API", _api)
 API_QUEUE_CHANGED = Event(
     "api.queue_changed", INFO, "%(caller)s: %(verb)s queue %(queue)s by the API", _api, ("backend",)
+)
+API_SCHEDULE_CHANGED = Event(
+    "api.schedule_changed", INFO, "%(caller)s: %(verb)s schedule %(schedule)s by the API", _api, ("backend",)
 )
 API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API answers 503: %(reason)s", _api)
 API_TOKENS_UNCOUNTED = Event(

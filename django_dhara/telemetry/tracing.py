@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
-from django_dhara.encoding.payload import TRACE_KEY
+from django_dhara.encoding.payload import OWN_KEYS, TRACE_KEY
 from django_dhara.states import Outcome
 from django_dhara.telemetry import log_lines
 
@@ -94,7 +94,7 @@ def carried(metadata: str | None) -> dict[str, str]:
 
 
 def without_carrier(metadata: Any) -> Any:
-    """A task's metadata without the tracer's data."""
-    if not isinstance(metadata, dict) or TRACE_KEY not in metadata:
+    """A task's metadata as its caller gave it, without what tracers and schedules have added."""
+    if not isinstance(metadata, dict) or OWN_KEYS.keys().isdisjoint(metadata):
         return metadata
-    return {name: value for name, value in metadata.items() if name != TRACE_KEY} or None
+    return {name: value for name, value in metadata.items() if name not in OWN_KEYS} or None

@@ -10,8 +10,8 @@ from django import template
 register = template.Library()
 
 
-#: The order of the lists: tasks first, then queues, then workers.
-_ORDER = ("Task", "DeadLetter", "Queue", "Worker", "BulkChange", "Token")
+#: The order of the lists: tasks, what starts them, and who runs them.
+_ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Worker", "BulkChange", "Token")
 
 
 @register.filter

@@ -10,8 +10,9 @@
             self.assertEqual(result.status, "SUCCESSFUL")
 
 `run_all` and `run_one` run the tasks of the real backend inside the test's transaction; `drain` lists the differences
-to a worker. For tests without the queue, `InlineBackend` runs each call at its enqueue, and `ManualBackend` keeps calls
-in memory. Importing this package imports no models.
+to a worker. `fire` and `fire_all` enqueue the tasks of schedules without waiting, and `assert_published` is for events.
+For tests without the queue, `InlineBackend` runs each call at its enqueue, and `ManualBackend` keeps calls in memory.
+Importing this package imports no models.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from django_dhara.testing.asserts import assert_enqueued, assert_not_enqueued, enqueued
     from django_dhara.testing.backends import InlineBackend, ManualBackend
     from django_dhara.testing.drain import arun_all, run_all, run_one
+    from django_dhara.testing.events import assert_not_published, assert_published, published
+    from django_dhara.testing.schedules import assert_scheduled, fire, fire_all
 
 __all__ = [
     "InlineBackend",
@@ -30,7 +33,13 @@ __all__ = [
     "arun_all",
     "assert_enqueued",
     "assert_not_enqueued",
+    "assert_not_published",
+    "assert_published",
+    "assert_scheduled",
     "enqueued",
+    "fire",
+    "fire_all",
+    "published",
     "run_all",
     "run_one",
 ]
@@ -39,6 +48,8 @@ _HOMES = {
     "asserts": ("assert_enqueued", "assert_not_enqueued", "enqueued"),
     "backends": ("InlineBackend", "ManualBackend"),
     "drain": ("arun_all", "run_all", "run_one"),
+    "events": ("assert_not_published", "assert_published", "published"),
+    "schedules": ("assert_scheduled", "fire", "fire_all"),
 }
 
 

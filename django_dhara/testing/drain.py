@@ -57,6 +57,9 @@ class Store(Protocol):
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         """running -> the state after `outcome`. Returns None if the run no longer owns the task."""
 
+    def follow(self, run: Run) -> None:
+        """Enqueue what follows from the end of a task, unless `settle` does it."""
+
     def execute(self, run: Run) -> Outcome:
         """Run a plain function to its end."""
 
@@ -209,6 +212,7 @@ class Drain:
             with Shield("a signal receiver") as shield:
                 contextvars.copy_context().run(call)
                 shield.call_hooks()
+        self._store.follow(run)
         if run.exception is not None and _is_for_the_test(run.exception):
             raise run.exception
 

@@ -13,7 +13,8 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_dhara import results
-from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist
+from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
+from django_dhara.signals import current_task
 from django_dhara.states import FINAL, Completed, Discarded, Failed, Outcome, State, TimedOut
 from django_dhara.tasks import MAX_DELAY
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
     from django_dhara.run.execution import Run
     from django_dhara.tasks import Task
+    from django_dhara.unique import Unique
 
 
 @dataclass(slots=True)
@@ -35,6 +37,7 @@ class Entry:
     kwargs: dict[str, Any]
     payload_hash: bytes | None
     run_at: datetime
+    twin_key: bytes | None = None
     state: State = State.PENDING
     worker: UUID | None = None
     finished_at: datetime | None = None
@@ -100,6 +103,14 @@ class Memory:
         found = (entry for entry in self.entries if (entry.claim.function, entry.claim.idempotency_key) == wanted)
         return next(found, None)
 
+    def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
+        """The task that stands for another unique call with this key."""
+        for entry in self.entries:
+            has_let_go = entry.claim.lease and unique.until == "started"
+            if entry.twin_key == key and entry.state not in FINAL and not has_let_go and entry.id != current_task.get():
+                return entry
+        return None
+
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         now = timezone.now()
         ready = [entry for entry in self._pending(unknown) if entry.run_at <= now]
@@ -112,6 +123,12 @@ class Memory:
             return None
         _end(entry, outcome)
         return entry.state
+
+    def follow(self, run: Run) -> None:
+        entry = self.find(run.claim.id)
+        if entry.state in FINAL:
+            backend: Any = task_backends[entry.backend]
+            backend.follow(entry)
 
     def execute(self, run: Run) -> Outcome:
         """Run a plain function. An atomic one gets a real transaction, but the task is not settled in it."""

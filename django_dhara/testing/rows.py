@@ -57,6 +57,9 @@ class Rows:
         [settled] = lifecycle.settle(self._execute, run.worker, [ending], max_interrupted=most)
         return settled.state
 
+    def follow(self, run: Run) -> None:
+        """`lifecycle.settle` has done it."""
+
     def execute(self, run: Run) -> Outcome:
         return execution.execute(run)
 

@@ -4,7 +4,7 @@
     held_runs.py       the runs that the worker holds
     claiming.py        claims, even if a row cannot be read
     claim_scope.py     which part of the queue a claim scans
-    prefetch.py        how many tasks to claim
+    prefetch.py        how many tasks to claim; unknown_functions.py whose tasks are left to other workers
     leases.py          renews the leases and writes the heartbeat
     lease_backup.py    renews the leases while a function blocks the interpreter
     settling.py        writes outcomes; settle_thread.py does so on a second session under load
@@ -17,7 +17,9 @@
     summary.py         statistics and the summary in the log; log_queue.py passes log records to the signal thread
     heartbeat_file.py  a second heartbeat, as a file for probes; health.py has the checks of dhara_health
     burst.py           when a burst is over
+    drain.py           how the worker stops
     maintenance.py     the reaper and the pruner
+    scheduler.py       starts the tasks of schedules
 
 Functions run in the executors of `django_dhara.run`.
 """

@@ -18,7 +18,8 @@ from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, stacks
 from django_dhara.run.execution import Reporter, Run
-from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, SignalThread, ThreadExecutor
+from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, ThreadExecutor
+from django_dhara.run.signal_thread import SignalThread
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import Task
@@ -26,6 +27,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
 from django_dhara.worker.lease_backup import LeaseBackup
 from django_dhara.worker.prefetch import Demand, KindShare, Load, Prefetch
+from django_dhara.worker.unknown_functions import UnknownFunctions
 from django_dhara.worker.waker import Waker
 
 if TYPE_CHECKING:
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
 
 #: Tasks that no thread has started after this many seconds return to the queue: another worker may be idle.
 STALE_SECONDS = 0.25
-#: How long tasks are not claimed whose function cannot be imported here.
-UNKNOWN_SECONDS = 60.0
 #: With this many outcomes that the database has not accepted yet, nothing more is claimed.
 MOST_ENDINGS = 2000
 
@@ -71,7 +71,7 @@ class HeldRuns:
         self._suspects: set[Run] = set()
         self._abandoned: set[Run] = set()
         self._suspended: list[Run] = []
-        self._unknown: dict[str, float] = {}
+        self._unknown = UnknownFunctions()
         self._reported_blocked: set[Run] = set()
         self._reported_full = False
         #: An overdue function blocks the event loop, so that no other `async def` function can run here.
@@ -178,24 +178,14 @@ class HeldRuns:
         """What to claim now. If only one kind of function has room, the other kind is left out."""
         plain = self._prefetch.room(len(self._open) - len(self._open_async)) if self._plain.is_ready else 0
         coroutines = self._async_prefetch.room(len(self._open_async))
-        left_out, kinds = self._unknown_paths(), {"plain", "async", "suspect"}
-        if not registry.async_paths:
-            limit = plain
-            kinds.remove("async")
-        elif not registry.plain_paths or not plain:
-            limit, left_out = coroutines, [*left_out, *registry.plain_paths]
-            kinds.remove("plain")
-        elif not coroutines:
-            limit, left_out = plain, [*left_out, *registry.async_paths]
-            kinds.remove("async")
-        else:
-            limit = self._kind_share.fitting(plain, coroutines)
+        limit, no_room, kinds = self._kind_share.choose(plain, coroutines)
         if self._signal_thread.is_full or len(self.endings) >= MOST_ENDINGS:
             limit = 0
-        if self._suspects:
-            kinds.remove("suspect")
-        suspects = int("suspect" in kinds)
-        return Demand(limit if at_most is None else min(limit, at_most), suspects, left_out, frozenset(kinds))
+        if at_most is not None:
+            limit = min(limit, at_most)
+        if not self._suspects:
+            kinds |= {"suspect"}
+        return Demand(limit, int(not self._suspects), [*self._unknown.paths(), *no_room], kinds)
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has room."""
@@ -243,13 +233,6 @@ class HeldRuns:
     def _take_back(self) -> list[Run]:
         return [*self._plain.take_back(), *self._loop.take_back(), *self._suspect_process.take_back()]
 
-    def _unknown_paths(self) -> list[str]:
-        if not self._unknown:
-            return []
-        now = monotonic()
-        self._unknown = {path: until for path, until in self._unknown.items() if until > now}
-        return list(self._unknown)
-
     # ------------------------------------------------------------------------------------------------ ending
 
     def _on_ended(self, run: Run) -> None:
@@ -285,7 +268,7 @@ class HeldRuns:
             (self._async_prefetch if run in self._open_async else self._prefetch).ended(run.seconds)
         self._close_run(run)
         if run.unknown:
-            self._remember_unknown(run)
+            self._unknown.add(run.claim.function, self._raised[run].exception)
         seconds = None if isinstance(outcome, HandedBack) else run.seconds
         self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
 
@@ -294,13 +277,6 @@ class HeldRuns:
         self._open_async.discard(run)
         self._isolated.discard(run)
         self._reported_blocked.discard(run)
-
-    def _remember_unknown(self, run: Run) -> None:
-        path = run.claim.function
-        if path not in self._unknown:
-            reason = self._raised[run].exception
-            log_lines.FUNCTION_UNKNOWN.log(function=path, reason=reason, seconds=UNKNOWN_SECONDS)
-        self._unknown[path] = monotonic() + UNKNOWN_SECONDS
 
     def forget(self, run: Run) -> Ending:
         """Drop a run that the database has settled or refused; returns its ending."""

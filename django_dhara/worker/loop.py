@@ -31,6 +31,7 @@ from django_dhara.worker.burst import PATIENCE_SECONDS as BURST_PATIENCE_SECONDS
 from django_dhara.worker.claim_scope import ClaimScope
 from django_dhara.worker.claiming import Claiming
 from django_dhara.worker.commands import Commands
+from django_dhara.worker.drain import FAREWELL_SECONDS, Drain
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.held_runs import HeldRuns
 from django_dhara.worker.leases import Leases
@@ -48,8 +49,6 @@ if TYPE_CHECKING:
 
 #: Pause after a claim that the database refused.
 BROKEN_SECONDS = 1.0
-#: For the last statements after the drain.
-FAREWELL_SECONDS = 4.0
 #: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
 COMMAND_SECONDS = 0.8
 #: How often runs are checked: for timeouts, blocked event loops, and tasks that wait too long here.
@@ -88,6 +87,7 @@ class Worker:
         self.exit_code = 0
 
         self._tasks_left = max_tasks
+        self._drain = Drain(self.presence, options.drain_seconds)
         self._session, settle_session = (
             Session(options.database, f"dhara {what} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
             for what in ("worker", "settle")
@@ -113,8 +113,6 @@ class Worker:
         self._claim_scope, self._claiming = ClaimScope(), Claiming(self.id, wanted, options)
         self._burst = Burst(options, wanted, self._held, self._claim_scope, self.fail) if burst else None
         self._rechecks_left, self._paused_until = 0, 0.0
-        self._is_stopping, self._draining_is_written, self._signals = False, False, 0
-        self._drain_ends: float | None = None
 
     # ---------------------------------------------------------------------------------------------------------- running
 
@@ -149,7 +147,7 @@ class Worker:
     def stop(self) -> None:
         """Start the drain: claim nothing more, let functions finish, then exit. From any thread; a second call changes
         nothing."""
-        self._is_stopping = True
+        self._drain.is_wanted = True
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
         self._waker.ring()
@@ -157,7 +155,7 @@ class Worker:
     def on_signal(self) -> None:
         """Stop; at the second signal interrupt the running functions at once. A drain command does not count as a
         signal."""
-        self._signals += 1
+        self._drain.signals += 1
         self.stop()
 
     def fail(self, reason: str) -> None:
@@ -171,7 +169,7 @@ class Worker:
         self.pulse.beat()
         self._held.gather()
         self._check()
-        self._follow_stop()
+        self._drain.follow(self._held)
         try:
             self._attempt(self._settler.take_in)
             if self._connector.is_there():
@@ -185,7 +183,7 @@ class Worker:
             or self._settler.has_news
             or (self._commands.has_news and self._session.is_open)
             or (self._reports.is_urgent and self._session.is_open)
-            or (self._is_stopping and self._drain_ends is None)
+            or self._drain.is_due
         )
 
     def _run_due_statements(self) -> None:
@@ -226,7 +224,7 @@ class Worker:
             return min([self._connector.due_at, *due])
         due.append(self._leases.due_at)
         if self._held.endings:
-            due.append(self._settler.due_at(at_once=self._is_stopping))
+            due.append(self._settler.due_at(at_once=self._drain.is_wanted))
         if self._leases.is_late:
             return min(due)
         if self._may_claim_more():
@@ -244,7 +242,7 @@ class Worker:
             return
         self._claim_at = monotonic() + BUSY_SECONDS
         sent_at = monotonic()
-        demand = self._held.demand(0 if self._is_stopping else self._tasks_left)
+        demand = self._held.demand(0 if self._drain.is_wanted else self._tasks_left)
         if rests := self._claim_scope.rests(demand):
             demand = demand._replace(limit=0)
         claimed = self._claiming.claim(self._session.execute, demand, self._claim_scope.look())
@@ -275,7 +273,7 @@ class Worker:
 
     @property
     def _is_claiming(self) -> bool:
-        return not self._is_stopping and self._tasks_left != 0
+        return not self._drain.is_wanted and self._tasks_left != 0
 
     def _next_poll(self, due_in: float | None) -> float:
         """When to claim next: soon after a wake-up, when the next task is due, or at the latest after the poll
@@ -291,7 +289,7 @@ class Worker:
         return monotonic() + pause
 
     def _settle(self) -> None:
-        self._settler.settle(self._session.execute, at_once=self._is_stopping)
+        self._settler.settle(self._session.execute, at_once=self._drain.is_wanted)
 
     # ------------------------------------------------------------------------------------------------- other statements
 
@@ -367,7 +365,7 @@ class Worker:
             load=self._held.load(),
             silent_seconds=max(monotonic() - self.pulse.turned_at, 0.0),
             has_database=self._session.is_open,
-            is_draining=self._is_stopping,
+            is_draining=self._drain.is_wanted,
         )
 
     def rescued(self, rescued: list[Rescued]) -> None:
@@ -379,36 +377,23 @@ class Worker:
         self._held.tell(*announcements.of_rescued(type(self.backend), self.options.database, rescued))
         self._claim_at, self._claim_scope.found_none_of = 0.0, frozenset()
 
+    def run_aside(self, *calls: Callable[[], None]) -> None:
+        """Run calls of the project's code on the signal thread."""
+        self._held.tell(*calls)
+
     def _write_stats(self) -> None:
         self._summary.write(self._session.execute)
 
     # ------------------------------------------------------------------------------------------------- stopping
 
-    def _follow_stop(self) -> None:
-        if self._is_stopping and self._drain_ends is None:
-            seconds = self.options.drain_seconds
-            log_lines.WORKER_DRAINS.log(worker=self.presence.name, running=self._held.running, seconds=seconds)
-            self._drain_ends = monotonic() + seconds
-            self._held.drain()
-        if self._drain_ends is not None and self._held.is_busy and self._drain_is_over:
-            log_lines.WORKER_RELEASES.log(worker=self.presence.name, running=self._held.running)
-            self._held.release()
-
     def _write_draining(self) -> None:
-        if self._drain_ends is not None and not self._draining_is_written:
-            self._draining_is_written = True
-            self.presence.draining(self._session.execute)
-
-    @property
-    def _drain_is_over(self) -> bool:
-        return self._signals > 1 or (self._drain_ends is not None and monotonic() >= self._drain_ends)
+        self._drain.write(self._session.execute)
 
     def _is_done(self) -> bool:
         if self._held.is_busy or self._held.has_news:
             return False
-        if self._is_stopping:
-            gives_up = self._drain_ends is not None and monotonic() > self._drain_ends + FAREWELL_SECONDS
-            return self._drain_ends is not None and (not self._held.endings or gives_up)
+        if self._drain.is_wanted:
+            return self._drain.may_leave(self._held)
         is_idle = not self._held.endings and self._connector.is_registered
         return is_idle and (self._tasks_left == 0 or (self._burst is not None and self._burst.is_over))
 
@@ -450,6 +435,6 @@ class Worker:
             self._waker.wait(until - monotonic(), None, lambda: not self._held.endings or self._settler.has_news)
         self._recorder.flush(self._session.execute)
         self.presence.stopped(self._session.execute)
-        if self._signals < 2:
+        if self._drain.signals < 2:
             for service in self.services:
                 service.finish(self._session.execute)

@@ -151,7 +151,13 @@ class Pruner:
             partial(prune, alias=alias, backend=backend, options=options, state=state, seconds=seconds)
             for state, seconds in retention(options)
         ]
-        self._jobs += [stats.roll_up, prune_records, partial(prune_bulk_changes, options=options)]
+        self._jobs += [
+            stats.roll_up,
+            prune_records,
+            partial(prune_bulk_changes, options=options),
+            prune_events,
+            prune_keys,
+        ]
         #: Work that this process has not finished once. A burst may end before any of it is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
@@ -296,3 +302,32 @@ def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     longest = max(seconds for _state, seconds in retention(options))
     [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": longest, "limit": Pruner.BATCH})
     return int(count)
+
+
+_PRUNE_BY_TIME = """/* dhara:prune_{table} */
+WITH gone AS (
+    DELETE FROM {table} WHERE {key} = ANY (ARRAY(
+        SELECT {key} FROM {table} WHERE {time} < statement_timestamp()
+        ORDER BY {time} LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+    RETURNING 1
+)
+SELECT count(*) FROM gone
+"""
+
+
+def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
+    [[exists]] = execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})
+    if not exists:  # its migration is not applied yet
+        return 0
+    [[count]] = execute(_PRUNE_BY_TIME.format(table=table, key=key, time=time), {"limit": Pruner.BATCH})
+    return int(count)
+
+
+def prune_events(execute: Execute) -> int:
+    """Delete one batch of events that are not kept any longer; returns how many."""
+    return _prune_by_time(execute, "dhara_event", "id", "kept_until")
+
+
+def prune_keys(execute: Execute) -> int:
+    """Delete one batch of keys whose tasks should long have started; returns how many."""
+    return _prune_by_time(execute, "dhara_unique", "key", "expires_at")

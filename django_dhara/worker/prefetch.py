@@ -3,7 +3,10 @@ they are short."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
+
+from django_dhara import registry
 
 #: Prefetched tasks should start within this many seconds. More would only keep them from other workers.
 AHEAD_SECONDS = 0.05
@@ -96,6 +99,17 @@ class KindShare:
         if total:
             share = coroutines / total
             self._share = share if self._share is None else (self._share + share) / 2
+
+    def choose(self, plain: int, coroutines: int) -> tuple[int, Collection[str], frozenset[str]]:
+        """How many to claim if there is room for this many of each kind, which functions to leave out, and the kinds
+        that remain. If only one kind has room, the other is left out."""
+        if not registry.async_paths:
+            return plain, (), frozenset({"plain"})
+        if not registry.plain_paths or not plain:
+            return coroutines, registry.plain_paths, frozenset({"async"})
+        if not coroutines:
+            return plain, registry.async_paths, frozenset({"plain"})
+        return self.fitting(plain, coroutines), (), frozenset({"plain", "async"})
 
     def fitting(self, plain: int, coroutines: int) -> int:
         """How many to claim if there is room for this many of each kind."""

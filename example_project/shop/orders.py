@@ -2,8 +2,8 @@
 
 from django.db import transaction
 
+from django_dhara import publish
 from example_project.shop.models import Order, Product
-from example_project.shop.tasks import restock, send_receipt
 
 #: An order of so many pieces leaves a gap on the shelf.
 LARGE = 3
@@ -14,16 +14,14 @@ class PaymentDeclined(Exception):
 
 
 def place(product: Product, quantity: int, customer: str, *, card_works: bool = True) -> Order:
-    """Save an order and enqueue what follows from it: all of it is there afterwards, or nothing.
+    """Save an order and tell the subscribers in `tasks.py`: all of it is there afterwards, or nothing.
 
     Raises:
-        PaymentDeclined: the order and its tasks are rolled back together.
+        PaymentDeclined: the order and the subscribers' tasks are rolled back together.
     """
     with transaction.atomic():
         order = Order.objects.create(product=product, quantity=quantity, customer=customer)
-        send_receipt.using(idempotency_key=f"receipt-{order.pk}").enqueue(order.pk)
-        if quantity >= LARGE:  # one event, two consumers: each is a task of its own, with a key of its own
-            restock.using(idempotency_key=f"restock-{order.pk}").enqueue(product.pk, quantity)
+        publish("order.placed", order_id=order.pk)
         _charge(card_works)
     return order
 

@@ -1,15 +1,16 @@
-"""What the shop does after an order, outside the request."""
+"""What the shop does outside the request: after each order, and each night."""
 
 import random
 import time
 
 from django.db import transaction
-from django.db.models import F
+from django.db.models import F, Sum
 
-from django_dhara import Snooze, task
+from django_dhara import Snooze, cron, on, task
 from django_dhara.errors import TaskCanceled
 from django_dhara.retry import constant, exponential
-from example_project.shop.models import Product, Receipt
+from example_project.shop.models import Order, Product, Receipt
+from example_project.shop.orders import LARGE
 
 QUEUE = "shop"
 
@@ -26,6 +27,7 @@ class SupplierClosed(Exception):
     """Nobody is there."""
 
 
+@on("order.placed")
 @task(queue_name=QUEUE, takes_context=True, backoff=exponential(base=0.4, cap=2))
 def send_receipt(context, order_id):
     """Mail the receipt of an order, and keep a copy.
@@ -44,15 +46,40 @@ def send_receipt(context, order_id):
     _talk_to_mail_server()
 
 
+@on("order.placed")
 @task(queue_name=QUEUE, atomic=True)
-def restock(product_id, pieces):
-    """Note that `pieces` more of a product were ordered from the supplier.
+def restock(order_id):
+    """After a large order, note that as many pieces were ordered from the supplier.
 
     Adding is not idempotent: run twice, it is wrong. With `atomic=True` what it writes and the fact that the task is
     done are one transaction, so it happens exactly once, whatever is killed in between.
     """
-    time.sleep(random.uniform(0.02, 0.08))
-    Product.objects.filter(pk=product_id).update(reordered=F("reordered") + pieces)
+    order = Order.objects.get(pk=order_id)
+    if order.quantity >= LARGE:
+        time.sleep(random.uniform(0.02, 0.08))
+        Product.objects.filter(pk=order.product_id).update(reordered=F("reordered") + order.quantity)
+
+
+@on("order.placed")
+@task(queue_name=QUEUE)
+def pack(order_id):
+    """Tell the warehouse what to pack. The admin shows it as the task's result."""
+    order = Order.objects.select_related("product").get(pk=order_id)
+    return f"{order.quantity} x {order.product}, for {order.customer}"
+
+
+@task(queue_name=QUEUE, takes_context=True, schedule=cron("0 2 * * *"))
+def report_sales(context):
+    """Add up the orders since the last report.
+
+    Each report begins where the last one ended, so an order is in one of them, even if a night was left out. An order
+    that is placed before the slot and committed after it would be missed: docs/schedules.md has the remedy.
+    """
+    placed = Order.objects.filter(placed_at__lt=context.slot)
+    if context.previous_slot is not None:
+        placed = placed.filter(placed_at__gte=context.previous_slot)
+    sums = placed.aggregate(total=Sum(F("quantity") * F("product__price"), default=0))
+    return {"orders": placed.count(), "total": float(sums["total"])}
 
 
 @task(queue_name=QUEUE, takes_context=True, max_attempts=UNANSWERED, backoff=constant(1))

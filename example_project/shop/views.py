@@ -21,10 +21,11 @@ def front(request):
         _order(request)
         return redirect("front")
     newest = list(Order.objects.select_related("product").order_by("-id")[:SHOWN])
-    keys = {f"receipt-{order.pk}": order for order in newest}
-    receipts = Task.objects.filter(function=send_receipt.module_path, idempotency_key__in=keys)
-    by_order = {keys[task.idempotency_key]: task for task in receipts}
-    rows = [(order, by_order.get(order)) for order in newest]
+    receipts = Task.objects.filter(
+        function=send_receipt.module_path, payload__kwargs__order_id__in=[order.pk for order in newest]
+    )
+    by_order = {task.payload["kwargs"]["order_id"]: task for task in receipts}
+    rows = [(order, by_order.get(order.pk)) for order in newest]
     return render(request, "shop/front.html", {"rows": rows, "products": Product.objects.order_by("name")})
 
 

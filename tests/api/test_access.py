@@ -15,13 +15,14 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import get_resolver
 from django.views.debug import ExceptionReporter
 
-from django_dhara import pause, search
+from django_dhara import every, pause, schedules, search
 from django_dhara.access import tokens
 from django_dhara.api.openapi import document, operations
 from django_dhara.models import Token
 from django_dhara.operate import bulk
 from django_dhara.states import State
 from tests.api.conftest import BASE, Api, a_secret, a_session, problem, rows
+from tests.app.tasks import add
 from tests.rows import a_task
 
 pytestmark = pytest.mark.fast
@@ -41,6 +42,16 @@ CALLS = {
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
     "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
     "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
+    "list_schedules": ("GET", "/schedules", None, "read", ["view_schedule"]),
+    "get_schedule": ("GET", "/schedules/report", None, "read", ["view_schedule"]),
+    "set_schedule": ("PUT", "/schedules/new", {**NEW, "every": 60}, "enqueue", ["add_schedule", "change_schedule"]),
+    "remove_schedule": ("DELETE", "/schedules/report", None, "operate", ["delete_schedule"]),
+    "pause_schedule": ("POST", "/schedules/report/pause", None, "operate", ["pause_schedule"]),
+    "resume_schedule": ("POST", "/schedules/paused/resume", None, "operate", ["pause_schedule"]),
+    "run_schedule": ("POST", "/schedules/report/run", None, "operate", ["run_schedule"]),
+    "publish_event": ("POST", "/events", {"topic": "test.nobody"}, "enqueue", ["add_event"]),
+    "list_topics": ("GET", "/topics", None, "read", ["view_event"]),
+    "list_events": ("GET", "/events?topic=test.nobody", None, "read", ["view_event"]),
     "list_queues": ("GET", "/queues", None, "read", ["view_queue"]),
     "pause_queue": ("POST", "/queues/mail/pause", None, "operate", ["pause_queue"]),
     "resume_queue": ("POST", "/queues/paused/resume", None, "operate", ["pause_queue"]),
@@ -56,6 +67,9 @@ WRITES = [name for name, (method, *_) in CALLS.items() if method != "GET"]
 def scene(db):
     """Something that every call can find."""
     pause("paused")
+    for name in ("report", "paused"):
+        schedules.set(name, every(hours=1), add.bind(1))
+    schedules.pause("paused")
     pending, dead = a_task(), a_task(State.DEAD)
     change = bulk.create("default", "cancel", search.parse("state:pending"))
     return {"pending": pending.id, "dead": dead.id, "change": change.pk}
@@ -295,6 +309,10 @@ LOGGED = {
     "stop_change": ("api.bulk_stopped", {"change_id": "change"}),
     "pause_queue": ("api.queue_changed", {"verb": "pause", "queue": "mail"}),
     "resume_queue": ("api.queue_changed", {"verb": "resume", "queue": "paused"}),
+    "pause_schedule": ("api.schedule_changed", {"verb": "pause", "schedule": "report"}),
+    "resume_schedule": ("api.schedule_changed", {"verb": "resume", "schedule": "paused"}),
+    "run_schedule": ("api.schedule_changed", {"verb": "run", "schedule": "report"}),
+    "remove_schedule": ("api.schedule_changed", {"verb": "remove", "schedule": "report"}),
 }
 
 

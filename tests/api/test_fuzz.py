@@ -78,6 +78,7 @@ def path_of(name):
     return CALLS[name][1].format(pending=found.get("PENDING"), dead=found.get("DEAD"), change=change)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", CALLS)
 @fuzzed
 @given(

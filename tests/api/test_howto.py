@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from django_dhara import topics
 from django_dhara.models import Task
 from example_project.shop import tasks as shop
 from tests.api.conftest import BASE, a_secret
@@ -31,7 +32,8 @@ def agrees(told, answered):
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.usefixtures("_empty_only_our_tables")
-def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_path):
+def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_path, monkeypatch):
+    monkeypatch.setattr(topics, "_subscribers", {})  # the example of an event would leave tasks behind
     # The page's module is that of a shop which is not ours.
     assert shop.send_receipt.module_path.endswith("shop.tasks.send_receipt")
     script = f"\necho '{MARK}'\n".join(code for code, _ in EXAMPLES).replace("shop.tasks", "example_project.shop.tasks")

@@ -39,6 +39,8 @@ def described(address, secret):
     fields["payload"] = {"type": "object", "properties": {"a": {}, "b": {}}, "required": ["a"]}
     fields["payload"]["additionalProperties"] = False
     fields["idempotency_key"] = {"anyOf": [{"enum": ["one", "two"]}, fields["idempotency_key"]]}
+    schedule = document["components"]["schemas"]["NewSchedule"]["properties"]
+    schedule |= {"type": fields["type"], "payload": fields["payload"]}
     return document
 
 

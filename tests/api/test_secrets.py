@@ -163,6 +163,7 @@ def raising(*args, **kwargs):
     raise RuntimeError("nobody foresaw this")
 
 
+@pytest.mark.thorough
 def test_a_token_is_in_no_record_mail_or_event_whatever_becomes_of_the_call(scene, leaks, settings):
     settings.DHARA = {**settings.DHARA, "API_FAILURES_PER_MINUTE": 3}
     revoked = tokens.create("revoked", ["read"])
@@ -186,6 +187,7 @@ def test_a_token_is_in_no_record_mail_or_event_whatever_becomes_of_the_call(scen
     assert leaks.mails.sent
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("where", ["token", "digest", "view"])
 @pytest.mark.parametrize("kind", ["api", "settings"])
 def test_a_token_is_not_in_what_is_told_of_an_error(scene, leaks, monkeypatch, where, kind):

@@ -75,7 +75,9 @@ def staff(*permissions):
     return client
 
 
-ALL = ("view_token", "add_token", "change_token", "view_task", "view_queue", "view_worker", "add_task")
+READ = ("view_task", "view_queue", "view_worker", "view_schedule", "view_event")
+ENQUEUE = ("add_task", "add_schedule", "change_schedule", "add_event")
+ALL = ("view_token", "add_token", "change_token", *READ, *ENQUEUE)
 FORM = {"name": "ci", "scopes": ["read"], "queues": "mail, b", "expires_at_0": "", "expires_at_1": ""}
 
 
@@ -114,7 +116,7 @@ def test_the_admin_makes_no_wrong_token(wrong):
 
 
 def test_nobody_gives_a_token_what_they_may_not_do():
-    page = staff("view_token", "add_token", "add_task").get(ADD).content.decode()
+    page = staff("view_token", "add_token", *ENQUEUE, *READ[1:]).get(ADD).content.decode()
     assert re.findall(r'name="scopes" value="(\w+)"', page) == ["enqueue"]
 
 

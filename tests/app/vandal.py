@@ -10,7 +10,7 @@ PLACES = {
     "control loop": ("django_dhara.worker.held_runs", "HeldRuns", "check"),
     "settling": ("django_dhara.worker.settling", "Settler", "settle"),
     "ears": ("django_dhara.worker.listening", "ListeningSession", "heard"),
-    "herald": ("django_dhara.run.executors", "SignalThread", "_call"),
+    "herald": ("django_dhara.run.signal_thread", "SignalThread", "_call"),
     "run thread": ("django_dhara.run.executors", "ThreadExecutor", "_work"),
     "event loop": ("asyncio.base_events", "BaseEventLoop", "_run_once"),
     "child's thread": ("django_dhara.run.children", "ProcessExecutor", "_serve_one"),

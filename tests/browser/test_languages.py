@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 TITLES = {"de": "Übersicht", "fr": "Vue d\u2019ensemble"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("language", "size"),
     [("de", WIDE), *(pytest.param(*look, marks=SLOW) for look in (("de", NARROW), ("fr", NARROW), ("fr", WIDE)))],

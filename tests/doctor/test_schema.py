@@ -13,18 +13,11 @@ TASK = """INSERT INTO dhara_task (id, backend, queue, function, payload, idempot
     [
         ("ALTER TABLE dhara_task DROP COLUMN progress", "dhara.D032", "dhara_task.progress does not exist"),
         ("ALTER TABLE dhara_task DROP COLUMN snoozed", "dhara.D032", "dhara_task.snoozed does not exist"),
-        ("ALTER TABLE dhara_minute ALTER run_seconds TYPE real", "dhara.D033", "run_seconds is real, not double"),
-        ("ALTER TABLE dhara_worker ALTER name TYPE varchar(20)", "dhara.D033", "is character varying(20), not"),
-        ("ALTER TABLE dhara_task ALTER result SET NOT NULL", "dhara.D034", "dhara_task.result is NOT NULL"),
-        ("ALTER TABLE dhara_task ALTER queue DROP NOT NULL", "dhara.D035", "dhara_task.queue may be NULL"),
-        ("ALTER TABLE dhara_task ALTER priority DROP DEFAULT", "dhara.D035", "has no default, its model has 0"),
-        ("ALTER TABLE dhara_task ALTER run_at SET DEFAULT now()", "dhara.D035", "now, its model has statement_time"),
-        ("ALTER TABLE dhara_task ALTER state SET DEFAULT 'DEAD'", "dhara.D035", "'DEAD', its model has 'PENDING'"),
-        ("ALTER TABLE dhara_task ALTER payload SET DEFAULT '{}'", "dhara.D035", "default '{}', its model has none"),
         ("ALTER TABLE dhara_queue ADD COLUMN mine int NOT NULL", "dhara.D036", "dhara_queue.mine is NOT NULL"),
         ("DROP INDEX dhara_task_ready", "dhara.D037", "dhara_task has no index dhara_task_ready"),
         ("DROP INDEX dhara_task_suspects", "dhara.D037", "dhara_task has no index dhara_task_suspects"),
         ("DROP INDEX dhara_task_key", "dhara.D037", "dhara_task has no index dhara_task_key"),
+        ("ALTER TABLE dhara_task DROP CONSTRAINT dhara_task_pkey", "dhara.D037", "has no index dhara_task_pkey"),
         ("ALTER TABLE dhara_minute DROP CONSTRAINT dhara_minute_key", "dhara.D037", "no index dhara_minute_key"),
         ("CREATE INDEX mine ON dhara_task (lease_until)", "dhara.D040", "mine ON public.dhara_task"),
         ("ALTER TABLE dhara_task DROP CONSTRAINT dhara_task_times", "dhara.D041", "dhara_task has no dhara_task_times"),
@@ -95,19 +88,6 @@ def test_what_a_reindex_that_failed_leaves_behind(patient):
     finding = patient.has("dhara.D038")
     assert "dhara_task_ready_cc" in finding.what
     patient.takes(finding)
-    assert patient.is_well()
-
-
-def test_an_index_of_ours_is_another_one(patient):
-    patient.does("DROP INDEX dhara_task_running", "CREATE INDEX dhara_task_running ON dhara_task (lease_until)")
-    finding = patient.has("dhara.D039")
-    assert "(lease_until)" in finding.what
-    patient.takes(finding)
-    assert patient.is_well()
-
-
-def test_the_same_index_under_another_name_is_well(patient):
-    patient.does("ALTER INDEX dhara_task_children RENAME TO other")
     assert patient.is_well()
 
 

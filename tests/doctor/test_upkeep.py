@@ -11,6 +11,7 @@ TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
     SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{}}' FROM generate_series(1, {})"""
 
 
+@pytest.mark.slow
 @pytest.mark.thorough
 def test_dead_rows_that_nobody_removes(patient):
     patient.does(TASKS.format(9000), "ANALYZE dhara_task", "DELETE FROM dhara_task")

@@ -105,6 +105,7 @@ def test_cluster_of_another_version_is_named(lab):
     assert answer.stderr.count("\n") == 1
 
 
+@pytest.mark.thorough
 def test_cluster_is_opened_by_the_version_that_made_it(empty_lab):
     versions = {binaries.major(folder): folder for folder in binaries._candidates() if binaries._complete(folder)}
     if len(versions) < 2:

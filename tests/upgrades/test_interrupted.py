@@ -77,13 +77,14 @@ def migrate_with_cuts(connection, targets=NEWEST):
         return len(cutter)
 
 
+@pytest.mark.thorough
 def test_a_migration_goes_on_after_a_cut_before_any_of_its_statements(connection):
     assert migrate_with_cuts(connection) > 30
     assert len(tables(connection)) > 8
 
 
 def test_what_is_undone_outside_of_a_transaction_goes_on_after_a_cut(connection):
-    migrate(connection)
+    migrate(connection, [("dhara", "0006_row_checks")])
     assert migrate_with_cuts(connection, [("dhara", "0005_reapers")]) > 1
     migrate(connection, [("dhara", "0004_dead_letters")])
     assert migrate_with_cuts(connection, [("dhara", "0003_operators")]) > 0
@@ -111,6 +112,7 @@ def test_an_index_whose_making_was_cut_is_made_anew(connection, database, limit)
     other.close()
 
 
+@pytest.mark.thorough
 def test_rows_with_times_that_no_page_can_show_are_mended_and_refused_from_then_on(connection, database):
     migrate(connection, [("dhara", "0004_dead_letters")])
     task = database.add("add", 1)
@@ -125,6 +127,7 @@ def test_rows_with_times_that_no_page_can_show_are_mended_and_refused_from_then_
     assert database.value("SELECT count(*) FROM pg_constraint WHERE contype = 'c' AND NOT convalidated") == 0
     with pytest.raises(psycopg.errors.CheckViolation, match="dhara_queue_times"):
         database.rows("UPDATE dhara_queue SET paused_at = 'infinity'")
+    migrate(connection, [("dhara", "0006_row_checks")])
     migrate_with_cuts(connection, [("dhara", "0005_reapers")])
     database.rows("UPDATE dhara_queue SET paused_at = 'infinity'")
 

@@ -156,6 +156,7 @@ def test_a_migration_that_closes_the_connection_is_the_last_one(garden, database
     assert "has lost its lock" in garden.run(code=1)  # after the last one, too
 
 
+@pytest.mark.slow
 def test_who_waits_does_not_hold_up_a_concurrent_index(garden, database):
     """`pg_advisory_lock` would be a statement with a snapshot, for which the index waits, and it for the index."""
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
@@ -177,6 +178,7 @@ def test_who_waits_does_not_hold_up_a_concurrent_index(garden, database):
     assert database.value("SELECT indisvalid FROM pg_index WHERE indexrelid = 'bed_id'::regclass")
 
 
+@pytest.mark.thorough
 def test_each_database_has_a_lock_of_its_own(databases, tmp_path):
     one, other = databases.make(), databases.make()
     garden = Garden(tmp_path, {"default": one.parameters, "other": other.parameters})

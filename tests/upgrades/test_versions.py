@@ -73,6 +73,7 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
     assert third.stop() == 0
 
 
+@pytest.mark.slow
 def test_a_deploy_with_traffic(both, crews, database, make_tables):
     """Tables first, then workers one by one; enqueuers of both go on all the time."""
     previous, present = both

@@ -224,7 +224,7 @@ class Crew:
         statement = """
             SELECT 1 FROM dhara_worker AS worker JOIN pg_stat_activity AS session
                 ON session.application_name = left('dhara worker ' || worker.id, 21)
-            WHERE worker.pid = %s AND session.query ~ 'dhara:(claim|rescue|stats|reaper|prune|owned)|pg_notify'
+            WHERE worker.pid = %s AND session.query ~ 'dhara:(claim|rescue|stats|reaper|prune|owned|next|has)|pg_notify'
         """
         return self.database.rows(statement, worker.pid)
 

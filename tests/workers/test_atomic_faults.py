@@ -64,6 +64,7 @@ def test_when_workers_are_killed(crew, database, way):
     agrees(database, completed=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "processes" else SLOW) for way in WAYS])
 def test_when_all_sessions_are_ended_again_and_again(crew, database, way):
     add(database, 60)

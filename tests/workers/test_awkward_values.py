@@ -294,6 +294,7 @@ def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
     assert "\x1b" not in log
 
 
+@pytest.mark.slow
 def test_a_task_that_takes_too_long_to_read_costs_no_neighbour_its_run(crew, database):
     """Numbers such as 1e100000 are short in a row and long as text: 200 MB here."""
     giant = add(database, "receive", "giant", priority=5)

@@ -258,6 +258,7 @@ def test_the_slot_is_back_soon(crew, database):
     until(lambda: database.effects("after") == 1)
 
 
+@pytest.mark.slow
 def test_a_child_makes_room_for_a_new_one_after_its_tasks(crew, database):
     worker = crew.start("--processes", "1", "--max-tasks-per-child", "2")
     tasks = [database.add("count", "counted") for _ in range(5)]
@@ -268,6 +269,7 @@ def test_a_child_makes_room_for_a_new_one_after_its_tasks(crew, database):
     assert worker.stop() == 0
 
 
+@pytest.mark.slow
 def test_code_that_was_replaced_under_a_worker_ends_it(crew, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\nif 'run.child' in str(sys.orig_argv):\n"

@@ -55,6 +55,7 @@ def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, dat
     assert quiet.stop() == 0
 
 
+@pytest.mark.slow
 def test_a_clerk_whose_session_is_ended_again_and_again_loses_nothing(crew, database):
     worker = crew.start()
     ended = 0

@@ -46,6 +46,7 @@ def away():
     return f"postgresql://nobody@127.0.0.1:{free_port()}/none"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["away", "bare"])
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_database_that_is_of_no_use_is_one_line_with_what_to_do(crew, request, name, state):

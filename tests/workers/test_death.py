@@ -291,6 +291,7 @@ def slow_renewals(database, seconds):
         database.rows("DROP FUNCTION slow CASCADE")
 
 
+@pytest.mark.slow
 def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, database, tmp_path):
     tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]  # before: claimed together
     worker = crew.start("--concurrency", "60", "--no-reap", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=6)

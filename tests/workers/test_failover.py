@@ -130,6 +130,7 @@ def silent():
         yield listener.getsockname()
 
 
+@pytest.mark.slow
 def test_a_way_past_the_pooler_that_leads_nowhere_costs_no_lease(crew, database, silent):  # B07, B10
     dsn = f"host={silent[0]} port={silent[1]} dbname=x user=x connect_timeout=60"
     worker = crew.start(DHARA_LISTEN_DSN=dsn, DHARA_LEASE_SECONDS=6)

@@ -69,6 +69,7 @@ def test_every_run_is_a_line_at_debug_and_none_above(crew, database):
     assert 0 <= line["duration"] < 5
 
 
+@pytest.mark.slow
 def test_a_thousand_tasks_that_die_alike_are_a_thousand_short_lines(crew, database):
     for _ in range(10):
         database.rows(
@@ -105,6 +106,7 @@ def test_a_database_that_is_away_does_not_flood_the_log(crew, database, proxy):
     assert len(lines) < 12
 
 
+@pytest.mark.slow
 def test_a_database_that_comes_and_goes_does_not_flood_the_log(crew, database, proxy):
     worker = crew.start("--log-format", "json", **proxy.env)
     for _ in range(20):

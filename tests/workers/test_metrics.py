@@ -101,6 +101,7 @@ def test_what_child_processes_enqueue_is_counted_by_their_parent(scraped, databa
     until(lambda: worker.scrape().get(("dhara_tasks_enqueued_total", "default", "tests.app.tasks.count")) == 3)
 
 
+@pytest.mark.slow
 def test_counters_never_go_back_while_they_are_written(scraped, database):
     worker = scraped(DHARA_POLL_SECONDS=0.05)
     key, seen = ("dhara_tasks_completed_total", "default", "tests.app.tasks.add"), []

@@ -3,6 +3,8 @@
 import random
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from tests.workers.harness import until
 
 
@@ -40,6 +42,7 @@ def test_one_slot_starts_what_came_in_while_it_was_busy_in_its_order(crew, datab
     assert started_order(database) == due_order(database)
 
 
+@pytest.mark.slow
 def test_tasks_that_a_worker_hands_back_keep_their_place(crew, database):
     add_in_any_order(database, 400)
     stopped = crew.start("--concurrency", "1")

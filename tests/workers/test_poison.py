@@ -41,6 +41,7 @@ def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name
     assert all(database.effects(f"neighbour {n}") <= 2 for n in range(6))
 
 
+@pytest.mark.slow
 def test_without_a_child_process_it_is_dead_after_the_budget_of_lost_runs(crew, database, tmp_path):  # D01
     """Each child ends before it is ready."""
     (tmp_path / "childless.py").write_text(

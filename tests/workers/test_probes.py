@@ -75,6 +75,7 @@ def test_a_heartbeat_goes_on_while_functions_are_busy_and_the_database_is_away(c
     for_as_long_as(4, lambda: time.time() - file.stat().st_mtime < 3)
 
 
+@pytest.mark.slow
 def test_a_heartbeat_goes_on_between_rare_polls(crew, tmp_path):
     file = tmp_path / "beat"
     crew.start("--heartbeat-file", str(file), "--no-reap", DHARA_POLL_SECONDS=60, DHARA_LEASE_SECONDS=600)

@@ -62,6 +62,7 @@ def test_the_traceback_of_an_overdue_run_ends_where_it_hung(crew, database, flag
     first, *frames, last = traceback.splitlines()
     assert (first, last) == ("Traceback (most recent call last):", "django_dhara.errors.TaskTimeout: no end after 1 s")
     assert "django_dhara/run/execution.py" in frames[0]
+    assert set(re.findall(r"django_dhara/run/\w+", traceback)) == {"django_dhara/run/execution"}
     assert line in "\n".join(frames)
     assert "tests/app/tasks.py" in "\n".join(frames)
 

@@ -137,10 +137,13 @@ def _rare_facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
     if task.error_class:
         yield _("Last error"), format_html("<code>{}</code>", name(task.error_class))
     yield _("Backend"), name(task.backend)
+    if scene.origin:
+        yield scene.origin.label, links.linked(scene.origin.address, scene.origin.shown)
+    by = _("Started by the end of") if task.ended else _("Enqueued by")
     if scene.parent:
-        yield _("Enqueued by"), _link(scene, scene.parent.pk, scene.parent.function)
+        yield by, _link(scene, scene.parent.pk, scene.parent.function)
     elif task.parent_id:
-        yield _("Enqueued by"), format_html(_("{} (deleted)"), task.parent_id)
+        yield by, format_html(_("{} (deleted)"), task.parent_id)
 
 
 def _filtered(scene: TaskData, **parameters: str) -> SafeString:

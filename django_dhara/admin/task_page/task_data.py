@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import redaction
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import key
-from django_dhara.admin.task_page import json_tree
+from django_dhara.admin.task_page import json_tree, origins
 from django_dhara.admin.text import grouped, pretty
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
@@ -81,6 +81,8 @@ class TaskData:
     entries: Sequence[LogEntry] | None
     children: Sequence[tuple[UUID, str, str]]
     parent: Task | None
+    #: The schedule or the event that has started it.
+    origin: origins.Origin | None = None
     paused_at: datetime | None
     #: Who paused its queue, if this was done in the admin.
     paused_by: str = ""
@@ -96,7 +98,10 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
     beginnings = {f"{name}_text": Left(text, WHOLE) for name, text in texts.items()}
     return queryset.defer(*HEAVY).annotate(
-        **beginnings, **{f"{name}_size": Length(text) for name, text in texts.items()}, now=Now()
+        **beginnings,
+        **{f"{name}_size": Length(text) for name, text in texts.items()},
+        **origins.COLUMNS,
+        now=Now(),
     )
 
 
@@ -115,6 +120,7 @@ def read(alias: str, task: Any, site: str) -> TaskData:
         parent=Task.objects.using(alias).filter(id=task.parent_id).only("id", "function", "state").first()
         if task.parent_id
         else None,
+        origin=origins.of(alias, task, site),
         **_obstacles(alias, task),
         documents=[*documents(task)],
         backend_known=_is_backend_known(task),

@@ -24,6 +24,7 @@ from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.maintenance import Pruner, Reaper
+from django_dhara.worker.scheduler import Scheduler
 
 
 class Command(flags.Command):
@@ -74,8 +75,12 @@ class Command(flags.Command):
             parser, "--log-format", console.VARIABLE, "Format of log records in the terminal: text or json.",
             read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
         )  # fmt: skip
+        self._add_switches(parser)
+
+    def _add_switches(self, parser: CommandParser) -> None:
         flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks of lost workers.", default=True)
         flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
+        flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also start the tasks of schedules.", default=True)
         flags.add_switch(
             parser, "--reload", "DHARA_RELOAD", "Restart when code changes. Default: with DEBUG, but not with --burst.",
             default=None,
@@ -162,6 +167,8 @@ class Command(flags.Command):
             worker.services.append(Reaper(options.database, backend.alias, options, worker.rescued))
         if given["prune"]:
             worker.services.append(Pruner(options.database, backend.alias, options))
+        if given["schedule"]:
+            worker.services.append(Scheduler(backend, options, worker.run_aside))
         return worker
 
     def _heartbeat_file(self, path: str) -> HeartbeatFile:

@@ -8,6 +8,7 @@ from uuid import UUID
 from django.db import connection
 from django.db.models import Count
 
+from django_dhara import schedules
 from django_dhara.models import Task, Worker
 from django_dhara.states import FINAL, State
 from example_project.shop import orders, tasks
@@ -15,7 +16,7 @@ from example_project.shop.demo import report
 from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.report import Killed
 from example_project.shop.demo.screen import Screen
-from example_project.shop.demo.stage import FUNCTIONS, NAME
+from example_project.shop.demo.stage import FUNCTIONS, NAME, REPORT
 from example_project.shop.models import Product
 
 WORKERS = tuple(f"{NAME}{number}" for number in (1, 2, 3))
@@ -51,6 +52,12 @@ def wait_for_workers(crew: Crew, *names: str) -> None:
     pids = {crew.members[name].pid for name in names}
     up = Worker.objects.filter(name__in=names, pid__in=pids)
     crew.wait_until(lambda: up.count() == len(names))
+
+
+def run_report(crew: Crew) -> None:
+    """Run the nightly report now, and wait for it."""
+    reports = Task.objects.filter(id=schedules.run_now(REPORT))
+    crew.wait_until(lambda: reports.filter(state__in=FINAL).exists())
 
 
 class Play:

@@ -8,7 +8,8 @@ from uuid import UUID
 
 from django.db import connection
 
-from example_project.shop.demo.stage import FUNCTIONS
+from django_dhara.models import Task
+from example_project.shop.demo.stage import FUNCTIONS, REPORT
 from example_project.shop.orders import LARGE
 
 
@@ -36,6 +37,10 @@ class Report:
 
     orders: int
     rolled_back: int
+    #: Events that have a task for each subscriber.
+    events: int
+    #: What the nightly report has returned.
+    sales: dict[str, Any] | None
     tasks: dict[str, int]
     failed_runs: int
     lost_runs: int
@@ -68,6 +73,7 @@ def read(rolled_back: int, killed: "Killed | None") -> Report:
     counts = dict(zip(_COUNTED, _row(_COUNTS, {"functions": FUNCTIONS, "large": LARGE}), strict=True))
     return Report(
         rolled_back=rolled_back,
+        sales=Task.objects.filter(function=REPORT).order_by("enqueued_at").values_list("result", flat=True).last(),
         tasks=dict(
             _rows("SELECT state, count(*) FROM dhara_task WHERE function = ANY(%(f)s) GROUP BY 1 ORDER BY 1", _F)
         ),
@@ -79,11 +85,12 @@ def read(rolled_back: int, killed: "Killed | None") -> Report:
 
 
 _F = {"f": FUNCTIONS}
-_COUNTED = ("orders", "failed_runs", "lost_runs", "duplicates", "strangers", "unserved", "pieces_off")
+_COUNTED = ("orders", "events", "failed_runs", "lost_runs", "duplicates", "strangers", "unserved", "pieces_off")
 _COUNTS = """
 WITH attempt AS (SELECT ended FROM dhara_attempt WHERE task_id IN (
     SELECT id FROM dhara_task WHERE function = ANY(%(functions)s)))
 SELECT (SELECT count(*) FROM shop_order),
+       (SELECT count(*) FROM dhara_event WHERE tasks ?& %(functions)s),
        (SELECT count(*) FROM attempt WHERE ended <> 'LOST'),
        (SELECT count(*) FROM attempt WHERE ended = 'LOST'),
        (SELECT count(*) - count(DISTINCT order_id) FROM shop_receipt),
@@ -136,7 +143,8 @@ WITH again AS (
 )
 SELECT count(at), extract(epoch FROM min(at) - %(killed)s)::float8, extract(epoch FROM max(at) - %(killed)s)::float8,
        count(*) FILTER (WHERE function = %(receipt)s AND EXISTS (
-           SELECT FROM shop_receipt WHERE order_id = (payload->'args'->>0)::bigint AND sent_at <= %(killed)s))
+           SELECT FROM shop_receipt
+           WHERE order_id = (payload->'kwargs'->>'order_id')::bigint AND sent_at <= %(killed)s))
 FROM again
 """
 
@@ -151,6 +159,9 @@ def comeback(killed: Killed) -> Comeback:
 def told(report: Report) -> Iterator[tuple[str, str]]:
     """The report as lines: a name and what there is to say."""
     yield "orders", f"{report.orders} placed, {report.rolled_back} rolled back with their tasks"
+    yield "events", f"{report.events} order.placed, each with {len(FUNCTIONS)} subscribers"
+    if report.sales:
+        yield "nightly report, run now", "{orders} orders for {total:,.2f} since the last one".format(**report.sales)
     yield "tasks", ", ".join(f"{count} {state}" for state, count in report.tasks.items()) or "none"
     yield "runs that failed", f"{report.failed_runs} (a flaky mail server), tried again"
     for name, count in report.per_worker.items():

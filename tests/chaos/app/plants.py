@@ -152,14 +152,12 @@ def _lease_by_worker_clock():
 def _select_then_insert():
     """The index that makes keys unique is dropped by `server.prepare`."""
     from django_dhara import enqueue
+    from django_dhara.lifecycle import insert as statements
 
-    columns = "%s, %s, %s, %s, %s, %s"
-    sql = enqueue._INSERT_ONE
     conflict = "ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"
-    assert conflict in sql, sql
-    assert columns in sql, sql
-    for name in ("_INSERT_ONE", "_INSERT_MANY"):
-        setattr(enqueue, name, getattr(enqueue, name).replace(conflict, ""))
+    for name in ("_INSERT_ONE", "_INSERT_KEYED"):
+        assert conflict in getattr(statements, name), name
+        setattr(statements, name, getattr(statements, name).replace(conflict, ""))
     insert = enqueue._insert_fresh
 
     @wraps(insert)

@@ -10,8 +10,9 @@ from example_project.shop.demo.screen import Screen, first_line
 
 FEWEST = 20
 INTRODUCTION = """\
-The shop takes {orders} orders, each saved in one transaction with the task that
-mails its receipt. One payment in six is declined, which rolls both back.
+The shop takes {orders} orders. Each is saved in one transaction with an event and
+the tasks of its three subscribers; one of them mails the receipt. One payment in
+six is declined, which rolls all of that back.
 Of three workers, one is killed in mid-work.
 """
 
@@ -69,6 +70,7 @@ class Command(BaseCommand):
         screen.event("three workers are up: processes {}, {} and {}".format(*pids))
         performance = play.Play(orders, crew, screen)
         performance.run()
+        play.run_report(crew)
         crew.stop()
         self._tell(screen, report.read(performance.rolled_back, performance.killed))
 

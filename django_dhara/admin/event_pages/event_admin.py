@@ -1,0 +1,294 @@
+"""The list of topics, the page of a topic with its events, and the button that replays them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from typing import Any, ClassVar
+from urllib.parse import urlencode
+
+from django import forms
+from django.contrib import admin, messages
+from django.contrib.admin.utils import quote, unquote
+from django.core.exceptions import PermissionDenied
+from django.db import connections, transaction
+from django.forms.widgets import Script
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_dhara import registry, topics
+from django_dhara.admin import audit, databases, links
+from django_dhara.admin.event_pages import event_data
+from django_dhara.admin.event_pages.event_data import COUNTED, TASKS, TopicRow
+from django_dhara.admin.lists import CappedPaginator
+from django_dhara.admin.migrated import needs_tables
+from django_dhara.admin.queue_pages import history
+from django_dhara.admin.readonly import PATIENCE, ReadOnlyAdmin
+from django_dhara.admin.schedule_pages.profile import task_badge
+from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, pretty, visible
+from django_dhara.compat import InvalidTask
+from django_dhara.humanize import capped, clipped, grouped
+from django_dhara.models import Event
+
+#: The events on one page, and the characters of their arguments in one line and in full.
+EVENTS, LINE, SHOWN = 50, 80, 5000
+#: The most events that the button sends, and how long it waits for open transactions: a person waits for the answer.
+REPLAYED, REPLAY_PATIENCE = 5000, 5.0
+_SINCE = {
+    "1": gettext_lazy("the last hour"),
+    "24": gettext_lazy("the last day"),
+    "168": gettext_lazy("the last 7 days"),
+    "720": gettext_lazy("the last 30 days"),
+    "87600": gettext_lazy("all time"),
+}
+
+
+class ReplayForm(forms.Form):
+    """Which events to send, and to whom."""
+
+    subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
+    hours = forms.ChoiceField(label=gettext_lazy("Events of"), choices=list(_SINCE.items()), initial="24")
+
+    def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
+        super().__init__(data)
+        choices: Any = self.fields["subscriber"]
+        choices.choices = [(path, path) for path in subscribers]
+
+    @property
+    def since(self) -> timedelta:
+        return timedelta(hours=int(self.cleaned_data["hours"]))
+
+
+@admin.register(Event)
+class EventAdmin(ReadOnlyAdmin):
+    """Pages about topics. A topic is only a name in events and subscriptions."""
+
+    names = (gettext_lazy("event"), gettext_lazy("events"))
+    list_filter = ()
+
+    class Media:
+        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
+        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+
+    def get_urls(self) -> list[Any]:
+        view: Any = self.admin_site.admin_view(self.replay_view)
+        for alias in connections:  # it waits for the end of other transactions, so it cannot run inside one
+            view = transaction.non_atomic_requests(using=alias)(view)
+        return [path("<path:object_id>/replay/", view, name="dhara_event_replay"), *super().get_urls()]
+
+    def may_replay(self, request: HttpRequest) -> bool:
+        return request.user.has_perm("dhara.replay_event") and self.has_view_permission(request)
+
+    @needs_tables
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """The list of topics. It accepts no POST."""
+        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
+            raise PermissionDenied
+        alias, known, subscribed = databases.chosen(request), databases.aliases(), event_data.subscriptions()
+        now = databases.now(alias)
+        try:
+            with databases.time_limit(alias, PATIENCE):
+                rows, is_slow = event_data.topic_rows(alias, subscribed), False
+        except databases.TooSlow:
+            rows, is_slow = [], True
+        context = {
+            "title": _("Events"),
+            "cl": {"opts": self.opts},
+            "actions_on_top": True,
+            "now": now,
+            "problem": visible(subscribed.problem),
+            "rows": [self._row(row, now) for row in rows],
+            "is_slow": is_slow,
+            "databases": [
+                (one, f"?{urlencode({databases.PARAMETER: one})}", one == alias) for one in known[1:] and known
+            ],
+            "has_backends": len({row.backend for row in rows}) > 1,
+        }
+        return self._response(request, "list", {**context, **(extra_context or {})})
+
+    def _row(self, row: TopicRow, now: Any) -> dict[str, Any]:
+        return {
+            "topic": links.linked(self._address(row.key), name(row.name, NAME_LENGTH)),
+            "backend": name(row.backend),
+            "last": moment(row.last_at, now),
+            "day": capped(row.day, COUNTED),
+            "subscribers": [name(path) for path in row.subscribers[:TASKS]],
+            "more": grouped(len(row.subscribers) - TASKS) if row.subscribers[TASKS:] else "",
+        }
+
+    @needs_tables
+    def changeform_view(
+        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
+    ) -> HttpResponse:
+        """The page of a topic."""
+        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
+            raise PermissionDenied
+        found = event_data.find(unquote(object_id), databases.chosen(request))
+        if found is None:
+            return self.gone(request, _("There is no topic %s.") % visible(unquote(object_id)))
+        try:
+            with databases.time_limit(found[0], PATIENCE):
+                context = self._page(request, unquote(object_id), *found)
+        except databases.TooSlow:
+            return self.gone(request, _too_slow(found[2]))
+        return self._response(request, "page", {**context, **(extra_context or {})})
+
+    def _page(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
+        subscribed, now = event_data.subscriptions(), databases.now(alias)
+        subscribers = subscribed.of.get(topic, [])
+        page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS).get_page(request.GET.get("p"))
+        rows = list(page)
+        is_kept = any(event.text is not None for event in rows)
+        can_replay = is_kept and bool(subscribers) and self.may_replay(request)
+        site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
+        return {
+            "title": visible(topic),
+            "original": visible(topic),
+            "change": True,
+            "has_view_permission": True,
+            "now": now,
+            "problem": visible(subscribed.problem),
+            "subscribers": [self._subscriber(path, site) for path in subscribers],
+            "backend": name(backend),
+            "is_kept": is_kept,
+            "form": ReplayForm(subscribers) if can_replay else None,
+            "replay": self._address(key, "replay"),
+            "most": grouped(REPLAYED),
+            "page": page,
+            "events": [*_events(alias, rows, subscribers, now, site)],
+            "entries": [*history.entries(Event, key, now)],
+        }
+
+    def _subscriber(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
+        """A subscriber, linked to its tasks, and its queue."""
+        address = links.to(site, "task_changelist") if site else ""
+        address = address and f"{address}?{urlencode({'function': path})}"
+        return links.linked(address, name(path)), visible(getattr(registry.known(path), "queue_name", ""))
+
+    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
+        """The page of the topic shows its history."""
+        return HttpResponseRedirect(self._address(unquote(object_id)))
+
+    @needs_tables
+    def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
+        """Send kept events to a subscriber that has not had them, after a confirmation with their number."""
+        key = unquote(object_id)
+        page = self._address(key)
+        if request.method != "POST":
+            return self.not_pressed(request, page)
+        if not self.may_replay(request):
+            raise PermissionDenied
+        found, subscribed = event_data.find(key, databases.chosen(request)), event_data.subscriptions()
+        form = ReplayForm(subscribed.of.get(found[2], ()) if found else (), request.POST)
+        if found is None or not form.is_valid():
+            self.message_user(request, _("Choose a subscriber and a time."), messages.ERROR)
+            return HttpResponseRedirect(page)
+        path, since = form.cleaned_data["subscriber"], form.since
+        try:
+            with databases.time_limit(found[0], PATIENCE):
+                count = event_data.missing(*found, path, since, REPLAYED)
+        except databases.TooSlow:
+            self.message_user(request, _too_slow(found[2]), messages.ERROR)
+            return HttpResponseRedirect(page)
+        if count and count <= REPLAYED and "confirmed" not in request.POST:
+            return self._confirmation(request, form, count, page, found[2])
+        level, message = self._replay(request, key, found, path, since) if 0 < count <= REPLAYED else _refused(count)
+        self.message_user(request, message, level)
+        return HttpResponseRedirect(page)
+
+    def _confirmation(self, request: HttpRequest, form: ReplayForm, count: int, page: str, topic: str) -> HttpResponse:
+        context = {
+            "title": ngettext("Send %s event?", "Send %s events?", count) % grouped(count),
+            "subscriber": name(form.cleaned_data["subscriber"]),
+            "given": form.cleaned_data,
+            "back": page,
+            "trail": self.trail((visible(topic), page)),
+        }
+        return self._response(request, "confirm", context)
+
+    def _replay(
+        self, request: HttpRequest, key: str, found: tuple[str, str, str], path: str, since: timedelta
+    ) -> tuple[int, str]:
+        alias, backend, topic = found
+        subscriber: Any = registry.resolve(path)
+        try:
+            count = topics.replay(
+                topics.Topic(topic, backend=backend), subscriber, since=since, patience=REPLAY_PATIENCE
+            )
+        except TimeoutError:
+            return messages.ERROR, _(
+                "Nothing was sent: a transaction has been open for some seconds, and may have published more events. "
+                "Try again when it has ended."
+            )
+        except (
+            TypeError,
+            ValueError,
+            InvalidTask,
+        ) as error:  # the arguments do not fit the function, or cannot be stored
+            return messages.ERROR, _("Not all events were sent: %s") % visible(error)
+        audit.write(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
+        return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % grouped(count)
+
+    def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        whole = {
+            **self.admin_site.each_context(request),
+            "opts": self.opts,
+            "media": self.media,
+            "app_label": self.opts.app_label,
+            **context,
+        }
+        return TemplateResponse(request, f"admin/dhara/event/{template}.html", whole)
+
+    def _address(self, key: str, verb: str = "change") -> str:
+        return links.to(self.admin_site.name, f"event_{verb}", quote(key))
+
+
+def _too_slow(topic: str) -> str:
+    return _("The events of %s took too long to read.") % visible(topic)
+
+
+def _refused(count: int) -> tuple[int, str]:
+    if not count:
+        return messages.WARNING, _("This subscriber has had all of these events.")
+    message = _("Nothing was sent: these are more than %s events. Choose a shorter time, or call replay() in a shell.")
+    return messages.ERROR, message % grouped(REPLAYED)
+
+
+def _events(
+    alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str | None
+) -> Iterator[dict[str, Any]]:
+    """Events, as the template needs them."""
+    tasks = event_data.started(alias, rows)
+    for event in rows:
+        shown = event_data.arguments(event, subscribers)
+        body = pretty(event_data.by_name(shown.text), SHOWN)
+        yield {
+            "when": moment(event.published_at, now),
+            "exact": exact(event.published_at),
+            "tasks": [
+                (
+                    task_badge(site, tasks[id_]) if id_ in tasks else _("deleted"),
+                    name(path.rpartition(".")[2]),
+                    visible(path),
+                )
+                for path, id_ in event_data.tasks(event)
+            ],
+            "more": grouped(len(event.tasks) - TASKS) if len(event.tasks) > TASKS else "",
+            "is_kept": event.text is not None,
+            "is_hidden": shown.is_hidden,
+            "line": clipped(" ".join(body.split()), LINE),
+            "body": body,
+            "parent": _parent(site, event.parent_id),
+        }
+
+
+def _parent(site: str | None, id_: Any) -> SafeString | str:
+    """A link to the task whose run published the event."""
+    address = links.to(site, "task_change", id_) if site and id_ else ""
+    return format_html('<a href="{}">{}</a>', address, _("by a task")) if address else ""

@@ -1,0 +1,151 @@
+"""Data for the pages of events: topics, their subscribers, and what came of each event."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import TextField
+from django.db.models.functions import Cast, Left, Length
+
+from django_dhara import topics
+from django_dhara.access import redaction
+from django_dhara.admin import databases
+from django_dhara.admin.migrated import has_tables
+from django_dhara.admin.queue_pages.queue_data import configured, database_of, key, name_of
+from django_dhara.admin.schedule_pages.schedule_data import tasks_of
+from django_dhara.database import sql
+from django_dhara.databases import aliases
+from django_dhara.models import Event, Task
+
+#: The most topics in the list, and up to which the events of a day are counted.
+TOPICS, COUNTED = 1000, 10_000
+#: The most tasks that are shown of an event, and the most characters of its arguments that are read.
+TASKS, ARGUMENTS = 20, 100_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopicRow:
+    """A topic that has events or subscribers."""
+
+    backend: str
+    name: str
+    last_at: datetime | None = None
+    #: The events of the last day, up to COUNTED.
+    day: int = 0
+    subscribers: Sequence[str] = ()
+
+    @property
+    def key(self) -> str:
+        return key(self.backend, self.name)
+
+
+class Subscriptions(NamedTuple):
+    """The subscribers of each topic in this project, by their paths."""
+
+    of: dict[str, list[str]]
+    #: Why they could not be found: a module that cannot be imported.
+    problem: str = ""
+
+
+def subscriptions() -> Subscriptions:
+    try:
+        return Subscriptions({name: [each.module_path for each in topics.subscribers(name)] for name in topics.names()})
+    except Exception as error:  # noqa: BLE001 - whatever a module of the project raises
+        return Subscriptions({}, f"{type(error).__name__}: {error}")
+
+
+# It jumps from topic to topic along the index, which the ORM cannot write: kept events can be millions.
+_TOPICS = f"""/* dhara:topics */
+WITH RECURSIVE topic AS (
+    (SELECT backend, topic FROM dhara_event ORDER BY backend, topic LIMIT 1)
+    UNION ALL
+    SELECT next.backend, next.topic FROM topic CROSS JOIN LATERAL (
+        SELECT backend, topic FROM dhara_event WHERE (backend, topic) > (topic.backend, topic.topic)
+        ORDER BY backend, topic LIMIT 1) AS next
+)
+SELECT backend, topic,
+       (SELECT max(published_at) FROM dhara_event AS event
+        WHERE event.backend = topic.backend AND event.topic = topic.topic),
+       (SELECT count(*) FROM (SELECT FROM dhara_event AS event
+                              WHERE event.backend = topic.backend AND event.topic = topic.topic
+                              AND published_at > statement_timestamp() - interval '1 day' LIMIT {COUNTED}) AS counted)
+FROM topic LIMIT {TOPICS}
+"""
+
+
+def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
+    """The topics with events in this database, and those that somebody subscribes to, by name."""
+    found = [
+        TopicRow(backend=backend, name=name, last_at=last_at, day=day, subscribers=known.of.get(name, ()))
+        for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
+    ]
+    # A subscription does not say in which backend its topic is, but that is nearly always the default one.
+    silent = known.of.keys() - {row.name for row in found} if "default" in configured(alias) else set()
+    found += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in silent]
+    return sorted(found, key=lambda row: (row.name, row.backend))
+
+
+def find(key: str, default: str) -> tuple[str, str, str] | None:
+    """The database, the backend and the name of the topic with this key."""
+    found = name_of(key)
+    alias = (database_of(found[0]) if found else None) or default
+    return (alias, *found) if found and (alias == default or has_tables(alias)) else None
+
+
+def events(alias: str, backend: str, topic: str) -> Any:
+    """The events of a topic, newest first, each with the beginning of its arguments as text."""
+    text = Cast("payload", TextField())
+    rows = Event.objects.using(alias).filter(backend=backend, topic=topic).order_by("-published_at", "-id")
+    return rows.defer("payload").annotate(text=Left(text, ARGUMENTS), size=Length(text))
+
+
+def started(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
+    """The tasks of these events by id. A subscriber can have a backend with a database of its own."""
+    ids = {id_ for event in events for _, id_ in tasks(event)}
+    found: dict[UUID, Task] = {}
+    for database in dict.fromkeys((alias, *aliases())):
+        found |= tasks_of(database, ids - found.keys())
+    return found
+
+
+def tasks(event: Event) -> list[tuple[str, UUID]]:
+    """The first subscribers of an event, each with the id of its task."""
+    return [(path, UUID(id_)) for path, id_ in sorted(event.tasks.items())[:TASKS]]
+
+
+def arguments(event: Any, subscribers: Iterable[str]) -> redaction.Shown:
+    """The arguments of a kept event, redacted as those of the tasks of all its subscribers.
+
+    Without a subscriber nobody knows what is private in them, so they are hidden if this project redacts arguments.
+    """
+    shown = redaction.Shown(event.text or "")
+    if not redaction.is_redacting():
+        return shown
+    functions = sorted({*event.tasks, *subscribers})
+    if not functions or event.size > ARGUMENTS:
+        return redaction.Shown("", is_hidden=True)
+    for function in functions:
+        shown = redaction.shown(function, shown.text)
+        if shown.is_hidden:
+            break
+    return shown
+
+
+def by_name(text: str) -> str:
+    """The arguments by name, as JSON text: an event has no others. A text that is cut or odd stays as it is."""
+    try:
+        return json.dumps(json.loads(text)["kwargs"], ensure_ascii=False)
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return text
+
+
+def missing(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
+    """How many kept events a subscriber has not had, up to `most` + 1."""
+    kept = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
+    start = databases.now(alias) - since
+    return kept.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

@@ -1,0 +1,144 @@
+"""What people do to schedules in the admin: run now, pause, resume, delete."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from django.contrib import messages
+from django.db import transaction
+from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
+
+from django_dhara.admin import audit, databases
+from django_dhara.admin.schedule_pages import schedule_data
+from django_dhara.admin.text import grouped, visible
+from django_dhara.database import sql
+from django_dhara.models import Schedule
+from django_dhara.operate import operations
+from django_dhara.scheduling import change as changes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verb:
+    """An action on schedules.
+
+    Args:
+        run: does it to one schedule, and returns whether that has changed anything.
+        applies: whether it is of use for a schedule.
+        logged: the message in the admin's log.
+        told: what the user reads: for one schedule, and for several.
+        question: the title of the confirmation; without it there is none.
+    """
+
+    permission: str
+    label: Any
+    run: Callable[[Any], bool]
+    applies: Callable[[Any], bool]
+    logged: str
+    told: Any
+    question: Any = None
+    warning: Any = ""
+    look: str = "dhara-second"
+
+    def question_for(self, count: int) -> str:
+        return str(self.question % count)
+
+
+def _run_now(row: Any) -> bool:
+    backend = schedule_data.backend_of(row.backend)
+    if backend is None or row.is_unknown:
+        return False  # the queue and other options of its task are those of the function
+    started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
+    if started:
+        operations.wake_at_commit(row.database, row.backend, started.queue)
+    return started is not None
+
+
+def is_removable(row: Any) -> bool:
+    """Code and programs would write theirs again, but not if the function is gone."""
+    return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
+
+
+def _remove(row: Any) -> bool:
+    return is_removable(row) and changes.remove(sql.on(row.database), row.pk)
+
+
+VERBS = {
+    "run": Verb(
+        permission="run_schedule",
+        label=gettext_lazy("Run now"),
+        run=_run_now,
+        applies=lambda row: not row.is_unknown,
+        logged="Run by hand.",
+        told=(gettext_lazy("Schedule %s has started a task."), ngettext_lazy("%s task started.", "%s tasks started.")),
+        question=ngettext_lazy("Run %s schedule now?", "Run %s schedules now?"),
+        warning=gettext_lazy("Each starts a task now, even if it is paused. Its times stay as they are."),
+        look="default",
+    ),
+    "pause": Verb(
+        permission="pause_schedule",
+        label=gettext_lazy("Pause"),
+        run=lambda row: changes.pause(sql.on(row.database), row.pk),
+        applies=lambda row: row.paused_at is None,
+        logged="Paused.",
+        told=(
+            gettext_lazy("Schedule %s is paused."),
+            ngettext_lazy("%s schedule paused.", "%s schedules paused."),
+        ),
+    ),
+    "resume": Verb(
+        permission="pause_schedule",
+        label=gettext_lazy("Resume"),
+        run=lambda row: changes.resume(sql.on(row.database), row.pk),
+        applies=lambda row: row.paused_at is not None,
+        logged="Resumed.",
+        told=(
+            gettext_lazy("Schedule %s is resumed. It continues with its next time."),
+            ngettext_lazy("%s schedule resumed.", "%s schedules resumed."),
+        ),
+        look="default",
+    ),
+    "remove": Verb(
+        permission="delete_schedule",
+        label=gettext_lazy("Delete"),
+        run=_remove,
+        applies=is_removable,
+        logged="Deleted.",
+        told=(
+            gettext_lazy("Schedule %s is deleted."),
+            ngettext_lazy("%s schedule deleted.", "%s schedules deleted."),
+        ),
+        question=ngettext_lazy("Delete %s schedule?", "Delete %s schedules?"),
+        warning=gettext_lazy(
+            "They start no more tasks, and their histories are deleted. Their tasks stay. Schedules of the code and of "
+            "the program stay, unless their functions are gone."
+        ),
+        look="dhara-second dhara-grave",
+    ),
+}
+
+
+def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
+    """Do it to these schedules and log it. Returns messages with their levels."""
+    done: list[Any] = []
+    others: list[Any] = []
+    for row in rows:
+        (done if _done(user, verb, row) else others).append(row)
+    one, many = verb.told
+    if len(done) == 1:
+        yield messages.SUCCESS, one % visible(done[0].name)
+    elif done:
+        yield messages.SUCCESS, str(many % len(done))
+    if others:
+        message = ngettext("%s schedule stays as it is.", "%s schedules stay as they are.", len(others))
+        yield messages.WARNING, message % grouped(len(others))
+
+
+def _done(user: Any, verb: Verb, row: Any) -> bool:
+    """One schedule with its log entry."""
+    with transaction.atomic(using=row.database):
+        is_changed = verb.run(row)
+        if is_changed:
+            audit.write(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
+    return is_changed

@@ -1,0 +1,163 @@
+"""Makes and edits schedules of the admin."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.db import IntegrityError, transaction
+from django.db.models import F
+from django.db.models.functions import Now
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import reverse
+from django.utils.translation import gettext as _
+
+from django_dhara.admin import audit, databases
+from django_dhara.admin.migrated import needs_tables
+from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.schedule_pages import schedule_data, schedule_text
+from django_dhara.admin.schedule_pages.schedule_form import ScheduleForm
+from django_dhara.admin.text import visible
+from django_dhara.database import sql
+from django_dhara.errors import ScheduleError
+from django_dhara.models import Schedule
+from django_dhara.scheduling.define import define
+
+
+class Conflict(Exception):
+    """Somebody else has changed the schedule, or has taken its name. Nothing is saved.
+
+    Args:
+        field: the field of the form that the message stands beside; None: it concerns all of them.
+    """
+
+    def __init__(self, field: str | None, message: str) -> None:
+        super().__init__(message)
+        self.field, self.message = field, message
+
+
+class EditingAdmin(ReadOnlyAdmin):
+    """The form for a new schedule, and for one that was made in the admin."""
+
+    add_form_template = "admin/dhara/schedule/form.html"
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
+
+    def may_edit(self, request: HttpRequest, row: Any) -> bool:
+        """Only schedules of the admin are edited here. Others are written again by their code or program."""
+        may = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
+        return may and row.source == Schedule.Source.ADMIN
+
+    @needs_tables
+    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
+        if not self.has_add_permission(request):
+            raise PermissionDenied
+        return self._edit(request, None, _("Add a schedule"))
+
+    @needs_tables
+    def edit_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        row = self.find(request, object_id)
+        if row is None:
+            return self.gone(request, no_schedule(object_id))
+        if not self.may_edit(request, row):
+            raise PermissionDenied
+        return self._edit(request, row, _("Edit"))
+
+    def _edit(self, request: HttpRequest, row: Any, title: str) -> HttpResponse:
+        form = ScheduleForm(request.POST if request.method == "POST" else None, row=row)
+        if form.is_bound and form.is_valid() and "preview" not in request.POST:
+            try:
+                saved = save(request.user, form)
+            except Conflict as conflict:
+                form.add_error(conflict.field, conflict.message)
+            else:
+                self.message_user(request, _("Schedule %s is saved.") % visible(saved.name), messages.SUCCESS)
+                return HttpResponseRedirect(self.address(schedule_data.key(form.backend.settings.database, saved.pk)))
+        return self._form(request, form, row, title)
+
+    def _form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
+        when = form.when or (schedule_text.stored(row) if row and not form.is_bound else None)
+        alias = row.database if row else databases.chosen(request)
+        page = self.address(row.key) if row else ""
+        return self.answer(
+            request,
+            "form",
+            title=title,
+            form=form,
+            faults=[error for field in ("cron", "time_zone", "interval") for error in form[field].errors],
+            runs=schedule_text.preview(when, databases.now(alias)) if when else None,
+            trail=self.trail((visible(row.name), page)) if row else self.trail(),
+            back=page or self.list_address,
+            media=self.media + form.media,
+            jsi18n=reverse("admin:jsi18n", current_app=self.admin_site.name),
+        )
+
+    # `ScheduleAdmin` has these.
+
+    def find(self, request: HttpRequest, object_id: str) -> Any:
+        raise NotImplementedError
+
+    def address(self, key: str, verb: str = "change") -> str:
+        raise NotImplementedError
+
+    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
+        raise NotImplementedError
+
+
+def no_schedule(key: object) -> str:
+    return _("There is no schedule %s (any more).") % visible(key)
+
+
+def save(user: Any, form: ScheduleForm) -> Schedule:
+    """Write a valid form.
+
+    Raises:
+        Conflict: the schedule is not the one that the form was made from.
+    """
+    backend, definition = form.backend, form.definition
+    if definition is None:
+        raise ValueError("the form is not valid")
+    database = backend.settings.database
+    with transaction.atomic(using=database):
+        if form.row:
+            _rename(form, database)
+        elif Schedule.objects.using(database).filter(backend=backend.alias, name=definition.name).exists():
+            raise Conflict("name", _taken())
+        try:
+            define(sql.on(database), backend.alias, [definition])
+        except ScheduleError as error:
+            raise Conflict("name", str(error)) from None
+        saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
+        if form.row is None and saved.revision > 1:
+            raise Conflict("name", _taken())  # somebody has made it since we looked
+        what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Made."
+        key = schedule_data.key(database, saved.pk)
+        audit.write(user, Schedule, key, saved.name, what, databases.now(database))
+    return saved
+
+
+def _taken() -> str:
+    return _("There is a schedule with this name already.")
+
+
+def _rename(form: ScheduleForm, database: str) -> None:
+    """Lock the row, and give it the name of the form, by which `define` finds it.
+
+    The row keeps its next slot, so a new name starts nothing.
+    """
+    rows = Schedule.objects.using(database).filter(pk=form.row.pk, revision=form.cleaned_data["revision"])
+    row = rows.select_for_update(no_key=True).first()
+    if row is None:
+        message = _("Somebody has changed this schedule since you opened it. Nothing was saved. Open it again.")
+        raise Conflict(None, message)
+    name = form.cleaned_data["name"]
+    if row.name != name:
+        try:
+            with transaction.atomic(using=database):
+                rows.update(name=name, revision=F("revision") + 1, changed_at=Now())
+        except IntegrityError:
+            raise Conflict("name", _taken()) from None

@@ -1,0 +1,275 @@
+"""The list of schedules, the page of a schedule, and its buttons: run now, pause, resume, delete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, ClassVar
+
+from django.contrib import admin
+from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.utils import quote, unquote
+from django.core.exceptions import PermissionDenied
+from django.db.models import Q, QuerySet
+from django.db.models.functions import Now
+from django.forms.widgets import Script
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+from django.utils import timezone
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_dhara.admin import databases, links
+from django_dhara.admin.lists import MOST, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
+from django_dhara.admin.migrated import needs_tables
+from django_dhara.admin.schedule_pages import schedule_data
+from django_dhara.admin.schedule_pages.changes import VERBS, Verb, change
+from django_dhara.admin.schedule_pages.editing import EditingAdmin, no_schedule
+from django_dhara.admin.schedule_pages.profile import page, task_badge
+from django_dhara.admin.schedule_pages.schedule_text import badges, times
+from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, visible
+from django_dhara.models import Schedule
+
+#: The slots on one page of the history.
+SLOTS = 25
+
+
+class StatusFilter(Filter):
+    title = gettext_lazy("status")
+    parameter_name = "status"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
+        return [("trouble", _("Needs attention")), ("active", _("Active")), ("paused", _("Paused"))]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        match self.value():
+            case None:
+                return queryset
+            case "trouble":
+                return queryset.filter(schedule_data.in_trouble(queryset.db))
+            case "active":
+                return queryset.filter(paused_at=None, next_slot__isnull=False)
+            case "paused":
+                return queryset.filter(paused_at__isnull=False)
+        raise IncorrectLookupParameters("status")
+
+
+class SourceFilter(Filter):
+    title = gettext_lazy("source")
+    parameter_name = "source"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
+        return Schedule.Source.choices
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if self.value() not in (None, *Schedule.Source.values):
+            raise IncorrectLookupParameters("source")
+        return queryset.filter(Q(source=self.value()) if self.value() else Q())
+
+
+class ScheduleChangeList(BoundedChangeList):
+    """The list of schedules. One query reads the last tasks of all of them."""
+
+    def get_results(self, request: HttpRequest) -> None:
+        super().get_results(request)
+        self.result_list = list(self.result_list)
+        schedule_data.complete(databases.chosen(request), self.result_list)
+        may_see = request.user.has_perm("dhara.view_task")
+        for row in self.result_list:
+            row.may_see = may_see
+
+
+@admin.register(Schedule)
+class ScheduleAdmin(EditingAdmin):
+    names = (gettext_lazy("schedule"), gettext_lazy("schedules"))
+    list_display = ("name_", "times_", "next_", "last_")
+    list_display_links = None
+    list_filter = (DatabaseFilter, StatusFilter, SourceFilter)
+    search_fields = ("name", "function")
+    search_help_text = gettext_lazy("A part of the name or of the function.")
+    ordering = ("backend", "name")
+    actions = ("run_now", "pause", "resume", "remove")
+
+    class Media:
+        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/schedules.css")}
+        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+
+    # The list
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        rows: QuerySet[Any] = super().get_queryset(request).annotate(now=Now())
+        return rows
+
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
+        return ScheduleChangeList
+
+    @needs_tables
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """Answer 403 to an action of a user who may do none. Django would answer "No action selected"."""
+        if request.method == "POST" and not any(self.may(request, verb) for verb in VERBS.values()):
+            raise PermissionDenied
+        return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
+
+    def shown(self, row: Any) -> Any:
+        row.name = visible(row.name)
+        return row
+
+    @admin.display(description=gettext_lazy("select"))
+    def action_checkbox(self, obj: Any) -> Any:
+        return super().action_checkbox(self.shown(obj))
+
+    @admin.display(description=gettext_lazy("schedule"))
+    def name_(self, row: Any) -> SafeString:
+        """The name, the function unless that is the name, and the status."""
+        linked = links.linked(self.address(row.key), name(row.name, NAME_LENGTH))
+        function = name(row.function) if row.function != row.name else ""
+        found = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
+        return format_html('{} <span class="dhara-quiet">{}</span> {}', linked, function, found)
+
+    @admin.display(description=gettext_lazy("times"))
+    def times_(self, row: Any) -> SafeString:
+        return times(row)
+
+    @admin.display(description=gettext_lazy("next run"))
+    def next_(self, row: Any) -> SafeString | str:
+        if row.paused_at or row.due_at is None:
+            return "–"
+        return format_html('{} <span class="dhara-quiet">{}</span>', moment(row.due_at, row.now), exact(row.due_at))
+
+    @admin.display(description=gettext_lazy("last run"))
+    def last_(self, row: Any) -> SafeString | str:
+        if row.last_task is None:
+            return moment(row.last_slot, row.now)
+        badge = task_badge(self.admin_site.name if row.may_see else None, row.last_task)
+        return format_html("{} {}", badge, moment(row.last_task.enqueued_at, row.now))
+
+    # Actions
+
+    def may(self, request: HttpRequest, verb: Verb) -> bool:
+        """May this user do this? It needs its own permission, and that to view schedules."""
+        return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
+
+    def has_run_permission(self, request: HttpRequest) -> bool:
+        return self.may(request, VERBS["run"])
+
+    def has_pause_permission(self, request: HttpRequest) -> bool:
+        return self.may(request, VERBS["pause"])
+
+    def has_remove_permission(self, request: HttpRequest) -> bool:
+        return self.may(request, VERBS["remove"])
+
+    @admin.action(description=VERBS["run"].label, permissions=["run"])
+    def run_now(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+        return self._act(request, VERBS["run"], queryset)
+
+    @admin.action(description=VERBS["pause"].label, permissions=["pause"])
+    def pause(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+        return self._act(request, VERBS["pause"], queryset)
+
+    @admin.action(description=VERBS["resume"].label, permissions=["pause"])
+    def resume(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+        return self._act(request, VERBS["resume"], queryset)
+
+    @admin.action(description=VERBS["remove"].label, permissions=["remove"])
+    def remove(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+        return self._act(request, VERBS["remove"], queryset)
+
+    def _act(self, request: HttpRequest, verb: Verb, queryset: QuerySet[Any]) -> HttpResponse | None:
+        rows = list(queryset[:MOST])
+        schedule_data.complete(databases.chosen(request), rows)
+        if verb.question and "confirmed" not in request.POST:
+            return self._confirmation(request, verb, rows, action=request.POST["action"])
+        self._change(request, verb, rows)
+        return None
+
+    def _confirmation(self, request: HttpRequest, verb: Verb, rows: list[Any], **context: Any) -> HttpResponse:
+        whole = {
+            "title": verb.question_for(len(rows)),
+            "verb": verb,
+            "schedules": [(badges(row), name(row.name), times(row)) for row in rows],
+            "ids": [row.pk for row in rows],
+            "address": request.get_full_path(),
+            "back": request.get_full_path(),
+            "trail": self.trail(),
+            **context,
+        }
+        return self.answer(request, "confirm", **whole)
+
+    def _change(self, request: HttpRequest, verb: Verb, rows: Iterable[Any]) -> None:
+        for level, message in change(request.user, verb, rows):
+            self.message_user(request, message, level)
+
+    # The page of one schedule
+
+    def get_urls(self) -> list[Any]:
+        edit = self.admin_site.admin_view(self.edit_view)
+        button = self.admin_site.admin_view(self.button_view)
+        return [
+            path("<path:object_id>/edit/", edit, name="dhara_schedule_edit"),
+            *(path(f"<path:object_id>/{verb}/", button, {"verb": verb}, f"dhara_schedule_{verb}") for verb in VERBS),
+            *super().get_urls(),
+        ]
+
+    def find(self, request: HttpRequest, object_id: str) -> Any:
+        return schedule_data.find(unquote(object_id), databases.chosen(request))
+
+    def address(self, key: str, verb: str = "change") -> str:
+        return links.to(self.admin_site.name, f"schedule_{verb}", quote(key))
+
+    @needs_tables
+    def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
+        """A button of the page. It needs a POST; `admin_view` checks the CSRF token."""
+        if request.method != "POST":
+            return self.not_pressed(request, self.address(unquote(object_id)))
+        if not self.may(request, VERBS[verb]):
+            raise PermissionDenied
+        row = self.find(request, object_id)
+        if row is None:
+            return self.gone(request, no_schedule(unquote(object_id)))
+        back = self.address(row.key)
+        if verb == "remove" and "confirmed" not in request.POST:
+            return self._confirmation(
+                request, VERBS[verb], [row], back=back, trail=self.trail((visible(row.name), back))
+            )
+        self._change(request, VERBS[verb], [row])
+        return HttpResponseRedirect(back if self.find(request, object_id) else self.list_address)
+
+    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
+        """The page of the schedule shows its history."""
+        return HttpResponseRedirect(self.address(unquote(object_id)))
+
+    @needs_tables
+    def changeform_view(
+        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
+    ) -> HttpResponse:
+        """The page of a schedule. It accepts no POST."""
+        if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
+            raise PermissionDenied
+        row = self.find(request, object_id)
+        if row is None:
+            return self.gone(request, no_schedule(unquote(object_id)))
+        slots = CappedPaginator(schedule_data.history(row), SLOTS).get_page(request.GET.get("p"))
+        site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
+        context = {
+            **page(row, slots, site),
+            "buttons": [
+                (verb.label, self.address(row.key, key), verb.look)
+                for key, verb in VERBS.items()
+                if verb.applies(row) and self.may(request, verb)
+            ],
+            "edit": self.address(row.key, "edit") if self.may_edit(request, row) else "",
+        }
+        return self.answer(request, "page", **context, **(extra_context or {}))
+
+    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        whole = {
+            **self.admin_site.each_context(request),
+            "opts": self.opts,
+            "media": self.media,
+            "app_label": self.opts.app_label,
+            **context,
+        }
+        return TemplateResponse(request, f"admin/dhara/schedule/{template}.html", whole)

@@ -1,0 +1,138 @@
+"""Data for the pages of schedules."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from django.db.models import Exists, OuterRef, Q
+from django.db.models.functions import Now
+
+from django_dhara import registry
+from django_dhara.access import redaction
+from django_dhara.admin.migrated import has_tables
+from django_dhara.admin.schedule_pages.schedule_text import LATE, SKIPS
+from django_dhara.backend import DharaBackend
+from django_dhara.databases import aliases
+from django_dhara.models import Schedule, Slot, Task
+from django_dhara.operate import operations
+from django_dhara.scheduling.define import recurrence_of
+from django_dhara.states import State
+from django_dhara.timing import utc
+
+#: The most functions of schedules that are looked for.
+FUNCTIONS = 1000
+
+
+def key(alias: str, id_: int) -> str:
+    """The key of a schedule in addresses and in the log. Ids are unique only within a database."""
+    return f"{id_}@{alias}" if len(aliases()) > 1 else str(id_)
+
+
+def place_of(key: str, default: str) -> tuple[str, int] | None:
+    """The database and the id of a key; `default` is the database if the key names none."""
+    id_, _, alias = key.partition("@")
+    if not (id_.isascii() and id_.isdecimal() and len(id_) < 19) or (alias and alias not in aliases()):
+        return None
+    return alias or default, int(id_)
+
+
+def find(key: str, default: str) -> Any:
+    """The schedule with this key, completed for its page, or None."""
+    place = place_of(key, default)
+    if place is None or (place[0] != default and not has_tables(place[0])):
+        return None
+    alias, id_ = place
+    row = Schedule.objects.using(alias).annotate(now=Now()).filter(pk=id_).first()
+    if row:
+        complete(alias, [row])
+    return row
+
+
+def complete(alias: str, rows: Sequence[Any]) -> None:
+    """Add to schedules what their rows do not have: the last task, and whether the function exists."""
+    tasks = tasks_of(alias, [row.last_task_id for row in rows])
+    missing = _missing({row.function for row in rows})
+    for row in rows:
+        row.database, row.key = alias, key(alias, row.pk)
+        row.last_task = tasks.get(row.last_task_id)
+        row.last_state = row.last_task.state if row.last_task else ""
+        row.is_unknown = row.function in missing
+
+
+def tasks_of(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
+    """The tasks with these ids that still exist."""
+    found = Task.objects.using(alias).only("id", "state", "enqueued_at", "function")
+    return found.in_bulk({id_ for id_ in ids if id_ is not None})
+
+
+def _missing(functions: Iterable[str]) -> set[str]:
+    return {path for path in functions if resolved(path) is None}
+
+
+def resolved(path: str) -> Any:
+    """The task at this path, or None if this process does not have it."""
+    with suppress(Exception):  # whatever a module of the project raises
+        return registry.resolve(path)
+    return None
+
+
+def in_trouble(alias: str) -> Q:
+    """The condition for schedules with a problem, as `schedule_text.problems` has them."""
+    functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:FUNCTIONS]
+    dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
+    is_late = Q(due_at__lt=Now() - LATE)
+    return Q(paused_at=None) & (Q(dead) | is_late | Q(skipped__gte=SKIPS) | Q(function__in=_missing(functions)))
+
+
+def arguments(row: Any) -> redaction.Shown:
+    """The arguments, redacted, as JSON text."""
+    return redaction.shown(row.function, json.dumps(row.payload, ensure_ascii=False))
+
+
+class Past(NamedTuple):
+    """What came of a slot."""
+
+    row: Slot
+    task: Task | None
+    late: timedelta | None
+
+
+def history(schedule: Any) -> Any:
+    """All its slots, newest first."""
+    return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
+
+
+def past(schedule: Any, slots: Iterable[Slot]) -> list[Past]:
+    """These slots, each with its task, and how late a worker took it. Jitter is no delay."""
+    rows = list(slots)
+    tasks = tasks_of(schedule.database, [row.task_id for row in rows])
+    return [Past(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
+
+
+def _lateness(schedule: Any, row: Slot) -> timedelta | None:
+    if row.outcome == Slot.Outcome.BY_HAND:
+        return None
+    late = row.at - row.slot
+    with suppress(ValueError):
+        late -= recurrence_of(schedule).delay(schedule.name, utc(row.slot))
+    return max(late, timedelta())
+
+
+def backend_of(alias: str) -> DharaBackend | None:
+    """The backend with this alias, if TASKS has it and it is ours."""
+    with suppress(Exception):  # whatever the settings hold; the system checks report it
+        return operations.our_backend(alias)
+    return None
+
+
+def functions(only: str = "") -> list[str]:
+    """The paths of all functions that a schedule can start, or of those of one backend."""
+    with suppress(Exception):  # a module of the project that cannot be imported; the others are there
+        registry.discover()
+    tasks = {path: registry.known(path) for path in registry.paths()}
+    ours = {alias for alias in {task.backend for task in tasks.values() if task} if backend_of(alias)}
+    return [path for path, task in tasks.items() if task and task.backend in ours and only in ("", task.backend)]

@@ -1,0 +1,312 @@
+"""The form of a schedule. Its errors are those of `cron()`, `every()`, `bind()` and `schedules.set()`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+from zoneinfo import available_timezones
+
+from django import forms
+from django.contrib.admin.widgets import AdminSplitDateTime
+from django.core.exceptions import ValidationError
+from django.forms.widgets import Script
+from django.utils.functional import cached_property
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_dhara.admin.schedule_pages import schedule_data
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import InvalidTask
+from django_dhara.encoding.payload import check_text
+from django_dhara.errors import DharaError
+from django_dhara.recurrence import MISSED, Recurrence, cron, every, zone
+from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, definition
+from django_dhara.tasks import Call
+
+UNITS = {
+    "days": gettext_lazy("days"),
+    "hours": gettext_lazy("hours"),
+    "minutes": gettext_lazy("minutes"),
+    "seconds": gettext_lazy("seconds"),
+}
+_SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
+#: A time that every `cron()` accepts, to check another option by itself.
+_ANY = "0 0 * * *"
+
+
+class Interval(forms.MultiWidget):
+    """A number and its unit."""
+
+    def __init__(self) -> None:
+        number = forms.NumberInput(attrs={"step": "any", "min": 0, "aria-label": gettext_lazy("Number")})
+        unit = forms.Select(choices=list(UNITS.items()), attrs={"aria-label": gettext_lazy("Unit")})
+        super().__init__([number, unit], attrs={"class": "dhara-interval"})
+
+    def decompress(self, value: float | None) -> list[Any]:
+        if not value:
+            return [None, "minutes"]
+        unit = next((unit for unit, length in _SECONDS.items() if not value % length), "seconds")
+        return [f"{value / _SECONDS[unit]:.15g}", unit]
+
+
+class IntervalField(forms.MultiValueField):
+    def __init__(self, **options: Any) -> None:
+        fields = (forms.FloatField(required=False), forms.ChoiceField(choices=list(UNITS.items()), required=False))
+        super().__init__(fields, require_all_fields=False, widget=Interval(), **options)
+
+    def compress(self, data: list[Any]) -> float | None:
+        """The length in seconds."""
+        number, unit = data or (None, None)
+        return None if number is None else float(number * _SECONDS[unit or "minutes"])
+
+    def clean(self, value: Any) -> Any:
+        """Without a number there is no interval, whatever the unit is."""
+        return super().clean(value) if value and value[0] else None
+
+
+class JSONText(forms.CharField):
+    """JSON of one type. Empty means the empty value of it."""
+
+    def __init__(self, kind: type, **options: Any) -> None:
+        self.kind = kind
+        super().__init__(required=False, strip=True, **options)
+
+    def clean(self, value: Any) -> Any:
+        text = super().clean(value)
+        try:
+            found = json.loads(text) if text else self.kind()
+        except RecursionError:
+            raise ValidationError(_("This is nested too deeply.")) from None
+        except ValueError as error:
+            raise ValidationError(_("This is no JSON: %s.") % error) from None
+        if not isinstance(found, self.kind):
+            raise ValidationError(
+                _('Write a list, such as [7, "de"].')
+                if self.kind is list
+                else _('Write an object, such as {"language": "de"}.')
+            )
+        return found
+
+
+class ScheduleForm(forms.Form):
+    """A schedule of the admin.
+
+    Args:
+        row: the schedule to edit; None makes a new one.
+    """
+
+    name = forms.CharField(
+        label=gettext_lazy("Name"), max_length=MAX_NAME_LENGTH, widget=forms.TextInput(attrs={"class": "vTextField"})
+    )
+    function = forms.ChoiceField(label=gettext_lazy("Function"))
+    args = JSONText(
+        list,
+        label=gettext_lazy("Arguments by position"),
+        widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
+        help_text=gettext_lazy('A list in JSON, such as [7, "de"].'),
+    )
+    kwargs = JSONText(
+        dict,
+        label=gettext_lazy("Arguments by name"),
+        widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
+        help_text=gettext_lazy('An object in JSON, such as {"language": "de"}.'),
+    )
+    cron = forms.CharField(
+        label=gettext_lazy("Cron line"),
+        required=False,
+        widget=forms.TextInput(attrs={"autocomplete": "off", "spellcheck": "false", "placeholder": "0 3 * * *"}),
+        help_text=gettext_lazy("Minute, hour, day of month, month, day of week. Or give an interval."),
+    )
+    time_zone = forms.CharField(
+        label=gettext_lazy("Time zone"),
+        required=False,
+        widget=forms.TextInput(
+            attrs={"class": "vTextField", "list": "dhara-zones", "autocomplete": "off", "spellcheck": "false"}
+        ),
+        help_text=gettext_lazy("Of the cron line, such as Europe/Berlin. Empty: that of the project."),
+    )
+    interval = IntervalField(label=gettext_lazy("Or every"), required=False)
+    start = forms.SplitDateTimeField(
+        label=gettext_lazy("Start"),
+        required=False,
+        widget=AdminSplitDateTime,
+        help_text=gettext_lazy("It does not run before. An interval counts from here."),
+    )
+    end = forms.SplitDateTimeField(
+        label=gettext_lazy("End"),
+        required=False,
+        widget=AdminSplitDateTime,
+        help_text=gettext_lazy("It does not run after."),
+    )
+    overlap = forms.ChoiceField(
+        label=gettext_lazy("If the last task has not ended"),
+        choices=(("skip", gettext_lazy("skip the slot")), ("allow", gettext_lazy("run all the same"))),
+    )
+    missed = forms.IntegerField(
+        label=gettext_lazy("Missed slots that run late"),
+        initial=1,
+        min_value=0,
+        max_value=MISSED["all"],
+        help_text=gettext_lazy(
+            "If no worker was there for a while, so many run late, the newest ones. With 0, a slot runs only if it is "
+            "at most a minute late."
+        ),
+    )
+    jitter = forms.FloatField(
+        label=gettext_lazy("Jitter in seconds"),
+        initial=0,
+        help_text=gettext_lazy("Each task starts up to so much later, so that not all schedules start at once."),
+    )
+    queue = forms.CharField(
+        label=gettext_lazy("Queue"), required=False, help_text=gettext_lazy("Empty: that of the function.")
+    )
+    priority = forms.IntegerField(
+        label=gettext_lazy("Priority"), required=False, help_text=gettext_lazy("Empty: that of the function.")
+    )
+    revision = forms.IntegerField(widget=forms.HiddenInput, required=False)
+
+    class Media:
+        js = (Script("dhara/schedule.js", defer=True),)
+
+    def __init__(self, data: Any = None, *, row: Any = None) -> None:
+        self.row = row
+        #: The recurrence and the definition, if they are valid.
+        self.when: Recurrence | None = None
+        self.definition: Definition | None = None
+        super().__init__(data, initial=_initial(row) if row else None)
+        choices: Any = self.fields["function"]
+        choices.choices = [("", "---------"), *((path, path) for path in self._functions())]
+        if self.hides_arguments:
+            for field in ("args", "kwargs"):
+                self.fields[field].help_text = _(
+                    "The arguments are hidden. They stay as they are if both fields are empty."
+                )
+
+    def _functions(self) -> list[str]:
+        """A schedule stays in its backend, since that is part of its identity."""
+        return schedule_data.functions(self.row.backend if self.row else "")
+
+    @cached_property
+    def hides_arguments(self) -> bool:
+        """Does DHARA["REDACT"] hide a part of the arguments?"""
+        return self.row is not None and _hidden(self.row)
+
+    @property
+    def zones(self) -> list[str]:
+        return _zones()
+
+    @property
+    def parts(self) -> list[list[forms.BoundField]]:
+        """The fields before the preview, and those after it."""
+        fields = self.visible_fields()
+        place = next(number for number, field in enumerate(fields) if field.name == "start")
+        return [fields[:place], fields[place:]]
+
+    @property
+    def backend(self) -> DharaBackend:
+        """The backend of the chosen function."""
+        found = schedule_data.backend_of(schedule_data.resolved(self.cleaned_data["function"]).backend)
+        if found is None:
+            raise ValueError("the choices have only functions of our backends")
+        return found
+
+    def clean(self) -> None:
+        """Build the schedule from the fields, as a program would. What is refused is said beside its field."""
+        self._read_times()
+        if name := self.cleaned_data.get("name"):
+            with self._beside("name"):
+                check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
+        if "function" not in self.cleaned_data:
+            return
+        task = self._task()
+        if self.when is None or task is None or {"name", "args", "kwargs"} - self.cleaned_data.keys():
+            return
+        args, kwargs = self._arguments()
+        with self._beside("args" if args or not kwargs else "kwargs"):
+            limit = self.backend.settings.max_payload_bytes
+            self.definition = definition(
+                self.cleaned_data["name"], "ADMIN", self.when, Call(task, tuple(args), kwargs), max_bytes=limit
+            )
+
+    def _read_times(self) -> None:
+        """Set `when`. Each option is checked by itself first, so that its error is said beside its field."""
+        data: Any = self.cleaned_data
+        options: Any = {}
+        for field in ("start", "end", "missed", "jitter"):
+            with self._beside(field):
+                options[field] = data.get(field) or (None if field in ("start", "end") else 0)
+                cron(_ANY, **{field: options[field]})
+        with self._beside("time_zone"):
+            zone(data.get("time_zone", ""))
+        with self._beside("overlap"):
+            options["overlap"] = data.get("overlap")
+            cron(_ANY, missed=options["missed"], overlap=options["overlap"])
+        line, seconds = data.get("cron"), data.get("interval")
+        if bool(line) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
+            self.add_error("cron", _("Give a cron line or an interval, and not both."))
+        if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
+            return
+        with self._beside("cron" if line else "interval"):
+            options |= {"tz": data["time_zone"]} if line else {"seconds": seconds}
+            self.when = cron(line, **options) if line else every(**options)
+
+    def _task(self) -> Any:
+        """The chosen function, with the chosen queue and priority."""
+        task = schedule_data.resolved(self.cleaned_data["function"])
+        for field, option in (("queue", "queue_name"), ("priority", "priority")):
+            value = self.cleaned_data.get(field)
+            if value in (None, ""):
+                continue
+            with self._beside(field):
+                task = task.using(**{option: value})
+                self.backend.validate_task(task)
+        return None if {"queue", "priority"} & self.errors.keys() else task
+
+    def _arguments(self) -> tuple[list[Any], dict[str, Any]]:
+        args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
+        # Another function gets none of them: its redaction may show what that of this one hides.
+        if self.hides_arguments and not (args or kwargs) and self.cleaned_data["function"] == self.row.function:
+            return self.row.payload["args"], self.row.payload["kwargs"]
+        return args, kwargs
+
+    @contextmanager
+    def _beside(self, field: str) -> Iterator[None]:
+        try:
+            yield
+        except (DharaError, InvalidTask) as error:
+            self.add_error(field, str(error))
+
+
+@cache
+def _zones() -> list[str]:
+    """The names of all time zones. Python looks for them in hundreds of files."""
+    return sorted(available_timezones())
+
+
+def _hidden(row: Any) -> bool:
+    shown = schedule_data.arguments(row)
+    return shown.is_hidden or (shown.is_redacted and json.loads(shown.text) != row.payload)
+
+
+def _initial(row: Any) -> dict[str, Any]:
+    payload = {"args": [], "kwargs": {}} if _hidden(row) else row.payload
+    return {
+        "name": row.name,
+        "function": row.function,
+        "args": json.dumps(payload["args"], ensure_ascii=False) if payload["args"] else "",
+        "kwargs": json.dumps(payload["kwargs"], ensure_ascii=False) if payload["kwargs"] else "",
+        "cron": row.cron,
+        "time_zone": row.time_zone,
+        "interval": row.every_seconds,
+        "start": row.starts_at,
+        "end": row.ends_at,
+        "overlap": "allow" if row.may_overlap else "skip",
+        "missed": row.makes_up,
+        "jitter": row.jitter_seconds,
+        "queue": row.options.get("queue_name", ""),
+        "priority": row.options.get("priority"),
+        "revision": row.revision,
+    }

@@ -1,0 +1,158 @@
+"""Times of schedules in words, and what is wrong with one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta, tzinfo
+from itertools import islice
+from typing import Any, NamedTuple
+
+from django.conf import settings
+from django.utils import timezone
+from django.utils.dates import WEEKDAYS, WEEKDAYS_ABBR
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_dhara.admin.text import moment, tag, visible
+from django_dhara.recurrence import Recurrence, zone
+from django_dhara.scheduling.define import recurrence_of
+from django_dhara.states import State
+from django_dhara.timing import utc
+
+#: How many runs a preview has.
+PREVIEW = 5
+#: From how long after its time on a schedule is late, and how many skipped slots in a row are a problem.
+LATE, SKIPS = timedelta(minutes=1), 3
+_UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
+
+
+def times(row: Any) -> SafeString:
+    """When it runs: in words, the cron line, and its time zone."""
+    words = visible(_in_words(row))
+    if not row.cron:
+        return format_html("{}", words)
+    line = format_html('<code class="dhara-cron">{}</code>', visible(row.cron))
+    place = visible(row.time_zone or settings.TIME_ZONE)
+    return format_html('{} {} <span class="dhara-quiet">{}</span>', words, line, place)
+
+
+def _in_words(row: Any) -> str:
+    return cron_words(row.cron) if row.cron else every_words(row.every_seconds or 0)
+
+
+def every_words(seconds: float) -> str:
+    """An interval, exactly: "every 1 h 30 min"."""
+    single = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
+    if seconds in single:
+        return single[int(seconds)]
+    parts, rest = [], seconds
+    for unit, length in _UNITS:
+        count, rest = (rest, 0) if length == 1 else divmod(rest, length)
+        if count:
+            parts.append(_(unit) % f"{count:g}")
+    return _("every %s") % " ".join(parts)
+
+
+def cron_words(line: str) -> str:
+    """The usual cron lines in words; empty for others, which people read better as they are."""
+    match line.split():
+        case ["*", "*", "*", "*", "*"]:
+            return every_words(60)
+        case [minute, "*", "*", "*", "*"] if minute.startswith("*/") and minute[2:].isdecimal():
+            # Only then are the distances equal: */7 has 4 minutes at the end of each hour.
+            return every_words(int(minute[2:]) * 60) if int(minute[2:]) and not 60 % int(minute[2:]) else ""
+        case [minute, "*", "*", "*", "*"] if minute.isdecimal():
+            return _("every hour at minute %s") % int(minute)
+        case [minute, hour, day, "*", weekday] if minute.isdecimal() and hour.isdecimal():
+            return _at(f"{int(hour):02}:{int(minute):02}", day, weekday)
+    return ""
+
+
+def _at(time: str, day: str, weekday: str) -> str:
+    if day == weekday == "*":
+        return _("every day at %s") % time
+    if weekday == "*" and day.isdecimal():
+        return _("on day %(day)s of each month at %(time)s") % {"day": int(day), "time": time}
+    if day == "*" and (days := _weekdays(weekday)):
+        return _("%(days)s at %(time)s") % {"days": days, "time": time}
+    return ""
+
+
+def _weekdays(field: str) -> str:
+    """The names of `1,3` or `1-5`; empty if it is something else."""
+    numbers = field.replace("-", ",").split(",")
+    if not all(number in "01234567" and number for number in numbers) or ("-" in field and len(numbers) != 2):
+        return ""
+    names = [str(WEEKDAYS[(int(number) - 1) % 7]) for number in numbers]
+    return ("–" if "-" in field else ", ").join(names)
+
+
+class Run(NamedTuple):
+    """A time at which a schedule will run."""
+
+    when: SafeString | str
+    #: In the schedule's time zone, and in the reader's if that differs.
+    there: str
+    here: str
+
+
+def preview(recurrence: Recurrence, now: datetime) -> list[Run]:
+    """The next runs after `now`."""
+    place = zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
+    return [_run(slot, place, utc(now)) for slot in islice(recurrence.upcoming(utc(now)), PREVIEW)]
+
+
+def stored(row: Any) -> Recurrence | None:
+    """The times of a stored schedule, or None if another program has written what are none."""
+    with suppress(ValueError, OverflowError):
+        return recurrence_of(row)
+    return None
+
+
+def _run(slot: datetime, place: tzinfo, now: datetime) -> Run:
+    there, here = slot.astimezone(place), slot.astimezone(timezone.get_current_timezone())
+    return Run(moment(slot, now), _clock(there), "" if there.utcoffset() == here.utcoffset() else _clock(here))
+
+
+def _clock(wall: datetime) -> str:
+    seconds = ":%S" if wall.second else ""
+    return f"{WEEKDAYS_ABBR[wall.weekday()]} {wall:%Y-%m-%d %H:%M}{wall.strftime(seconds)} {wall:%Z}"
+
+
+class Problem(NamedTuple):
+    label: str
+    sentence: str
+
+
+def problems(row: Any) -> Iterator[Problem]:
+    """What is wrong with a schedule, worst first. A paused one has no problems: nobody expects it to run."""
+    if row.paused_at:
+        return
+    if row.is_unknown:
+        yield Problem(
+            _("Function unknown"),
+            _("This release has no such function. A worker that has it would take the next slot."),
+        )
+    if row.due_at and row.due_at < row.now - LATE:
+        yield Problem(_("Late"), _("Its time has passed. No live worker serves its backend, or none has its function."))
+    if row.last_state == State.DEAD:
+        yield Problem(
+            _("Last task dead"), _("Its last task has used up its attempts. The next slot runs all the same.")
+        )
+    if row.skipped >= SKIPS:
+        message = ngettext("%s slot skipped", "%s slots skipped", row.skipped) % row.skipped
+        yield Problem(message, _("Its last task has not ended, so slots are left out."))
+
+
+def badges(row: Any) -> list[SafeString]:
+    """Its status as colored labels."""
+    if row.paused_at:
+        return [tag("pending", "‖", _("Paused"))]
+    if found := [tag("dead", "!", problem.label) for problem in problems(row)]:
+        return found
+    if row.next_slot is None:
+        return [tag("canceled", "■", _("Ended"))]
+    return [tag("completed", "✓", _("Active"))]

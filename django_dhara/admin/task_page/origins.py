@@ -1,0 +1,65 @@
+"""What has started a task: a slot of a schedule, or an event."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.contrib.admin.utils import quote
+from django.db.models.fields.json import KeyTextTransform, KeyTransform
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+
+from django_dhara.admin import links
+from django_dhara.admin.migrated import has_tables
+from django_dhara.admin.queue_pages.queue_data import key as topic_key
+from django_dhara.admin.schedule_pages.schedule_data import key as schedule_key
+from django_dhara.admin.text import exact, name
+from django_dhara.encoding.payload import SLOT_KEY
+from django_dhara.models import Event, Schedule
+from django_dhara.scheduling.slots import slot_of
+
+#: What `of` needs of a task beside its plain columns. `ended` is the task whose end has started it.
+COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
+#: How long a transaction may take to publish an event after it has made the id of the event's first task.
+PUBLISHED_WITHIN = timedelta(seconds=5)
+
+
+class Origin(NamedTuple):
+    label: str
+    #: The page of the schedule or the topic; empty if there is none.
+    address: str
+    shown: SafeString
+
+
+def of(alias: str, task: Any, site: str) -> Origin | None:
+    """The schedule or the event that has started a task, if it can be found at little cost."""
+    if task.slot:
+        return _schedule(alias, task, site)
+    return None if task.ended or task.pk.version != 7 else _event(alias, task, site)
+
+
+def _schedule(alias: str, task: Any, site: str) -> Origin | None:
+    slot = slot_of({SLOT_KEY: task.slot})
+    if slot is None:
+        return None
+    rows = Schedule.objects.using(alias).filter(backend=task.backend, name=slot.schedule) if has_tables(alias) else None
+    found = rows.values_list("pk", flat=True).first() if rows is not None else None
+    address = links.to(site, "schedule_change", quote(schedule_key(alias, found))) if found else ""
+    return Origin(_("Schedule"), address, format_html("{}, {}", name(slot.schedule), exact(slot.slot)))
+
+
+def _event(alias: str, task: Any, site: str) -> Origin | None:
+    """Find the event by its id, which was made right after that of the task. A replayed event is older."""
+    if not has_tables(alias):
+        return None
+    milliseconds = task.pk.int >> 80
+    until = milliseconds + round(PUBLISHED_WITHIN.total_seconds() * 1000)
+    near = Event.objects.using(alias).filter(pk__gte=UUID(int=milliseconds << 80), pk__lt=UUID(int=until << 80))
+    mine = near.annotate(mine=KeyTextTransform(task.function, "tasks")).filter(mine=str(task.pk))
+    found = mine.values_list("backend", "topic").first()
+    if found is None:
+        return None
+    return Origin(_("Event"), links.to(site, "event_change", quote(topic_key(*found))), name(found[1]))

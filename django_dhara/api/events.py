@@ -1,0 +1,119 @@
+"""Topics and events: list, publish."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Any
+from uuid import UUID
+
+from django.db.models import TextField
+from django.db.models.functions import Cast
+from django.http import HttpRequest
+from ninja import Query
+from ninja.responses import Status
+
+from django_dhara import models, search, topics
+from django_dhara.access import redaction
+from django_dhara.api import calls, finding, planned, scope, shown
+from django_dhara.api.access import PUBLISH, SEE_EVENTS, caller_of
+from django_dhara.api.problems import Problem
+from django_dhara.api.schemas import OfBackend
+from django_dhara.api.service import endpoint
+from django_dhara.database import sql
+from django_dhara.errors import ArgumentsError, PayloadError
+from django_dhara.stats.schedules import published
+
+_TAG = "events"
+
+
+@endpoint("POST", "/events", tag=_TAG, needs=PUBLISH, answers={201: planned.Published})
+def publish_event(request: HttpRequest, item: planned.NewEvent) -> Status[planned.Published]:
+    """Publish an event: one task for each subscriber of its topic.
+
+    A repeated call publishes another event.
+    """
+    backend, caller = scope.backend(item.backend), caller_of(request)
+    if not all(caller.has(each.queue_name) for each in topics.subscribers(item.topic)):
+        raise Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
+    try:
+        topic = topics.Topic(item.topic, keep=timedelta(seconds=item.keep or 0), backend=backend.alias)
+    except (ValueError, OverflowError):
+        raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep") from None
+    try:
+        results = topics.publish(topic, **item.payload)
+    except (ArgumentsError, PayloadError) as error:
+        raise calls.unfit(error, {}) from None
+    tasks = [planned.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
+    return Status(201, planned.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
+
+
+@endpoint("GET", "/topics", tag=_TAG, needs=SEE_EVENTS, answers={200: planned.Topics})
+def list_topics(request: HttpRequest, query: Query[OfBackend]) -> planned.Topics:
+    """List topics, with their subscribers and last events."""
+    scope.refuse_unknown(request, OfBackend)
+    backend, caller = scope.backend(query.backend), caller_of(request)
+    alias = backend.settings.database
+    with scope.limited(alias):
+        last = {each.topic: each.published_at for each in published(sql.on(alias), backend.alias)}
+    found = []
+    for name in sorted({*topics.names(), *last}):
+        subscribers = [each.module_path for each in topics.subscribers(name) if caller.has(each.queue_name)]
+        if subscribers or not caller.queues:
+            found.append(planned.Topic(name=name, subscribers=subscribers, published_at=last.get(name)))
+    return planned.Topics(topics=found)
+
+
+@endpoint("GET", "/events", tag=_TAG, needs=SEE_EVENTS, answers={200: planned.Events})
+def list_events(request: HttpRequest, query: Query[planned.OfTopic]) -> planned.Events:
+    """List the events of a topic. They are stored for a day, or for as long as the topic keeps them."""
+    scope.refuse_unknown(request, planned.OfTopic)
+    backend, caller = scope.backend(query.backend), caller_of(request)
+    alias = backend.settings.database
+    rows: Any = models.Event.objects.using(alias).filter(backend=backend.alias, topic=query.topic)
+    own = scope.functions(caller) if caller.queues else None
+    if own is not None:
+        rows = rows.filter(tasks__has_any_keys=own)
+    if query.cursor is not None:
+        at, id_ = _position(query.cursor)
+        rows = rows.filter(published_at__lte=at).exclude(published_at=at, id__gte=id_)
+    rows = rows.defer("payload", "tasks").annotate(
+        payload_text=Cast("payload", TextField()), tasks_text=Cast("tasks", TextField())
+    )
+    with scope.limited(alias):
+        found = list(rows.order_by("-published_at", "-id")[: query.limit + 1])
+    page = found[: query.limit]
+    more = finding.encoded(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
+    subscribers = [each.module_path for each in topics.subscribers(query.topic)]
+    return planned.Events(events=[_shown(row, own, subscribers) for row in page], next=more)
+
+
+def _position(cursor: str) -> tuple[datetime, UUID]:
+    try:
+        at, _, id_ = finding.decoded(cursor).partition(" ")
+        return datetime.fromisoformat(at), UUID(id_)
+    except (ValueError, search.CursorError):
+        raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
+
+
+def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> planned.Event:
+    """An event.
+
+    Args:
+        own: the functions whose tasks are shown; None: all.
+        subscribers: those of today, which may be others than at the time of the event.
+    """
+    tasks = shown.read(row.tasks_text)
+    tasks = tasks if isinstance(tasks, dict) else {}
+    payload = None
+    if row.payload_text is not None:
+        payload = shown.arguments(redaction.shown_event(sorted({*tasks, *subscribers}), row.payload_text))
+    return planned.Event(
+        id=row.id,
+        topic=row.topic,
+        backend=row.backend,
+        published_at=row.published_at,
+        kept_until=row.kept_until,
+        payload=payload,
+        parent_id=row.parent_id,
+        tasks=[planned.Consequence(id=id_, type=type_) for type_, id_ in tasks.items() if own is None or type_ in own],
+    )

@@ -1,0 +1,210 @@
+"""Requests and answers about schedules and events."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+from uuid import UUID
+
+from django.utils.dateparse import parse_duration
+from pydantic import BaseModel, BeforeValidator, Field, WithJsonSchema
+
+from django_dhara import search
+from django_dhara.api.schemas import (
+    MAX_PAGE,
+    PAGE,
+    Moment,
+    OfBackend,
+    Payload,
+    QueueName,
+    Sent,
+    Summary,
+    Text,
+    Told,
+    Type,
+)
+from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
+
+ScheduleStatus = Literal["ACTIVE", "LATE", "PAUSED", "ENDED"]
+
+
+def _seconds(value: object) -> float:
+    """Read a duration: a number of seconds, or a text such as 5m, 1h30m, PT5M or 00:05:00."""
+    seconds = value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
+    if isinstance(value, str):
+        try:
+            seconds = search.duration(value.replace(" ", "").lower())
+        except ValueError:
+            length = parse_duration(value.strip())
+            seconds = None if length is None else length.total_seconds()
+    if seconds is None:
+        raise ValueError("must be a number of seconds, or a text such as 5m or 1h30m")
+    return float(seconds)
+
+
+def _word(value: object) -> object:
+    return value.strip().lower() if isinstance(value, str) else value
+
+
+#: A length of time in a request.
+Duration = Annotated[
+    float, BeforeValidator(_seconds), WithJsonSchema({"anyOf": [{"type": "number"}, {"type": "string"}]})
+]
+
+
+class NewSchedule(Sent):
+    """A call of a registered function, again and again. Give `cron` or `every`."""
+
+    type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_report"])
+    payload: dict[str, Any] = Field(
+        default_factory=dict, description="Its arguments, as for a task.", examples=[{"shop_id": 42}]
+    )
+    cron: Text | None = Field(
+        None,
+        description="Minute, hour, day of month, month and day of week; or @daily and the like.",
+        examples=["0 3 * * *"],
+    )
+    every: Duration | None = Field(None, description="The time between two slots: in seconds, or such as 5m or 1h30m.")
+    tz: Text | None = Field(
+        None, description="The time zone of `cron`, such as Europe/Berlin. By default that of the project."
+    )
+    overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_word)] | None = Field(
+        None, description="skip: a slot is left out if the last task has not ended. allow: it runs."
+    )
+    missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_word)] | None = Field(
+        None, description="Slots for which no worker was there: the latest runs late, none, all, or so many."
+    )
+    jitter: Duration | None = Field(None, description="Each slot starts up to so much later.")
+    start: Moment | None = Field(None, description="No slot is before this time.")
+    end: Moment | None = Field(None, description="No slot is after this time.")
+    queue: QueueName | None = Field(None, description="By default that of the function.")
+    priority: int | None = Field(
+        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. By default that of the function."
+    )
+
+
+class OfSchedules(OfBackend):
+    """The parameters of the list of schedules."""
+
+    status: ScheduleStatus | None = None
+    type: Type | None = Field(None, description="The dotted path of the function.")
+    limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
+    cursor: str | None = Field(None, max_length=2000, description="`next` of the previous page, with the same filters.")
+
+
+class ScheduleSummary(BaseModel):
+    """A schedule, as lists show it."""
+
+    name: str
+    backend: str
+    type: str = Field(description="The dotted path of its function.")
+    source: Literal["CODE", "PROGRAM", "ADMIN"] = Field(description="Who made it, and may change it.")
+    status: ScheduleStatus = Field(
+        description="LATE: no worker has taken a slot that was due a minute ago. ENDED: it has no further slot."
+    )
+    queue: str | None = Field(description="Null: this site does not have the function.")
+    cron: str | None
+    every: float | None = Field(description="In seconds.")
+    tz: str | None = Field(description="Null: that of the project.")
+    next_slot: Told | None
+    last_slot: Told | None
+    skipped: int = Field(description="Slots in a row that were left out, because the last task had not ended.")
+
+
+class Schedule(ScheduleSummary):
+    """A schedule, with its next slots, its last task, and what is wrong."""
+
+    payload: Payload | dict[str, Any] | None = Field(
+        description='As DHARA["REDACT"] returns it. Null if it must not be shown or cannot be read.'
+    )
+    priority: int | None = Field(description="Null: that of the function.")
+    overlap: Literal["skip", "allow"]
+    missed: int = Field(description="How many missed slots run late: the newest.")
+    jitter: float = Field(description="In seconds.")
+    start: Told | None
+    end: Told | None
+    next: list[Told] = Field(description="The next five slots. Empty while it is paused.")
+    last_task: Summary | None = Field(description="Null: there is none, it was deleted, or you may not see it.")
+    troubles: list[str] = Field(description="What is wrong, and what to do.")
+
+
+class Schedules(BaseModel):
+    """One page of a list."""
+
+    schedules: list[ScheduleSummary] = Field(description="Sorted by name.")
+    next: str | None = Field(description="The cursor of the next page. Null: this is the last page.")
+
+
+class ScheduleChanged(BaseModel):
+    name: str
+    backend: str
+    changed: bool = Field(description="False: it was so already.")
+
+
+class ScheduleRun(BaseModel):
+    name: str
+    backend: str
+    task_id: UUID
+
+
+class NewEvent(Sent):
+    """An event. Each subscriber of its topic gets a task."""
+
+    topic: Text = Field(examples=["order.placed"])
+    payload: dict[str, Any] = Field(
+        default_factory=dict, description="The subscribers' arguments, by name.", examples=[{"order_id": 42}]
+    )
+    keep: Duration | None = Field(
+        None, description="Keep it for so long with its arguments, for new subscribers: seconds, or such as 30d."
+    )
+    backend: Text | None = Field(None, description="The alias in TASKS that stores it; by default the first.")
+
+
+class Consequence(BaseModel):
+    """A task of a subscriber."""
+
+    id: UUID
+    type: str = Field(description="The dotted path of the subscriber.")
+
+
+class Published(BaseModel):
+    topic: str
+    backend: str
+    tasks: list[Consequence] = Field(description="One for each subscriber. Empty: nobody subscribes.")
+
+
+class Topic(BaseModel):
+    name: str
+    subscribers: list[str] = Field(description="The dotted paths of the functions that subscribe in this site's code.")
+    published_at: Told | None = Field(description="The last event. Null: none is stored.")
+
+
+class Topics(BaseModel):
+    topics: list[Topic] = Field(description="With subscribers or stored events; at most 1,000 of these.")
+
+
+class OfTopic(OfBackend):
+    """The parameters of the list of events."""
+
+    topic: Text
+    limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
+    cursor: str | None = Field(None, max_length=2000, description="`next` of the previous page, with the same topic.")
+
+
+class Event(BaseModel):
+    id: UUID
+    topic: str
+    backend: str
+    published_at: Told
+    kept_until: Told
+    payload: Payload | dict[str, Any] | None = Field(
+        description='As DHARA["REDACT"] returns it. Null if it is not kept, must not be shown, or cannot be read.'
+    )
+    parent_id: UUID | None = Field(description="The task that published it.")
+    tasks: list[Consequence]
+
+
+class Events(BaseModel):
+    """One page of a list."""
+
+    events: list[Event] = Field(description="The newest first.")
+    next: str | None = Field(description="The cursor of the next page. Null: this is the last page.")

@@ -1,0 +1,105 @@
+"""Checks of schedules and topics. Their rules are those of the overview, in `stats/schedules.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from django_dhara.database.sql import Execute
+from django_dhara.doctor.case import BackendCase
+from django_dhara.doctor.finding import Finding, Severity, Trouble
+from django_dhara.stats import schedules
+from django_dhara.stats.schedules import Troubled
+
+_SLOTS = "Its tasks do not start. Slots that were missed run late, as far as the schedule allows it."
+NO_WORKER = Trouble(
+    "dhara.D090", Severity.ERROR,
+    "A schedule is late, and no worker is alive",
+    _SLOTS,
+    "manage.py dhara_worker --backend {backend}",
+)  # fmt: skip
+NO_FUNCTION = Trouble(
+    "dhara.D091", Severity.ERROR,
+    "A schedule is late, and this code does not have its function",
+    _SLOTS,
+    "Deploy the code that has {function}, or keep its old name (docs/workers.md, Rename or remove a function).\n"
+    "Or remove the schedule:\n"
+    "django_dhara.schedules.remove({name!r}, backend={backend!r})",
+)  # fmt: skip
+NOT_TAKEN = Trouble(
+    "dhara.D092", Severity.ERROR,
+    "A schedule is late, though workers are alive",
+    f"{_SLOTS} The workers may have other code, without the function.",
+    "Deploy this code to the workers, and read their logs.",
+)  # fmt: skip
+_LATE = {"no_worker": NO_WORKER, "no_function": NO_FUNCTION, "workers": NOT_TAKEN}
+
+
+def late_schedules(case: BackendCase) -> Iterator[Finding]:
+    served = {case.alias} if case.claiming else set[str]()
+    for found in _troubled(case, "late"):
+        trouble = _LATE[schedules.cause(found, served)]
+        yield trouble.seen(_named(found), function=found.function, name=found.name, backend=case.alias)
+
+
+SKIPPING = Trouble(
+    "dhara.D093", Severity.WARNING,
+    "A schedule skips one slot after the other",
+    "Its last task has not ended: it runs, waits for its next attempt, or for a worker.",
+    "In the admin, see what the tasks of {function} wait for.\n"
+    "If they take longer than the time between two slots, leave more time, or set overlap='allow'.",
+)  # fmt: skip
+
+
+def skipping_schedules(case: BackendCase) -> Iterator[Finding]:
+    for found in _troubled(case, "skipping"):
+        what = f"{_named(found)}, {found.skipped} in a row"
+        yield SKIPPING.seen(what, function=found.function, skipped=found.skipped)
+
+
+DEAD = Trouble(
+    "dhara.D094", Severity.WARNING,
+    "The last tasks of a schedule are dead",
+    "Their work is not done, and the next ones will probably fail, too.",
+    "In the admin, read the errors of {function}. Fix the cause, then retry the tasks.",
+)  # fmt: skip
+
+
+def dead_schedules(case: BackendCase) -> Iterator[Finding]:
+    for found in _troubled(case, "dead"):
+        yield DEAD.seen(_named(found), function=found.function, number=found.number)
+
+
+UNHEARD = Trouble(
+    "dhara.D095", Severity.INFO,
+    "Nobody subscribes to a topic",
+    "It was published in the last day, and no task came of it. The name may be misspelt.",
+    "Subscribe a function with @on({topic!r}), or stop publishing.",
+)  # fmt: skip
+
+
+def unheard_topics(case: BackendCase) -> Iterator[Finding]:
+    if _has_tables(case):
+        for found in schedules.unheard(_execute(case), case.alias):
+            yield UNHEARD.seen(found.topic, topic=found.topic)
+
+
+def _troubled(case: BackendCase, reason: str) -> list[Troubled]:
+    found = schedules.troubled(_execute(case), case.alias) if _has_tables(case) else []
+    return [each for each in found if each.reason == reason]
+
+
+def _named(found: Troubled) -> str:
+    more = f" and {found.number - 1} more" if found.number > 1 else ""
+    return f"{found.name}{more} ({found.function})"
+
+
+def _has_tables(case: BackendCase) -> bool:
+    return schedules.has_tables(_execute(case))
+
+
+def _execute(case: BackendCase) -> Execute:
+    def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
+        return case.case.rows(statement, **parameters)
+
+    return execute

@@ -1,0 +1,80 @@
+"""The INSERT of tasks. Callers run it on Django's connection, workers on their own session."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, array
+
+
+class NewTask(NamedTuple):
+    """The values of a task's columns, as PostgreSQL reads them."""
+
+    id: str
+    function: str
+    queue: str
+    priority: int
+    #: The time before which it does not start, or the seconds from now. Both None: now.
+    run_at: datetime | None
+    delay: float | None
+    payload: str
+    hash: bytes | None
+    key: str | None
+    max_attempts: int
+    timeout: float | None
+    metadata: str | None
+
+
+_INSERT_INTO = """
+INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,
+                        idempotency_key, max_attempts, timeout, metadata, state, enqueued_at)
+"""
+_UNLESS_KEY_IS_TAKEN = """
+ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
+RETURNING id::text, enqueued_at
+"""
+#: For one task: PostgreSQL plans a row of values in half the time of an array.
+_INSERT_ONE = f"""{_INSERT_INTO}
+VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
+        coalesce(%(run_at)s::timestamptz,
+                 statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
+        %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
+{_UNLESS_KEY_IS_TAKEN}"""
+#: For many tasks: an array for each column. COPY would be no alternative: it cannot skip a taken key.
+INSERT_CALLS = f"""{_INSERT_INTO}
+SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.priority,
+       coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
+       call.payload, call.hash, call.key, call.max_attempts, call.timeout, call.metadata,
+       'PENDING', statement_timestamp()
+FROM unnest(%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
+            %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
+            %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[])
+     AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
+"""
+_INSERT_KEYED = f"{INSERT_CALLS}{_UNLESS_KEY_IS_TAKEN}"
+#: Without keys every row is inserted, so one timestamp is returned for all of them.
+_INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
+SELECT statement_timestamp() FROM inserted LIMIT 1"""
+
+
+def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+    """new -> pending. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
+
+    Args:
+        parent: the task whose run enqueues them.
+    """
+    common = {"backend": backend, "parent": parent}
+    if len(tasks) == 1:
+        return dict(execute(_INSERT_ONE, {**common, **tasks[0]._asdict()}))
+    if any(task.key is not None for task in tasks):
+        return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
+    [[now]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})
+    return {task.id: now for task in tasks}
+
+
+def columns(tasks: Sequence[NewTask]) -> dict[str, Any]:
+    """The parameters of `INSERT_CALLS` for these tasks."""
+    return dict(zip(NewTask._fields, map(array, zip(*tasks, strict=True)), strict=True))

@@ -1,0 +1,47 @@
+"""The tables in PostgreSQL.
+
+Columns, constraints, indexes and named queries are here; changes of state are in `lifecycle`. All times come from the
+database's clock, never from a worker's.
+"""
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+
+if not apps.is_installed("django_dhara"):  # Django's own error would be about a missing app_label
+    raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
+
+from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
+from django_dhara.models.events import Event
+from django_dhara.models.keys import UniqueKey
+from django_dhara.models.records import AppliedMigration, BulkChange, Token
+from django_dhara.models.schedules import Schedule, Slot
+from django_dhara.models.statistics import Aggregate, Minute, Quarter
+from django_dhara.models.tasks import SUSPECTED, WAITING, Attempt, Task, TaskQuerySet
+from django_dhara.models.workers import Command, Queue, ReaperContact, Worker
+
+__all__ = [
+    "MAX_COUNT",
+    "MAX_LEASE",
+    "MAX_PRIORITY",
+    "MIN_PRIORITY",
+    "READABLE",
+    "SUSPECTED",
+    "WAITING",
+    "Aggregate",
+    "AppliedMigration",
+    "Attempt",
+    "BulkChange",
+    "Command",
+    "Event",
+    "Minute",
+    "Quarter",
+    "Queue",
+    "ReaperContact",
+    "Schedule",
+    "Slot",
+    "Task",
+    "TaskQuerySet",
+    "Token",
+    "UniqueKey",
+    "Worker",
+]

@@ -1,0 +1,65 @@
+"""Numbers of settled runs; see `stats`."""
+
+from __future__ import annotations
+
+from django.db import models
+
+from django_dhara.models.bounds import readable
+
+
+class Aggregate(models.Model):
+    """Numbers of settled runs of one function in one queue during a period; see `stats`."""
+
+    id = models.BigAutoField(primary_key=True)
+    backend = models.CharField()
+    queue = models.CharField()
+    function = models.CharField()
+    completed = models.IntegerField(db_default=0)
+    failed = models.IntegerField(db_default=0)
+    dead = models.IntegerField(db_default=0)
+    canceled = models.IntegerField(db_default=0)
+    lost = models.IntegerField(db_default=0)
+    snoozed = models.IntegerField(db_default=0)
+    interrupted = models.IntegerField(db_default=0)
+    run_seconds = models.FloatField(db_default=0.0)
+    wait_seconds = models.FloatField(db_default=0.0)
+    run_histogram = models.JSONField(default=dict)
+    wait_histogram = models.JSONField(default=dict)
+
+    class Meta:
+        abstract = True
+
+
+class Minute(Aggregate):
+    """The numbers of one worker for one minute."""
+
+    minute = models.DateTimeField()
+    worker_id = models.UUIDField()
+
+    class Meta:
+        db_table = "dhara_minute"
+        constraints = (
+            models.UniqueConstraint(
+                name="dhara_minute_key", fields=("minute", "worker_id", "backend", "queue", "function")
+            ),
+            readable("dhara_minute_times", "minute"),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.minute:%Y-%m-%d %H:%M} {self.function}"
+
+
+class Quarter(Aggregate):
+    """The numbers of all workers for 15 minutes, added up from `Minute`; after a day for two hours."""
+
+    start = models.DateTimeField()
+
+    class Meta:
+        db_table = "dhara_quarter"
+        constraints = (
+            models.UniqueConstraint(name="dhara_quarter_key", fields=("start", "backend", "queue", "function")),
+            readable("dhara_quarter_times", "start"),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.start:%Y-%m-%d %H:%M} {self.function}"

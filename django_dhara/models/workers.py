@@ -1,0 +1,103 @@
+"""The workers, the commands to them, and the queues that they serve."""
+
+from __future__ import annotations
+
+import uuid
+
+from django.db import models
+from django.db.models import Q
+from django.db.models.functions import Now
+
+from django_dhara.models.bounds import readable
+
+
+class Worker(models.Model):
+    """A worker process. The rows are for display and commands; rescuing tasks does not need them."""
+
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    backend = models.CharField()
+    name = models.CharField()
+    host = models.CharField()
+    pid = models.IntegerField()
+    version = models.CharField()
+    queues = models.JSONField(default=list)
+    exclude_queues = models.JSONField(default=list)
+    concurrency = models.IntegerField()
+    lease_seconds = models.FloatField()
+    started_at = models.DateTimeField(db_default=Now())
+    heartbeat_at = models.DateTimeField(db_default=Now())
+    draining_at = models.DateTimeField(null=True)
+    stopped_at = models.DateTimeField(null=True)
+    memory_bytes = models.BigIntegerField(null=True, help_text="Resident memory of the process and its children.")
+
+    class Meta:
+        db_table = "dhara_worker"
+        constraints = (readable("dhara_worker_times", "started_at", "heartbeat_at", "draining_at", "stopped_at"),)
+        permissions = (
+            ("drain_worker", "Can make a worker finish and exit"),
+            ("view_stacks", "Can see what the threads of a worker do"),
+        )
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class ReaperContact(models.Model):
+    """When any reaper of a backend last reached the database. A long gap means that the database was unavailable."""
+
+    backend = models.CharField(primary_key=True)
+    seen_at = models.DateTimeField()
+    grace_until = models.DateTimeField(help_text="Nothing is rescued before this time.")
+
+    class Meta:
+        db_table = "dhara_reaper"
+
+    def __str__(self) -> str:
+        return self.backend
+
+
+class Queue(models.Model):
+    """The state of a queue: whether it is paused. A queue without a row is not paused."""
+
+    id = models.BigAutoField(primary_key=True)
+    backend = models.CharField()
+    name = models.CharField()
+    paused_at = models.DateTimeField(null=True)
+
+    class Meta:
+        db_table = "dhara_queue"
+        permissions = (("pause_queue", "Can pause and resume queues"),)
+        constraints = (
+            models.UniqueConstraint(name="dhara_queue_name", fields=("backend", "name")),
+            readable("dhara_queue_times", "paused_at"),
+        )
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Command(models.Model):
+    """A command for a worker. Workers read their commands with each claim, at least once per poll."""
+
+    class Verb(models.TextChoices):
+        CANCEL = "CANCEL", "Stop a run whose task was canceled"
+        DRAIN = "DRAIN", "Stop claiming, finish, exit"
+        STACKS = "STACKS", "Write down what every thread does"
+
+    id = models.BigAutoField(primary_key=True)
+    worker_id = models.UUIDField()
+    verb = models.CharField(choices=Verb.choices)
+    argument = models.JSONField(null=True)
+    created_at = models.DateTimeField(db_default=Now())
+    answered_at = models.DateTimeField(null=True)
+    answer = models.JSONField(null=True)
+
+    class Meta:
+        db_table = "dhara_command"
+        constraints = (readable("dhara_command_times", "created_at", "answered_at"),)
+        indexes = (
+            models.Index(name="dhara_command_open", fields=("worker_id",), condition=Q(answered_at__isnull=True)),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.verb} for {self.worker_id}"

@@ -1,0 +1,281 @@
+"""The parent's side of a child process: start it, send it one run at a time, and kill it. `child.py` is the other side.
+
+Messages are pickled, which is safe between a process and its own child. Exceptions are sent as text, because unpickling
+one would run its code here.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from asyncio import CancelledError
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from django.conf import settings
+from django.db import connections
+
+from django_dhara import __version__
+from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
+from django_dhara.run import execution, stacks
+from django_dhara.run.execution import Run
+from django_dhara.states import HandedBack, Outcome
+from django_dhara.telemetry import counters
+
+#: How often it is checked whether a run is still wanted.
+TICK_SECONDS = 0.1
+#: How long before its timeout the stack of a function is recorded.
+LOOK_SECONDS = 0.3
+#: How long to wait for the end of a process that has closed its connection.
+LEFTOVER_SECONDS = 5.0
+#: A child that is not ready after this many seconds is given up.
+START_SECONDS = 120.0
+
+#: Children use the database names of this process, because those of a test differ from the settings.
+_BOOT = """
+import json, sys
+fd, sys.path[:], names = json.loads(sys.argv[1])
+import django
+from django.db import connections
+for alias in names.keys() & connections.settings.keys():
+    connections.settings[alias]["NAME"] = names[alias]
+django.setup()
+from django_dhara.management.console import log_here
+from django_dhara.run.child import main
+log_here()
+main(fd)
+"""
+
+
+class ChildError(Exception):
+    """Replaces an exception that a function has raised in a child process; its text is the traceback there."""
+
+
+def _database_names() -> dict[str, Any]:
+    return {alias: connections.settings[alias]["NAME"] for alias in connections}
+
+
+class ChildProcess:
+    """One child process.
+
+    Args:
+        folder: its working directory; None: that of this process.
+    """
+
+    def __init__(self, folder: str | None) -> None:
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            for end in (ours, theirs):
+                end.setblocking(True)  # a function may have called socket.setdefaulttimeout()
+            theirs.set_inheritable(True)
+            self._process = subprocess.Popen(  # noqa: S603 - our own interpreter
+                [
+                    sys.executable,
+                    *[f"-W{option}" for option in sys.warnoptions],
+                    "-c",
+                    _BOOT,
+                    json.dumps([theirs.fileno(), [*map(str, sys.path)], _database_names()], default=str),
+                ],
+                env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+                cwd=folder if folder and Path(folder).is_dir() else None,
+                start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
+            )
+            self._connection: Connection[Any, Any] = Connection(ours.detach())
+        #: How many runs it was given.
+        self.tasks = 0
+        self._run: Run | None = None
+        self._guard = threading.Lock()
+        #: Callbacks that wait for its stack: requests that are not sent yet, and sent ones by number.
+        self._stack_requests: list[stacks.Tell] = []
+        self._sent_requests: dict[int, stacks.Tell] = {}
+        self._request_number = 0
+        self._sent_state = (False, False, False)
+        self._kill_at = float("inf")
+        self._has_looked = False
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def lives(self) -> bool:
+        return self._process.poll() is None
+
+    def problem(self) -> str:
+        """Wait until the child is ready. If it is not, end it and return the reason; otherwise return ""."""
+        if self._first_message() == ("ready", __version__):
+            return ""
+        if self.lives:
+            self.end(0.0)
+            return f"no child answered with django_dhara {__version__}; was the code replaced under this worker?"
+        return f"{how_it_ended(self.end(0.0))}. What they printed is above."
+
+    def _first_message(self) -> Any:
+        deadline = monotonic() + START_SECONDS
+        try:
+            while self.lives and monotonic() < deadline:
+                if self._connection.poll(TICK_SECONDS):
+                    return self._connection.recv()
+        except (EOFError, OSError):
+            self.end(TICK_SECONDS)
+        return None
+
+    def perform(self, run: Run) -> Outcome:
+        """Run the function in the child; returns an outcome even if the child dies."""
+        with self._guard:
+            self._run = run
+        self.tasks += 1
+        self._sent_state, self._kill_at, self._has_looked = (False, False, False), float("inf"), False
+        has_started = False
+        try:
+            self._connection.send(("run", run.claim, run.worker, run.alias, run.options))
+            while (message := self._next_message(run))[0] != "ended":
+                has_started = has_started or message[0] != "stack"  # a stack may be that of the previous run
+                self._on_message(run, *message)
+            _, outcome, run.settled, unknown, enqueued = message
+            counters.ENQUEUED.add_all(enqueued)
+        except (EOFError, OSError):
+            return self._judge_dead_child(run) if has_started else HandedBack()
+        except Exception as problem:
+            self.end(0.0)
+            return execution.judge(run, ChildDied(f"a message of its child process cannot be read: {problem!r:.200}"))
+        finally:
+            run.ended = monotonic()
+            self._answer_requests()
+        if unknown is not None:
+            run.unknown, run.exception = True, UnknownFunction(unknown)
+        error = getattr(outcome, "error", None)
+        if error is not None:
+            run.exception = ChildError(error.traceback or f"{error.class_path}: {error.message}")
+        return outcome  # type: ignore[no-any-return]
+
+    def _next_message(self, run: Run) -> Any:
+        self._send_state(run)
+        while not self._connection.poll(TICK_SECONDS):
+            if not self.lives and not self._connection.poll(0):
+                raise EOFError  # a process that the function has forked may keep the connection open
+            self._send_state(run)
+        return self._connection.recv()
+
+    def _send_state(self, run: Run) -> None:
+        """Send changes of the run's state to the child, and kill it if a canceled function does not end in time."""
+        state = (run.canceled or run.lost, run.stopping, run.at_risk)
+        if state != self._sent_state:
+            if state[0] and not self._sent_state[0]:
+                self._kill_at = monotonic() + run.options.cancel_seconds
+            self._sent_state = state
+            self._connection.send(("told", *state))
+        self._look(run)
+        self._ask_for_stacks()
+        if run.abandoned or monotonic() > self._kill_at:
+            self.kill(run)
+
+    def _look(self, run: Run) -> None:
+        """Request the stack shortly before the timeout, because the child is killed then and cannot report where it
+        hung."""
+        if not self._has_looked and (run.seconds or 0.0) > run.timeout - LOOK_SECONDS:
+            self._has_looked = True
+            self._stack_requests.append(partial(_remember, run))
+
+    def _on_message(self, run: Run, kind: str, *values: Any) -> None:
+        if kind == "progress":
+            run.reporter.progress(run, *values)
+        elif kind == "stack":
+            number, text = values
+            if tell := self._sent_requests.pop(number, None):
+                tell({"where": f"child process {self._process.pid}", "stack": text})
+        elif kind == "checkpoint":
+            number, text = values
+            try:
+                run.reporter.checkpoint(run, text)
+            except LeaseLost:
+                self._connection.send(("answer", number, False))
+            else:
+                self._connection.send(("answer", number, True))
+
+    def _judge_dead_child(self, run: Run) -> Outcome:
+        """The outcome of a run whose child has died. If the function had settled its task in its own transaction,
+        settling finds that out."""
+        code = self.end(LEFTOVER_SECONDS)
+        if run.canceled or run.abandoned or run.lost:
+            return execution.judge(run, CancelledError())
+        return execution.judge(run, ChildDied(f"the child process that ran it ended: {how_it_ended(code)}"))
+
+    def ask(self, run: Run, tell: stacks.Tell) -> bool:
+        """Request the stack if the child runs this run; returns whether it does. From any thread: the one that serves
+        the child sends the request."""
+        with self._guard:
+            is_busy_with_it = self._run is run
+            if is_busy_with_it:
+                self._stack_requests.append(tell)
+        return is_busy_with_it
+
+    def _ask_for_stacks(self) -> None:
+        while self._stack_requests:
+            self._request_number += 1
+            self._sent_requests[self._request_number] = self._stack_requests.pop()
+            self._connection.send(("stack", self._request_number))
+
+    def _answer_requests(self) -> None:
+        """Answer all open requests for a stack: the run has ended."""
+        with self._guard:
+            self._run = None
+            waiting = [*self._stack_requests, *self._sent_requests.values()]
+            self._stack_requests, self._sent_requests = [], {}
+        for tell in waiting:
+            tell(stacks.ENDED)
+
+    def kill(self, run: Run) -> None:
+        """Kill the child, and the processes that it has started, if it runs this run. From any thread."""
+        with self._guard:
+            if self._run is run:
+                self._kill()
+
+    def close(self) -> None:
+        """Close the connection, so that an idle child ends; kill a busy one."""
+        with self._guard:
+            if self._run is not None:
+                self._kill()
+            self._connection.close()
+
+    def end(self, seconds: float) -> int:
+        """Wait for the end of the process, kill it if it takes longer than `seconds`, and return its exit code."""
+        try:
+            return self._process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            self._kill()
+            return self._process.wait()
+
+    def _kill(self) -> None:
+        """Kill the process group. The child has its own session, so that includes all processes that functions have
+        started, except for daemons that left it."""
+        if self.lives:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+
+
+def _remember(run: Run, answer: dict[str, str]) -> None:
+    run.seen = answer.get("stack", "")
+
+
+def how_it_ended(code: int) -> str:
+    """An exit code of subprocess as text."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        name = signal.Signals(-code).name
+    except ValueError:
+        name = f"signal {-code}"
+    hint = " (by hand, or by the kernel for lack of memory)" if name == "SIGKILL" else ""
+    return f"killed by {name}{hint}"

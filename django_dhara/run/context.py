@@ -1,0 +1,140 @@
+"""What functions and signal receivers see of a run: the first argument of a function, and the result of its task."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import sync_to_async
+
+from django_dhara import celery_names, results
+from django_dhara.compat import TaskContext, TaskError
+from django_dhara.encoding import payload
+from django_dhara.results import in_django_time
+from django_dhara.scheduling.slots import SlotOf, slot_of
+from django_dhara.states import State
+from django_dhara.telemetry import tracing
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
+
+
+class Context(TaskContext):
+    """The first argument of a function with `takes_context=True`."""
+
+    __slots__ = ("_run",)
+    _run: Run
+
+    if not TYPE_CHECKING:
+        __getattr__ = celery_names.missing_attribute
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(task_result=result(run, State.RUNNING))
+        object.__setattr__(self, "_run", run)
+
+    @property
+    def attempt(self) -> int:
+        """1 in the first run. Failed and lost runs count; snoozed and interrupted ones do not."""
+        return self._run.claim.attempt
+
+    @property
+    def lease(self) -> int:
+        """The number of this run's lease. It only grows, so an external system can reject writes of an older run."""
+        return self._run.claim.lease
+
+    @property
+    def canceled(self) -> bool:
+        """True if the function should stop: the task was canceled, or this run has lost it or exceeded its timeout.
+
+        Long functions should check this and return early.
+        """
+        return self._run.canceled or self._run.abandoned
+
+    @property
+    def stopping(self) -> bool:
+        """True if the worker is about to stop: save a checkpoint and raise `Snooze(0)`, or finish in the drain time."""
+        return self._run.stopping
+
+    @property
+    def lease_at_risk(self) -> bool:
+        """True if the worker cannot reach the database. If that lasts, another worker will start this task, too."""
+        return self._run.at_risk
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """The value of `using(metadata=...)`."""
+        return tracing.without_carrier(json.loads(self._run.claim.metadata or "{}")) or {}
+
+    @property
+    def slot(self) -> datetime | None:
+        """When a schedule was due that has started this task, such as 3:00 also if it runs later. Else None."""
+        found = self._slot()
+        return found and in_django_time(found.slot, self._run.options.database)
+
+    @property
+    def previous_slot(self) -> datetime | None:
+        """The slot of the schedule's last task before this one. A report over the time between the two has no gap.
+
+        None in the first task of a schedule.
+        """
+        found = self._slot()
+        return found and in_django_time(found.previous, self._run.options.database)
+
+    def _slot(self) -> SlotOf | None:
+        return slot_of(json.loads(self._run.claim.metadata or "null"))
+
+    @property
+    def checkpoint(self) -> Any:
+        """The last value that `save_checkpoint` stored, in this attempt or an earlier one. None if there is none."""
+        return json.loads(self._run.claim.checkpoint) if self._run.claim.checkpoint else None
+
+    def save_checkpoint(self, value: Any) -> None:
+        """Store how far the work has come, for the next attempt. Returns when the value is stored.
+
+        In an `async def` function use `await context.asave_checkpoint(value)`.
+
+        Raises:
+            PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
+            LeaseLost: this run has lost the task, and another may have it: stop.
+        """
+        text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
+        self._run.reporter.checkpoint(self._run, text)
+        self._run.claim.checkpoint = text
+
+    async def asave_checkpoint(self, value: Any) -> None:
+        """See `save_checkpoint()`."""
+        await sync_to_async(self.save_checkpoint, thread_sensitive=False)(value)
+
+    def progress(self, value: Any) -> None:
+        """Report how far the function is, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
+
+        Of several values in that time only the last is stored.
+
+        Raises:
+            PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
+        """
+        text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
+        self._run.reporter.progress(self._run, text)
+
+
+def result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:
+    """Build the TaskResult of the run's task without a query."""
+    claim = run.claim
+    earlier = json.loads(claim.history) if claim.history else []
+    task = run.task or results.missing_task(claim.function)
+    return results.make(
+        results.changed(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
+        id=str(claim.id),
+        state=state,
+        enqueued_at=in_django_time(claim.enqueued_at, run.options.database),
+        started_at=in_django_time(claim.started_at, run.options.database),
+        last_attempted_at=in_django_time(claim.attempted_at, run.options.database),
+        args=run.args,
+        kwargs=run.kwargs,
+        backend=run.alias,
+        errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in earlier] + list(errors),
+        worker_ids=[worker for _, _, worker in earlier] + [str(run.worker)],
+        counted=claim.attempt,
+        **{"finished_at": None, **named},
+    )

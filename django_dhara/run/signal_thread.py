@@ -1,0 +1,63 @@
+"""One thread for receivers of signals and log handlers: code of the project that is no task."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any
+
+from django_dhara.run import isolation
+from django_dhara.run.executors import Fail, start_thread
+from django_dhara.telemetry import log_lines
+
+
+class SignalThread:
+    """The thread that calls the receivers of signals and writes the control loop's log records.
+
+    Receivers and log handlers belong to the project and may be slow, so they must not run on the control loop.
+    """
+
+    #: With more waiting calls than this the worker claims nothing new, since receivers are slower than the functions.
+    FULL = 10_000
+
+    def __init__(self, fail: Fail) -> None:
+        self._waiting: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
+        self._context = contextvars.copy_context()
+        self._thread = start_thread("dhara-signals", self._serve, fail)
+
+    def submit(self, call: Callable[[], Any]) -> None:
+        self._waiting.put(call)
+
+    @property
+    def waiting(self) -> int:
+        return self._waiting.qsize()
+
+    @property
+    def is_full(self) -> bool:
+        return self.waiting > self.FULL
+
+    @property
+    def lives(self) -> bool:
+        return self._thread.is_alive()
+
+    def close(self, timeout: float) -> None:
+        """Wait until all calls are made, at most `timeout` seconds."""
+        self._waiting.put(None)
+        self._thread.join(timeout)
+
+    def _serve(self) -> None:
+        while (call := self._waiting.get()) is not None:
+            self._context.copy().run(self._call, call)
+            if self._waiting.empty():
+                self._call(lambda: isolation.after_run("a signal receiver"))
+        isolation.close_all()
+
+    def _call(self, call: Callable[[], Any]) -> None:
+        try:
+            isolation.before_run()
+            call()
+        except BaseException:
+            with suppress(BaseException):  # the cause may be a broken log handler
+                log_lines.ANNOUNCEMENT_FAILED.log_throttled("", exc_info=True)

@@ -1,0 +1,126 @@
+"""System checks of what the code declares: schedules, and subscribers of topics and tasks. They need no database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from inspect import Parameter, signature
+from typing import Any
+
+from django.apps import apps
+from django.core.checks import CheckMessage, Error, Warning
+
+from django_dhara import conf, registry, topics
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import DjangoTask, task_backends
+from django_dhara.errors import ArgumentsError
+from django_dhara.tasks import Task, bind_arguments
+
+_NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+
+
+def check_declared() -> Iterator[CheckMessage]:
+    """Check all schedules and subscribers of the project."""
+    if not apps.is_installed("django_dhara"):
+        return
+    try:
+        registry.discover_all()
+    except Exception as error:  # noqa: BLE001 - whatever the import of a module raises
+        yield Warning(
+            f"Tasks, schedules and subscribers may be missing: {' '.join(str(error).split())}",
+            hint="Correct the module. Workers cannot run its tasks.",
+            id="dhara.W015",
+        )
+        return
+    for task in _scheduled():
+        yield from _check_schedules(task)
+    yield from _check_followers()
+    yield from _check_loops()
+    for topic in topics.names():
+        yield from _check_arguments(topic, topics.subscribers(topic))
+
+
+def _scheduled() -> list[Task]:
+    return [task for backend in task_backends.all() for task in registry.with_schedules(backend.alias)]
+
+
+def _database(task: DjangoTask | None) -> str | None:
+    """The alias of the database that has the tasks of this function; None without a Dhara backend."""
+    backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
+    # `settings` raises if one of the options is wrong, which another check reports.
+    return conf.usable(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
+
+
+def _check_schedules(task: Task) -> Iterator[CheckMessage]:
+    is_of_tests = type(task.get_backend()).__module__.startswith("django_dhara.testing")
+    if _database(task) is None and not is_of_tests:
+        yield Warning(
+            f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is no Dhara backend.",
+            hint="Give the function another backend: @task(backend=...).",
+            id="dhara.W013",
+        )
+
+
+def _followers() -> dict[str, dict[str, Task]]:
+    """The functions that follow the end of a task, by the path of its function."""
+    found: dict[str, dict[str, Task]] = {}
+    for (path, _), followers in registry.followers.items():
+        found.setdefault(path, {}).update(followers)
+    return found
+
+
+def _check_followers() -> Iterator[CheckMessage]:
+    for path, followers in sorted(_followers().items()):
+        home = _database(registry.known(path))
+        for follower in followers.values():
+            if home is not None and _database(follower) != home:
+                yield Error(
+                    f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
+                    f"does not have its tasks in the same database, {home!r}.",
+                    hint="The statement that ends a task inserts those of its subscribers. Give both functions "
+                    "backends with the same DATABASE, and let the subscriber enqueue what belongs elsewhere.",
+                    id="dhara.E013",
+                )
+
+
+def _check_loops() -> Iterator[CheckMessage]:
+    followers = _followers()
+    for path in sorted(followers):
+        loop = _loop(path, followers)
+        if loop and path == min(loop):
+            yield Warning(
+                f"Tasks follow each other without an end: {' -> '.join([*loop, path])}.",
+                hint='Remove one of the subscriptions with @on, or subscribe only to one state, such as "dead".',
+                id="dhara.W014",
+            )
+
+
+def _loop(start: str, followers: dict[str, Any]) -> list[str]:
+    """The shortest way from a function over its followers back to it; empty if there is none."""
+    ways, seen = [[start]], set[str]()
+    for way in ways:
+        for path in followers.get(way[-1], ()):
+            if path == start:
+                return way
+            if path not in seen:
+                seen.add(path)
+                ways.append([*way, path])
+    return []
+
+
+def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
+    """An event has the same arguments for all subscribers, so each must take what the others require."""
+    required = {name: None for each in subscribers for name in _required(each)}
+    for subscriber in subscribers:
+        try:
+            bind_arguments(subscriber, (), required)
+        except ArgumentsError as error:
+            yield Error(
+                f"No event of {topic!r} can be published, since its subscribers need different arguments: {error}",
+                hint="All subscribers get the same arguments. Use the same names, or take others with **kwargs.",
+                id="dhara.E014",
+            )
+
+
+def _required(task: Task) -> list[str]:
+    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
+    return [each.name for each in parameters if each.kind in _NAMED and each.default is Parameter.empty]

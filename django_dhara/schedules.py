@@ -1,0 +1,117 @@
+"""Schedules that the program makes, such as one for each customer. Those of a function stand on its decorator.
+
+    schedules.set(f"report-{org.pk}", cron(org.report_at), report.bind(org.pk))
+    schedules.remove(f"report-{org.pk}")
+
+All of them take effect with the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django.db import transaction
+
+from django_dhara.database import sql
+from django_dhara.errors import ScheduleError
+from django_dhara.recurrence import Recurrence, cron, every
+from django_dhara.tasks import Call, backend_of
+
+if TYPE_CHECKING:
+    from django_dhara import models
+    from django_dhara.backend import DharaBackend
+
+__all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
+
+
+def set(name: str, when: Recurrence, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
+    """Make a schedule, or change the one with this name. Nothing starts by that.
+
+    A schedule whose times stay the same keeps its next slot; else it continues with the first slot from now.
+
+    Args:
+        name: unique in the backend, up to 255 characters.
+        when: from `cron()` or `every()`.
+        call: from `task.bind(...)`.
+
+    Raises:
+        ScheduleError: the name belongs to a schedule of the code or of the admin, or a value is not valid.
+        ArgumentsError, PayloadError: as in `enqueue`.
+    """
+    from django_dhara.scheduling.define import define, definition
+
+    if not isinstance(when, Recurrence):
+        raise ScheduleError(f"schedule {name!r}: its times must be made by cron() or every(), not {when!r}.")
+    if not isinstance(call, Call):
+        raise ScheduleError(f"schedule {name!r}: its call must be made by task.bind(...), not {call!r}.")
+    backend: DharaBackend = backend_of(call.task)
+    backend.validate_task(call.task)
+    wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+    define(sql.on(backend.settings.database), backend.alias, [wanted])
+    return get(name, backend=backend.alias)
+
+
+def get(name: str, *, backend: str = "default") -> models.Schedule:
+    """The schedule with this name: `next_slot`, `last_slot`, `paused_at` and others.
+
+    Raises:
+        Schedule.DoesNotExist: there is none.
+    """
+    from django_dhara.models import Schedule
+
+    return Schedule.objects.using(_ours(backend).settings.database).get(backend=backend, name=name)
+
+
+def remove(name: str, *, backend: str = "default") -> bool:
+    """End a schedule. Its tasks stay. Returns False if there is none."""
+    return _changed("remove", name, backend)
+
+
+def pause(name: str, *, backend: str = "default") -> bool:
+    """Start nothing until `resume`. Returns False if there is none, or if it is paused."""
+    return _changed("pause", name, backend)
+
+
+def resume(name: str, *, backend: str = "default") -> bool:
+    """Continue with the first slot from now. Returns False if there is none, or if it is not paused."""
+    return _changed("resume", name, backend)
+
+
+def run_now(name: str, *, backend: str = "default") -> str | None:
+    """Start a task of this schedule now. Its slots stay as they are.
+
+    Returns:
+        The id of the task, or None if there is no such schedule.
+    """
+    from django_dhara.operate.operations import wake_at_commit
+    from django_dhara.scheduling import change
+
+    ours = _ours(backend)
+    database = ours.settings.database
+    with transaction.atomic(using=database):
+        task = change.run_now(sql.on(database), backend, ours.settings, _id(name, ours))
+    if task is None:
+        return None
+    wake_at_commit(database, backend, task.queue)
+    return str(task.id)
+
+
+def _changed(verb: str, name: str, alias: str) -> bool:
+    from django_dhara.scheduling import change
+
+    backend = _ours(alias)
+    return bool(getattr(change, verb)(sql.on(backend.settings.database), _id(name, backend)))
+
+
+def _id(name: str, backend: DharaBackend) -> int:
+    """The id of a schedule; 0, which none has, if there is no such schedule."""
+    from django_dhara.models import Schedule
+
+    rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
+    return rows.values_list("id", flat=True).first() or 0
+
+
+def _ours(alias: str) -> DharaBackend:
+    from django_dhara.operate.operations import our_backend
+
+    return our_backend(alias)

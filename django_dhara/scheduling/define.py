@@ -1,0 +1,213 @@
+"""Writes schedules: those of the code, of the program, and of the admin. Writing one never starts a task.
+
+A schedule whose times stay the same keeps its next slot, so slots that were missed during a deploy still run. With new
+times it continues with the first slot from now.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_dhara import registry
+from django_dhara.compat import DjangoTask
+from django_dhara.database.sql import Execute, array
+from django_dhara.encoding import payload
+from django_dhara.encoding.payload import check_text
+from django_dhara.errors import PayloadError, ScheduleError
+from django_dhara.recurrence import Recurrence
+from django_dhara.tasks import Call, Task, bind_arguments
+from django_dhara.timing import utc
+
+if TYPE_CHECKING:
+    from django_dhara import models
+    from django_dhara.scheduling.tick import Due
+
+#: In characters: the name is part of an index.
+MAX_NAME_LENGTH = 255
+MAX_METADATA_BYTES = 100_000
+
+
+class Definition(NamedTuple):
+    """The columns of a schedule that its author decides."""
+
+    name: str
+    source: str
+    function: str
+    payload: str
+    options: str
+    cron: str
+    every_seconds: float | None
+    time_zone: str
+    starts_at: datetime | None
+    ends_at: datetime | None
+    makes_up: int
+    may_overlap: bool
+    jitter_seconds: float
+
+
+def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, max_bytes: int = 1_000_000) -> Definition:
+    """The definition of a schedule that enqueues `call`.
+
+    Raises:
+        ScheduleError, ArgumentsError, PayloadError: it cannot be stored.
+    """
+    if recurrence.args or recurrence.kwargs:
+        raise ScheduleError(f"schedule {name!r}: give the arguments to bind(), not to cron() or every().")
+    try:
+        check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
+    except PayloadError as error:
+        raise ScheduleError(f"{error}.") from None
+    bind_arguments(call.task, call.args, call.kwargs)
+    interval = recurrence.interval
+    return Definition(
+        name,
+        source,
+        call.task.module_path,
+        payload.encode(call.args, call.kwargs, max_bytes=max_bytes).text,
+        json.dumps(_options(call.task), sort_keys=True),
+        recurrence.line,
+        None if interval is None else interval.total_seconds(),
+        recurrence.tz,
+        None if recurrence.start is None else utc(recurrence.start),
+        None if recurrence.end is None else utc(recurrence.end),
+        recurrence.missed,
+        recurrence.overlaps,
+        recurrence.jitter.total_seconds(),
+    )
+
+
+#: Options of a call that a schedule stores, and the field of the task that has each.
+OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata")
+
+
+def _options(task: DjangoTask) -> dict[str, Any]:
+    """The options that differ from those of the function. The others follow the code."""
+    own = registry.known(task.module_path)
+    if isinstance(task, Task) and (task.idempotency_key or task.delay):
+        raise ScheduleError("a schedule starts a new task for each slot: leave out idempotency_key and run_after.")
+    if getattr(task, "unique", None) is not getattr(own, "unique", None):
+        raise ScheduleError("a schedule keeps to the `unique` of its function: set it on @task.")
+    given = {name: getattr(task, name, None) for name in OPTIONS}
+    if given["metadata"]:
+        given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
+    return {name: value for name, value in given.items() if value != getattr(own, name, None)}
+
+
+def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
+    """The recurrence of a stored schedule.
+
+    Raises:
+        ValueError: another program has written something that is none.
+    """
+    return Recurrence(
+        line=row.cron,
+        interval=None if row.every_seconds is None else timedelta(seconds=row.every_seconds),
+        tz=row.time_zone,
+        start=row.starts_at,
+        end=row.ends_at,
+        missed=row.makes_up,
+        overlaps=row.may_overlap,
+        jitter=timedelta(seconds=row.jitter_seconds),
+    )
+
+
+def declared(backend: str) -> dict[str, Definition]:
+    """The schedules that the code declares for a backend, by name. It imports nothing."""
+    found = {}
+    for task in registry.with_schedules(backend):
+        for each in task.schedule:
+            name = f"{task.module_path} {each.name}".strip()
+            plain = Recurrence(**{f: getattr(each, f) for f in _WITHOUT_CALL})
+            found[name] = definition(name, "CODE", plain, Call(task, tuple(each.args), each.kwargs))
+    return found
+
+
+_WITHOUT_CALL = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
+
+_NOW = "/* dhara:now */ SELECT statement_timestamp()"
+
+
+def _row(table: str, *columns: str) -> str:
+    return f"ROW({', '.join(f'{table}.{each}' for each in columns)})"
+
+
+_TIMES = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_seconds")
+_ALL = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMES)
+_SAME_TIMES = f"{_row('old', *_TIMES)} IS NOT DISTINCT FROM {_row('excluded', *_TIMES)}"
+
+#: An unchanged schedule is neither written nor locked.
+_DEFINE = f"""/* dhara:define */
+INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_ALL)}, next_slot, due_at, changed_at)
+SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _ALL)}, given.next_slot, given.due_at,
+       statement_timestamp()
+FROM unnest(%(name)s::text[], %(source)s::text[], %(function)s::text[], %(payload)s::text[]::jsonb[],
+            %(options)s::text[]::jsonb[], %(cron)s::text[], %(every_seconds)s::float8[], %(time_zone)s::text[],
+            %(starts_at)s::timestamptz[], %(ends_at)s::timestamptz[], %(makes_up)s::int[], %(may_overlap)s::bool[],
+            %(jitter_seconds)s::float8[], %(next_slot)s::timestamptz[], %(due_at)s::timestamptz[])
+     AS given(name, source, function, payload, options, cron, every_seconds, time_zone, starts_at, ends_at, makes_up,
+              may_overlap, jitter_seconds, next_slot, due_at)
+WHERE NOT EXISTS (SELECT FROM dhara_schedule AS same WHERE same.backend = %(backend)s AND same.name = given.name
+                  AND {_row("same", *_ALL)} IS NOT DISTINCT FROM {_row("given", *_ALL)})
+ORDER BY given.name
+ON CONFLICT (backend, name) DO UPDATE
+SET {", ".join(f"{each} = excluded.{each}" for each in _ALL)},
+    next_slot = CASE WHEN {_SAME_TIMES} THEN old.next_slot ELSE excluded.next_slot END,
+    due_at = CASE WHEN {_SAME_TIMES} THEN old.due_at ELSE excluded.due_at END,
+    revision = old.revision + 1, changed_at = statement_timestamp()
+WHERE old.source = excluded.source
+"""
+_OTHER_SOURCE = """/* dhara:other_source */
+SELECT name, source FROM dhara_schedule WHERE backend = %(backend)s AND name = ANY (%(name)s) AND source <> %(source)s
+"""
+
+
+def define(execute: Execute, backend: str, definitions: Sequence[Definition]) -> None:
+    """Write schedules of one source.
+
+    Raises:
+        ScheduleError: one of the names belongs to a schedule of another source.
+    """
+    if not definitions:
+        return
+    [[now]] = execute(_NOW, {})
+    columns = dict(zip(Definition._fields, map(array, zip(*definitions, strict=True)), strict=True))
+    slots = [_next(each, utc(now)) for each in definitions]
+    next_slot, due_at = (array(column) for column in zip(*slots, strict=True))
+    execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
+    names, source = [each.name for each in definitions], definitions[0].source
+    for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
+        raise ScheduleError(f"there is a schedule {name!r} already, made by the {other.lower()}: use another name.")
+
+
+def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
+    """The first slot from now, and when it starts."""
+    return place(recurrence_of(given), given.name, now)
+
+
+def place(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
+    """The first slot after `now`, and when it starts."""
+    slot = recurrence.after(now)
+    return slot, None if slot is None else slot + recurrence.delay(name, slot)
+
+
+_END = """/* dhara:end_schedules */
+WITH ended AS (
+    DELETE FROM dhara_schedule
+    WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(function)s) AND name <> ALL (%(name)s)
+    RETURNING id
+)
+DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
+"""
+
+
+def write_declared(execute: Execute, backend: str) -> None:
+    """Write the schedules that the code declares, and end those that it no longer does. The last process to start wins.
+
+    Schedules of functions that this process does not have stay: a newer or older release may have them.
+    """
+    schedules: Mapping[str, Definition] = declared(backend)
+    define(execute, backend, list(schedules.values()))
+    execute(_END, {"backend": backend, "function": registry.imported(backend), "name": list(schedules)})

@@ -1,0 +1,44 @@
+"""What a task knows of its slot. It is stored in the task's metadata, under a key that callers cannot use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django_dhara.encoding.payload import SLOT_KEY
+
+
+class SlotOf(NamedTuple):
+    """The slot of a task.
+
+    `previous` is the last slot of the schedule that had a task: what this run is about began there.
+    """
+
+    schedule: str
+    slot: datetime
+    previous: datetime | None
+
+
+def with_slot(metadata: Mapping[str, Any] | None, slot: SlotOf) -> str:
+    """A task's metadata with its slot, as JSON text."""
+    previous = None if slot.previous is None else slot.previous.isoformat()
+    stored = {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}
+    return json.dumps({**(metadata or {}), SLOT_KEY: stored})
+
+
+def slot_of(metadata: Any) -> SlotOf | None:
+    """The slot of the task with this metadata. None: no schedule has started it, or the value is malformed."""
+    stored = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
+    if not isinstance(stored, dict):
+        return None
+    try:
+        previous = stored.get("previous")
+        return SlotOf(
+            str(stored["schedule"]),
+            datetime.fromisoformat(stored["slot"]),
+            None if previous is None else datetime.fromisoformat(previous),
+        )
+    except (KeyError, TypeError, ValueError):
+        return None

@@ -1,0 +1,231 @@
+"""Schedules and topics now: the next slots, and what needs attention.
+
+Each rule stands here once, for the overview, the doctor, the API and the metrics. They use connections and time limits
+of their own, so most functions take an `execute`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+from typing import Literal, NamedTuple
+
+from django_dhara import registry, topics
+from django_dhara.database import sql
+from django_dhara.database.sql import Execute
+from django_dhara.stats.past import LIMIT_SECONDS
+
+#: A schedule is late if no worker has taken its slot for so many seconds.
+SLOT_LATE_SECONDS = 60
+#: So many slots in a row that a schedule has skipped need attention.
+SKIPPED_SLOTS = 3
+#: Only events of so many seconds count for topics without subscribers.
+UNHEARD_SECONDS = 86_400
+#: The number of next slots, and the most functions and topics that are read.
+NEXT, MOST = 3, 1000
+
+_IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
+
+#: The status of a row of `dhara_schedule`, in SQL.
+SCHEDULE_STATUS = f"""CASE WHEN paused_at IS NOT NULL THEN 'PAUSED' WHEN due_at IS NULL THEN 'ENDED'
+     WHEN due_at < statement_timestamp() - interval '{SLOT_LATE_SECONDS} seconds' THEN 'LATE' ELSE 'ACTIVE' END"""
+
+
+class Schedules(NamedTuple):
+    """The number of schedules by status."""
+
+    active: int
+    late: int
+    paused: int
+    #: They have no further slot.
+    ended: int
+    #: How long the slot of the most overdue one has been due.
+    late_seconds: float
+    #: The most slots in a row that one of them has skipped.
+    skipped: int
+
+
+_SCHEDULES = f"""/* dhara:stats_schedules */
+SELECT count(*) FILTER (WHERE status = 'ACTIVE'), count(*) FILTER (WHERE status = 'LATE'),
+       count(*) FILTER (WHERE status = 'PAUSED'), count(*) FILTER (WHERE status = 'ENDED'),
+       greatest(extract(epoch FROM statement_timestamp() - min(due_at) FILTER (WHERE status <> 'PAUSED')), 0)::float8,
+       coalesce(max(skipped) FILTER (WHERE status <> 'PAUSED'), 0)
+FROM (SELECT {SCHEDULE_STATUS} AS status, due_at, skipped FROM dhara_schedule WHERE {_IN_BACKEND}) AS schedule
+"""
+
+
+def has_tables(execute: Execute) -> bool:
+    """Whether the migration that adds schedules and events is applied. All other functions here need it."""
+    [[exists]] = execute("/* dhara:stats_has_schedules */ SELECT to_regclass('dhara_schedule') IS NOT NULL", {})
+    return bool(exists)
+
+
+def schedules(execute: Execute, backend: str | None) -> Schedules:
+    """Count the schedules of a backend; None for all in the database."""
+    [row] = execute(_SCHEDULES, {"backend": backend})
+    return Schedules(*row)
+
+
+class Next(NamedTuple):
+    """A slot to come."""
+
+    name: str
+    due_at: datetime
+
+
+_NEXT = f"""/* dhara:stats_next_slots */
+SELECT name, due_at FROM dhara_schedule
+WHERE {_IN_BACKEND} AND paused_at IS NULL AND due_at >= statement_timestamp()
+ORDER BY due_at, name LIMIT {NEXT}
+"""
+
+
+def next_slots(execute: Execute, backend: str | None) -> list[Next]:
+    """The first slots to come."""
+    return [Next(*row) for row in execute(_NEXT, {"backend": backend})]
+
+
+class Troubled(NamedTuple):
+    """Schedules of one function that need attention for the same reason.
+
+    late: no worker has taken their slot. skipping: they skip one slot after the other, since their last task has not
+    ended. dead: their last tasks are DEAD.
+    """
+
+    reason: Literal["late", "skipping", "dead"]
+    backend: str
+    function: str
+    number: int
+    #: The name of one of them.
+    name: str
+    since: datetime | None
+    #: The most slots in a row that one of them has skipped.
+    skipped: int
+
+
+#: The last task that is DEAD, if the one before it is, too, or was deleted.
+_DIED = """(
+    SELECT last.finished_at FROM dhara_task AS last
+    WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND coalesce((
+        SELECT before.state FROM dhara_slot AS slot JOIN dhara_task AS before ON before.id = slot.task_id
+        WHERE slot.schedule_id = schedule.id AND slot.task_id <> last.id
+        ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD')
+"""
+#: Paused schedules need no attention.
+_TROUBLED = f"""/* dhara:stats_troubled_schedules */
+SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped
+FROM (
+    SELECT backend, function, name, due_at, last_slot, skipped, {SCHEDULE_STATUS} AS status, {_DIED} AS died_at
+    FROM dhara_schedule AS schedule
+    WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
+CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
+                           ('dead', died_at IS NOT NULL, died_at)) AS rule(reason, holds, since)
+WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIMIT {MOST}
+"""
+
+
+def troubled(execute: Execute, backend: str | None, name: str | None = None) -> list[Troubled]:
+    """What needs attention, of all schedules or of the one with this name."""
+    return [Troubled(*row) for row in execute(_TROUBLED, {"backend": backend, "name": name})]
+
+
+#: Why a schedule is late.
+Cause = Literal["no_worker", "no_function", "workers"]
+
+
+def cause(late: Troubled, served: Collection[str]) -> Cause:
+    """Why no worker takes the slots of these schedules, as far as this process can tell.
+
+    Args:
+        served: the backends that have a worker.
+
+    Returns:
+        no_worker: no worker serves the backend. no_function: this code does not have the function. workers: there are
+        workers, and this code has the function; theirs may not.
+    """
+    if late.backend not in served:
+        return "no_worker"
+    try:
+        registry.resolve(late.function)
+    except Exception:  # noqa: BLE001 - whatever the import of a module raises
+        return "no_function"
+    return "workers"
+
+
+class Published(NamedTuple):
+    """A topic, and its last event."""
+
+    backend: str
+    topic: str
+    published_at: datetime
+    #: Whether the last event had a subscriber.
+    was_heard: bool
+    #: Whether the last event is younger than `UNHEARD_SECONDS`.
+    is_recent: bool
+
+
+#: One index lookup for each topic, however many events there are. With `backend =` in the recursion, PostgreSQL would
+#: read the index from the first topic on, each time.
+_PUBLISHED = f"""/* dhara:stats_topics */
+WITH RECURSIVE known AS (
+    (SELECT backend, topic FROM dhara_event WHERE {_IN_BACKEND} ORDER BY backend, topic LIMIT 1)
+    UNION ALL
+    SELECT following.* FROM known CROSS JOIN LATERAL (
+        SELECT backend, topic FROM dhara_event
+        WHERE (backend, topic) > (known.backend, known.topic)
+          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
+        ORDER BY backend, topic LIMIT 1) AS following
+)
+SELECT known.backend, known.topic, last.published_at, last.tasks <> '{{}}' AS was_heard,
+       last.published_at > statement_timestamp() - interval '{UNHEARD_SECONDS} seconds' AS is_recent
+FROM (SELECT * FROM known LIMIT {MOST}) AS known CROSS JOIN LATERAL (
+    SELECT published_at, tasks FROM dhara_event AS event
+    WHERE (event.backend, event.topic) = (known.backend, known.topic)
+    ORDER BY event.backend DESC, event.topic DESC, published_at DESC, id DESC LIMIT 1) AS last
+ORDER BY known.backend, known.topic
+"""
+
+
+def published(execute: Execute, backend: str | None) -> list[Published]:
+    """The topics of which events are stored, with the last event of each."""
+    return [Published(*row) for row in execute(_PUBLISHED, {"backend": backend})]
+
+
+def unheard(execute: Execute, backend: str | None) -> list[Published]:
+    """Topics that nobody subscribes to, though they were published lately."""
+    found = [each for each in published(execute, backend) if each.is_recent and not each.was_heard]
+    return [each for each in found if each.topic not in _subscribed()] if found else []
+
+
+def _subscribed() -> Collection[str]:
+    try:
+        return topics.names()
+    except Exception:  # noqa: BLE001 - whatever the import of a module raises; then only the events tell
+        return ()
+
+
+class Agenda(NamedTuple):
+    """What the overview shows of schedules and topics."""
+
+    schedules: Schedules
+    next_slots: list[Next]
+    troubled: list[Troubled]
+    unheard: list[Published]
+
+
+def agenda(alias: str, backend: str | None) -> Agenda | None:
+    """Read all of it. None: the tables do not exist yet.
+
+    Raises:
+        TooSlow: a statement takes longer than `LIMIT_SECONDS`.
+    """
+    execute = sql.on(alias)
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        if not has_tables(execute):
+            return None
+        return Agenda(
+            schedules(execute, backend),
+            next_slots(execute, backend),
+            troubled(execute, backend),
+            unheard(execute, backend),
+        )

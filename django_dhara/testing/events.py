@@ -1,0 +1,105 @@
+"""Assertions about published events."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import task_backends
+from django_dhara.encoding import payload
+from django_dhara.testing.asserts import SHOWN
+from django_dhara.testing.backends import MemoryBackend
+from django_dhara.topics import Topic
+
+if TYPE_CHECKING:
+    from django_dhara.models import Event
+
+
+def published(topic: str | Topic, /) -> list[dict[str, Any]]:
+    """Return the arguments of each event of a topic that this test can see, in the order of publishing."""
+    return [arguments for name, arguments in _events(topic) if name == _name(topic)]
+
+
+def assert_published(topic: str | Topic, /, *, times: int | None = None, **arguments: Any) -> None:
+    """Assert that an event was published, with these arguments if there are any.
+
+    If the event has an argument `times`, check `published(topic)` instead.
+
+    Args:
+        times: the exact number of events; by default at least one.
+
+    Raises:
+        AssertionError: the message lists what was published.
+    """
+    __tracebackhide__ = True
+    count = _count(topic, arguments)
+    if not count if times is None else count != times:
+        wanted = "at least once" if times is None else f"{times} times"
+        raise AssertionError(
+            f"{_event(_name(topic), arguments)} should have been published {wanted}, but was {count} times. "
+            f"{_list_published(topic)}"
+        )
+
+
+def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
+    """Assert that no event of a topic was published, with these arguments if there are any.
+
+    Raises:
+        AssertionError: the message lists what was published.
+    """
+    __tracebackhide__ = True
+    if count := _count(topic, arguments):
+        raise AssertionError(
+            f"{_event(_name(topic), arguments)} should not have been published, but was {count} times. "
+            f"{_list_published(topic)}"
+        )
+
+
+def _name(topic: str | Topic) -> str:
+    return topic.name if isinstance(topic, Topic) else topic
+
+
+def _count(topic: str | Topic, arguments: dict[str, Any]) -> int:
+    wanted = payload.encode((), arguments, max_bytes=50_000_000).kwargs
+    return sum(not arguments or found == wanted for found in published(topic))
+
+
+def _events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
+    """The topic and the arguments of all events of the topic's backend."""
+    alias = topic.backend if isinstance(topic, Topic) else "default"
+    backend = task_backends[alias]
+    if isinstance(backend, MemoryBackend):
+        return backend.events
+    if isinstance(backend, DharaBackend):
+        return _rows(backend)
+    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+
+
+def _rows(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
+    """An event that is not kept has its arguments in the tasks of its subscribers."""
+    from django_dhara.models import Event, Task
+
+    database = backend.settings.database
+    events = list(Event.objects.using(database).filter(backend=backend.alias).order_by("published_at", "id"))
+    ids = [id_ for event in events if event.payload is None for id_ in event.tasks.values()]
+    tasks = Task.objects.using(database).filter(id__in=ids).only("payload")
+    payloads = {str(task.id): task.payload for task in tasks}
+    return [(event.topic, _arguments(event, payloads)) for event in events]
+
+
+def _arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
+    stored = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
+    return next((each["kwargs"] for each in stored if each), {})  # nothing is left if a test has deleted the tasks
+
+
+def _event(name: str, arguments: dict[str, Any]) -> str:
+    inside = ", ".join([repr(name), *(f"{key}={value!r}" for key, value in arguments.items())])
+    return f"publish({inside if len(inside) <= 300 else f'{inside[:300]}…'})"
+
+
+def _list_published(topic: str | Topic) -> str:
+    events = _events(topic)
+    if not events:
+        return "Nothing was published."
+    more = [f"  ... and {len(events) - SHOWN} more"] if len(events) > SHOWN else []
+    return "\n".join(["Published:", *(f"  {_event(*each)}" for each in events[:SHOWN]), *more])

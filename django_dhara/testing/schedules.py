@@ -1,0 +1,161 @@
+"""Take the slots of schedules without waiting for them, and assert which schedules a function has."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields, replace
+from datetime import datetime, timedelta
+from itertools import chain, islice, takewhile
+from typing import Any
+
+from django.conf import settings
+from django.utils import timezone
+
+from django_dhara.compat import DjangoTask
+from django_dhara.encoding import payload
+from django_dhara.errors import ScheduleError
+from django_dhara.recurrence import Recurrence
+from django_dhara.results import TaskResult
+from django_dhara.testing.slots import Fired, Standing, standing
+from django_dhara.timing import cron_line, utc
+
+#: The most slots of one schedule that `fire_all` takes.
+MAX_SLOTS = 10_000
+
+
+def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskResult:
+    """Enqueue the task of a schedule's next slot, as a worker does when the slot is due.
+
+    The function finds this slot in `context.slot`, and the one that was taken before in `context.previous_slot`. The
+    next call takes the slot after it, even if the task has not ended.
+
+    Args:
+        schedule: a function that has one schedule, or the name of a schedule.
+        backend: the alias in TASKS; by default that of the function, or "default".
+
+    Returns:
+        The task. `run_all()` runs it.
+
+    Raises:
+        ScheduleError: there is no such schedule or several, or it is paused or has ended.
+    """
+    everything = standing(_alias(schedule, backend))
+    found = _matching(everything, schedule)
+    if len(found) != 1:
+        names = ", ".join(repr(each.name) for each in found or everything) or "none"
+        problem = "has several schedules; fire one by its name" if found else "has no schedule; there are"
+        raise ScheduleError(f"{_path(schedule)!r} {problem}: {names}.")
+    slot = found[0].next_slot()
+    if slot is None:
+        raise ScheduleError(f"the schedule {found[0].name!r} has no next slot: it is paused or has ended.")
+    [(_, result)] = found[0].take([slot])
+    return result
+
+
+def fire_all(
+    schedule: DjangoTask | str | None = None,
+    /,
+    *,
+    until: datetime | timedelta,
+    since: datetime | None = None,
+    backend: str | None = None,
+) -> list[Fired]:
+    """Enqueue the tasks of all slots up to a time, as if each task ended before the next slot. Jitter is left out.
+
+    Args:
+        schedule: take only the slots of this function, or of the schedule with this name.
+        until: the time of the last possible slot, or its distance from `since`.
+        since: go to this time first, in the past or in the future. By default each schedule continues after its last
+            slot, or from now.
+        backend: the alias in TASKS; by default that of the function, or "default".
+
+    Returns:
+        Each slot with its task, in the order of time. `run_all()` runs the tasks.
+
+    Raises:
+        ScheduleError: a schedule has more than 10,000 slots in that time.
+    """
+    found = _matching(standing(_alias(schedule, backend)), schedule)
+    end = utc(until) if isinstance(until, datetime) else utc(since or timezone.now()) + until
+    if since is not None:
+        for each in found:
+            each.go_to(utc(since))
+    slots = [(each, _slots(each, end)) for each in found]
+    return sorted((one for each, due in slots if due for one in each.take(due)), key=lambda one: one[0])
+
+
+def assert_scheduled(
+    task: DjangoTask | str, when: Recurrence | None = None, /, *args: Any, backend: str | None = None, **kwargs: Any
+) -> None:
+    """Assert that `task` has a schedule: in the code, or made by the program or in the admin.
+
+    Args:
+        when: the times and the other options, from `cron()` or `every()`.
+        args, kwargs: the arguments, if there are any, given as the schedule has them.
+
+    Raises:
+        AssertionError: the message lists the function's schedules.
+    """
+    __tracebackhide__ = True
+    found = [each for each in standing(_alias(task, backend)) if each.function == _path(task)]
+    if when is not None:
+        args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
+    encoded = payload.encode(args, kwargs, max_bytes=50_000_000)
+    arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
+    if not any(_is_such(each, when, arguments) for each in found):
+        wanted = _text(when, arguments) if when else f"a schedule with {arguments}" if arguments else "a schedule"
+        shown = "".join(f"\n  {each.name}: {_text(each.recurrence, each.arguments)}" for each in found)
+        raise AssertionError(f"{_path(task)} should have {wanted}. It has {f'these:{shown}' if found else 'none.'}")
+
+
+def _is_such(schedule: Standing, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
+    has_times = when is None or _plain(schedule.recurrence) == _plain(when)
+    return has_times and arguments in (None, schedule.arguments)
+
+
+def _path(schedule: DjangoTask | str) -> str:
+    return schedule.module_path if isinstance(schedule, DjangoTask) else schedule  # type: ignore[misc]
+
+
+def _alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
+    return backend or (schedule.backend if isinstance(schedule, DjangoTask) else "default")  # type: ignore[misc]
+
+
+def _matching(schedules: Sequence[Standing], wanted: DjangoTask | str | None) -> list[Standing]:
+    """Those of a function, or the one with this name."""
+    if wanted is None:
+        return list(schedules)
+    if isinstance(wanted, str):
+        return [each for each in schedules if each.name == wanted]
+    return [each for each in schedules if each.function == wanted.module_path]
+
+
+def _slots(schedule: Standing, end: datetime) -> list[datetime]:
+    """Those from the next one to `end`."""
+    first = schedule.next_slot()
+    if first is None:
+        return []
+    slots = takewhile(lambda slot: slot <= end, chain([first], schedule.recurrence.upcoming(first)))
+    found = list(islice(slots, MAX_SLOTS + 1))
+    if len(found) > MAX_SLOTS:
+        raise ScheduleError(f"the schedule {schedule.name!r} has more than {MAX_SLOTS:,} slots until {end}.")
+    return found
+
+
+def _plain(when: Recurrence) -> Recurrence:
+    """Without its name and arguments, and with every value written in the same way."""
+    start, end = (None if each is None else utc(each) for each in (when.start, when.end))
+    line, tz = when.line and cron_line(when.line), when.tz or settings.TIME_ZONE
+    return replace(when, line=line, tz=tz, start=start, end=end, name="", args=(), kwargs={})
+
+
+def _text(when: Recurrence, arguments: dict[str, Any] | None) -> str:
+    """One line, with the options that differ from their defaults."""
+    given = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTIONS}
+    options = [f", {name}={value}" for name, value in given.items() if value != _OPTIONS[name]]
+    rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
+    return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])
+
+
+#: Their defaults.
+_OPTIONS = {"tz": "", "start": None, "end": None, "missed": 1, "overlaps": False, "jitter": timedelta()}

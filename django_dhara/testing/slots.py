@@ -1,0 +1,150 @@
+"""The schedules of a backend, for `testing.schedules`: their rows, or what the code declares if tasks are in memory."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, Protocol
+
+from django.utils import timezone
+
+from django_dhara import registry
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import task_backends
+from django_dhara.database import sql
+from django_dhara.encoding import payload
+from django_dhara.enqueue import check
+from django_dhara.recurrence import Recurrence
+from django_dhara.results import TaskResult, in_django_time, read_results
+from django_dhara.run import announcements
+from django_dhara.scheduling import define, tick
+from django_dhara.scheduling.slots import SlotOf, slot_of, with_slot
+from django_dhara.tasks import Call
+from django_dhara.testing.backends import MemoryBackend
+from django_dhara.timing import utc
+
+#: A slot and its task.
+Fired = tuple[datetime, TaskResult]
+#: No project has more.
+MAX_SCHEDULES = 1_000_000
+
+
+class Standing(Protocol):
+    """A schedule, and where it stands."""
+
+    name: str
+    function: str
+    recurrence: Recurrence
+    #: {"args": [...], "kwargs": {...}}
+    arguments: dict[str, Any]
+
+    def next_slot(self) -> datetime | None:
+        """The first slot that was not taken, in UTC. None: the schedule is paused or has ended."""
+
+    def go_to(self, moment: datetime) -> None:
+        """Stand as at this time. Slots after it were never taken."""
+
+    def take(self, slots: Sequence[datetime]) -> list[Fired]:
+        """Enqueue the tasks of these slots: the next one and those that follow, none left out."""
+
+
+def standing(alias: str) -> Sequence[Standing]:
+    """The schedules of the backend with this alias, sorted by name."""
+    backend = task_backends[alias]
+    registry.discover()
+    if isinstance(backend, MemoryBackend):
+        return [InMemory(backend, each) for _, each in sorted(define.declared(alias).items())]
+    if isinstance(backend, DharaBackend):
+        return _rows(backend)
+    raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
+
+
+def _rows(backend: DharaBackend) -> list[InTable]:
+    from django_dhara.models import Schedule
+
+    define.write_declared(sql.on(backend.settings.database), backend.alias)
+    rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
+    return [InTable(backend, row) for row in rows.order_by("name")]
+
+
+class InTable:
+    """A row, whose slots are taken by the statements of a worker."""
+
+    def __init__(self, backend: DharaBackend, row: Any) -> None:
+        self._backend, self._row, self._database = backend, row, backend.settings.database
+        self.name, self.function, self.arguments = row.name, row.function, row.payload
+        self.recurrence = define.recurrence_of(row)
+
+    def next_slot(self) -> datetime | None:
+        slot = self._row.next_slot
+        return None if slot is None or self._row.paused_at else utc(slot)
+
+    def go_to(self, moment: datetime) -> None:
+        from django_dhara.models import Slot
+
+        taken = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
+        taken.filter(slot__gt=self._shown(moment)).delete()
+        last = taken.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
+        self._place(self.recurrence.after(moment), last_slot=last)
+
+    def take(self, slots: Sequence[datetime]) -> list[Fired]:
+        self._place(slots[0], last_task_id=None)  # as if the last task had ended
+        execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
+        due = tick.due(execute, alias, slots[0], limit=MAX_SCHEDULES)
+        mine = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
+        started = tick.tick(execute, alias, self._backend.settings, now, mine)
+        for call in announcements.of_started(type(self._backend), self._database, started):
+            call()
+        return self._fired([task.id for task in started])
+
+    def _place(self, slot: datetime | None, **columns: Any) -> None:
+        """Without jitter."""
+        self._row.next_slot = self._row.due_at = self._shown(slot)
+        for name, value in columns.items():
+            setattr(self._row, name, value)
+        self._row.save(using=self._database, update_fields=["next_slot", "due_at", *columns])
+
+    def _fired(self, ids: list[Any]) -> list[Fired]:
+        from django_dhara.models import Slot, Task
+
+        results = read_results(Task.objects.using(self._database).filter(id__in=ids))
+        tasks: dict[Any, TaskResult] = {row.id: result for row, result in results}
+        slots = Slot.objects.using(self._database).filter(task_id__in=ids).order_by("slot")
+        return [(slot.slot, tasks[slot.task_id]) for slot in slots]
+
+    def _shown(self, slot: datetime | None) -> datetime | None:
+        return in_django_time(slot, self._database)
+
+
+class InMemory:
+    """A schedule of the code, whose tasks are in memory. Where it stands is read from them."""
+
+    def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
+        self._backend = backend
+        self.name, self.function = definition.name, definition.function
+        self.recurrence, self.arguments = define.recurrence_of(definition), json.loads(definition.payload)
+        self._moment = self._last() or utc(timezone.now())
+
+    def next_slot(self) -> datetime | None:
+        return self.recurrence.after(self._moment)
+
+    def go_to(self, moment: datetime) -> None:
+        self._moment = moment
+
+    def take(self, slots: Sequence[datetime]) -> list[Fired]:
+        tasks = [self._enqueue(slot) for slot in slots]
+        times = [in_django_time(slot, self._backend.settings.database) or slot for slot in slots]
+        return list(zip(times, tasks, strict=True))
+
+    def _enqueue(self, slot: datetime) -> TaskResult:
+        args, kwargs = payload.decode(json.dumps(self.arguments))
+        row = check(self._backend, Call(registry.resolve(self.function), tuple(args), kwargs))
+        row.metadata = with_slot(None, SlotOf(self.name, slot, self._last(before=slot)))
+        return self._backend.keep([row])[0]
+
+    def _last(self, before: datetime | None = None) -> datetime | None:
+        """The last slot that has a task."""
+        found = (slot_of(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
+        slots = [each.slot for each in found if each is not None and each.schedule == self.name]
+        return max((slot for slot in slots if before is None or slot < before), default=None)

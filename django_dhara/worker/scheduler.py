@@ -1,0 +1,99 @@
+"""Starts the tasks of schedules. Every worker does it between its claims; none leads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from django_dhara import registry
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.sql import Execute
+from django_dhara.errors import DharaError
+from django_dhara.run import announcements
+from django_dhara.scheduling import define, tick
+from django_dhara.telemetry import counters, log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+
+#: Schedules in one statement: the worker claims in between.
+BATCH = 500
+#: How often to look for changed schedules. Slots are on time: a worker knows when the next one is due.
+LOOK_SECONDS = 10.0
+#: How often to look for the tables, before migration 0007 is applied.
+NO_TABLE_SECONDS = 60.0
+
+
+class Scheduler:
+    """Writes the schedules of the code when it starts, and takes the slots that are due.
+
+    Args:
+        backend: the backend whose schedules it serves.
+        run_aside: runs calls of the project's code on another thread.
+    """
+
+    def __init__(self, backend: DharaBackend, options: Options, run_aside: Callable[..., None]) -> None:
+        self.due_at = 0.0
+        #: More slots may be due: a process that ends when nothing is left starts their tasks, too.
+        self.is_waiting = False
+        self._backend, self._options, self._run_aside = backend, options, run_aside
+        self._has_declared = False
+        #: Paths of functions that this process does not have. It leaves their slots to others.
+        self._unknown: set[str] = set()
+
+    def tick(self, execute: Execute) -> None:
+        """Take one batch of slots; the next follows at once while there is more."""
+        if not self._has_declared and not self._declare(execute):
+            return
+        self._unknown = {path for path in self._unknown if registry.known(path) is None}
+        now, due_at = tick.look(execute, self._backend.alias, self._unknown)
+        wait = LOOK_SECONDS if due_at is None else (due_at - now).total_seconds()
+        self.is_waiting = wait <= 0
+        if self.is_waiting:
+            self._take(execute, now)
+        self.due_at = monotonic() + min(max(wait, 0.0), LOOK_SECONDS)
+
+    def _declare(self, execute: Execute) -> bool:
+        if not tick.has_table(execute):
+            self.due_at = monotonic() + NO_TABLE_SECONDS
+            return False
+        try:
+            define.write_declared(execute, self._backend.alias)
+        except DharaError as error:
+            log_lines.SCHEDULE_REFUSED.log(reason=error)
+        self._has_declared = True
+        return True
+
+    def _take(self, execute: Execute, now: datetime) -> None:
+        schedules = tick.due(execute, self._backend.alias, now, limit=BATCH, unknown=self._unknown)
+        known = [each for each in schedules if registry.known(each.function) is not None]
+        self._find({each.function for each in schedules} - {each.function for each in known})
+        started = tick.tick(execute, self._backend.alias, self._options, now, known)
+        if not started:
+            return
+        if self._options.notify:
+            notify.send_on(execute, self._backend.alias, {task.queue for task in started})
+        for task in started:
+            counters.ENQUEUED.add(self._backend.alias, task.queue, task.function)
+        self._run_aside(*announcements.of_started(type(self._backend), self._options.database, started))
+
+    def _find(self, paths: set[str]) -> None:
+        """Import the modules of functions that are not known yet. Only their import tells whether they exist here."""
+        self._unknown |= paths
+        self._run_aside(*(partial(_resolve, path) for path in paths))
+
+    def on_shortage(self) -> None:
+        """Nothing to do: slots run late when the server has room again."""
+
+    def finish(self, execute: Execute) -> None:
+        """Other workers do the rest."""
+
+
+def _resolve(path: str) -> None:
+    with suppress(Exception):  # a worker that has the function takes the slot
+        registry.resolve(path)

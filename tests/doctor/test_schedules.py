@@ -1,0 +1,75 @@
+"""Schedules and topics: each trouble on a database of its own."""
+
+import pytest
+
+from tests.doctor.test_fleet import worker
+
+__all__ = ["worker"]
+
+
+@pytest.fixture
+def schedule(patient):
+    """A schedule that is due so many seconds ago."""
+
+    def make(due=0.0, function="tests.app.tasks.add", name="report", **columns):
+        values = {"backend": "default", "name": name, "source": "PROGRAM", "function": function, **columns}
+        patient.database.rows(
+            f"INSERT INTO dhara_schedule ({', '.join(values)}, payload, options, every_seconds, next_slot, due_at)"
+            f" VALUES ({', '.join(['%s'] * len(values))}, '{{}}', '{{}}', 60, now(), now() - %s * interval '1 s')",
+            *values.values(), due,
+        )  # fmt: skip
+
+    return make
+
+
+def test_a_late_schedule_without_workers(patient, schedule):
+    schedule(due=50)
+    assert patient.is_well()
+    schedule(due=100, name="other")
+    finding = patient.has("dhara.D090")
+    assert finding.what == "other (tests.app.tasks.add)"
+    assert finding.do == "manage.py dhara_worker --backend default"
+
+
+def test_a_late_schedule_of_a_function_that_is_gone(patient, schedule, worker):
+    worker()
+    schedule(due=100, function="shop.tasks.gone")
+    finding = patient.has("dhara.D091")
+    assert "django_dhara.schedules.remove('report', backend='default')" in finding.do
+
+
+def test_a_late_schedule_that_no_worker_takes(patient, schedule, worker):
+    worker()
+    schedule(due=100)
+    schedule(due=100, name="second")
+    assert patient.has("dhara.D092").what == "report and 1 more (tests.app.tasks.add)"
+
+
+def test_a_schedule_that_skips_its_slots(patient, schedule):
+    schedule(skipped=3)
+    assert patient.has("dhara.D093").what == "report (tests.app.tasks.add), 3 in a row"
+
+
+def test_the_last_task_of_a_schedule_is_dead(patient, schedule):
+    task = patient.database.add("add")
+    patient.does(f"UPDATE dhara_task SET state = 'DEAD', finished_at = now(), lease = 1 WHERE id = '{task}'")
+    schedule(last_task_id=task)
+    assert patient.has("dhara.D094").what == "report (tests.app.tasks.add)"
+
+
+def test_a_topic_that_nobody_hears(patient):
+    patient.does(
+        "INSERT INTO dhara_event (id, backend, topic, published_at, kept_until, tasks)"
+        " VALUES (gen_random_uuid(), 'default', 'order.lost', now(), now(), '{}')"
+    )
+    finding = patient.has("dhara.D095")
+    assert (finding.what, finding.do) == (
+        "order.lost",
+        "Subscribe a function with @on('order.lost'), or stop publishing.",
+    )
+
+
+def test_before_schedules_have_tables(patient):
+    patient.does("DROP TABLE dhara_schedule, dhara_slot, dhara_event")
+    patient.does("DELETE FROM django_migrations WHERE name LIKE '0007%'")
+    assert "0007" in patient.has("dhara.D031").what

@@ -1,0 +1,98 @@
+"""System checks of schedules and subscribers, all without a database."""
+
+import django
+import pytest
+
+from django_dhara import checks, every, registry, topics
+from django_dhara.tasks import task
+from django_dhara.topics import on
+
+pytestmark = pytest.mark.fast
+
+IMMEDIATE = f"{'django.tasks' if django.VERSION >= (6, 0) else 'django_tasks'}.backends.immediate.ImmediateBackend"
+
+
+@pytest.fixture(autouse=True)
+def _only_mine(monkeypatch):
+    """No schedule and no subscriber but those of the test."""
+    registry.discover()
+    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "followers", {})
+    monkeypatch.setattr(topics, "_subscribers", {})
+
+
+@pytest.fixture(autouse=True)
+def backends(settings):
+    settings.TASKS = {
+        "default": {"BACKEND": "django_dhara.backend.DharaBackend"},
+        "far": {"BACKEND": "django_dhara.backend.DharaBackend", "OPTIONS": {"DATABASE": "other"}},
+        "now": {"BACKEND": IMMEDIATE},
+    }
+
+
+def found():
+    return [(each.id, each.msg) for each in checks.check_declared()]
+
+
+def first(order_id=0):
+    """A function."""
+
+
+def second(order_id=0):
+    """Another one."""
+
+
+def test_a_schedule_without_a_dhara_backend_never_runs():
+    task(schedule=every(hours=1), backend="now")(first)
+    assert found() == [
+        ("dhara.W013", f"The schedule of {__name__}.first never runs: TASKS['now'] is no Dhara backend.")
+    ]
+
+
+def test_a_schedule_in_tests_may_have_their_backend(settings):
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
+    task(schedule=every(hours=1))(first)
+    assert found() == []
+
+
+@pytest.mark.parametrize(("backend", "ids"), [("default", []), ("far", ["dhara.E013"]), ("now", ["dhara.E013"])])
+def test_a_subscriber_of_an_end_is_in_the_same_database(backend, ids):
+    on(task()(first), "dead")(task(backend=backend)(second))
+    assert [id_ for id_, _ in found()] == ids
+
+
+def test_tasks_that_follow_each_other_without_an_end():
+    one, two = task()(first), task()(second)
+    on(one, "dead")(two)
+    assert found() == []
+    on(two)(one)
+    way = f"{__name__}.first -> {__name__}.second -> {__name__}.first"
+    assert found() == [("dhara.W014", f"Tasks follow each other without an end: {way}.")]
+
+
+def test_subscribers_that_no_event_can_suit():
+    def ship(order_id, priority=1):
+        """Takes what it needs by name."""
+
+    def count(**arguments):
+        """Takes anything."""
+
+    def mail(order):
+        """Has another name for the same."""
+
+    for function in (ship, count):
+        function.__qualname__ = function.__name__
+        on("order.placed")(function)
+    assert found() == []
+    mail.__qualname__ = "mail"
+    on("order.placed")(mail)
+    told = found()
+    assert [id_ for id_, _ in told] == ["dhara.E014"] * 2
+    assert told[0][1].startswith("No event of 'order.placed' can be published")
+
+
+def test_a_module_that_cannot_be_imported_is_told(monkeypatch):
+    monkeypatch.setattr(registry, "_problem", "ImportError: no\nsuch thing")
+    [(id_, text)] = found()
+    assert id_ == "dhara.W015"
+    assert text.endswith("some tasks are missing: ImportError: no such thing")

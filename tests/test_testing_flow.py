@@ -1,0 +1,250 @@
+"""`django_dhara.testing` for schedules and events: in the test's transaction, and without a database."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from django.test import TestCase, override_settings
+
+from django_dhara import Topic, cron, every, on, publish, schedules, task
+from django_dhara.errors import ArgumentsError, ScheduleError
+from django_dhara.models import Task as Row
+from django_dhara.testing import (
+    assert_enqueued,
+    assert_not_enqueued,
+    assert_not_published,
+    assert_published,
+    assert_scheduled,
+    fire,
+    fire_all,
+    plugin,
+    published,
+    run_all,
+)
+
+# Installed or not, pytest finds the plugin's fixtures here.
+dhara_inline, dhara_manual = plugin.dhara_inline, plugin.dhara_manual
+
+FRIDAY, MONDAY = datetime(2027, 3, 26, 18, tzinfo=UTC), datetime(2027, 3, 29, 8, tzinfo=UTC)
+
+
+@task(takes_context=True, schedule=cron("0 3 * * *", tz="Europe/Berlin", jitter=600))
+def report(context):
+    return [each and each.isoformat() for each in (context.previous_slot, context.slot)]
+
+
+@task(schedule=[every(hours=12, name="new", args=["new"]), every(days=1, name="all", kwargs={"what": "all"})])
+def sync(what):
+    return what
+
+
+@task(max_attempts=1)
+def charge(order_id):
+    if order_id < 0:
+        raise ValueError("declined")
+    return order_id
+
+
+@on(charge, "dead")
+def tell_support(result):
+    return [result.args, str(result.state), result.errors[0].exception_class_path]
+
+
+@on(charge, "succeeded")
+@task(takes_context=True)
+def thank(context, result):
+    return result.return_value
+
+
+@on("paid")
+def ship(order_id):
+    publish("shipped", parcels=[order_id])
+
+
+@on("paid")
+def book(order_id, gift=False):
+    return gift
+
+
+@pytest.fixture(params=[pytest.param("real", marks=pytest.mark.django_db), "manual", "inline"])
+def mode(request):
+    """Each backend in turn; only the real one has a database."""
+    if request.param != "real":
+        request.getfixturevalue(f"dhara_{request.param}")
+    return request.param
+
+
+def ended(result):
+    """The task of an enqueue after its run."""
+    if not result.is_finished:
+        run_all()
+        result.refresh()
+    return result
+
+
+# ------------------------------------------------------------------------------------------------------- schedules
+
+
+def test_a_schedule_fires_without_waiting(mode):
+    first, second = ended(fire(report)), ended(fire(report.module_path))
+    none, slot = first.return_value
+    assert none is None
+    assert datetime.fromisoformat(slot) > datetime.now(UTC)
+    assert second.return_value[0] == slot
+    assert_enqueued(report, times=2)
+
+
+def test_a_task_that_waits_does_not_hold_up_the_next(mode):
+    fire(report)
+    fire(report)
+    assert_enqueued(report, times=2)
+
+
+def test_one_of_several_schedules_is_fired_by_its_name(mode):
+    with pytest.raises(ScheduleError, match=r"sync' has several schedules.*: '[\w.]+sync all', '[\w.]+sync new'\.$"):
+        fire(sync)
+    assert ended(fire(f"{sync.module_path} all")).return_value == "all"
+    with pytest.raises(ScheduleError, match=r"'nightly' has no schedule; there are: .*report"):
+        fire("nightly")
+
+
+def test_what_runs_over_a_weekend(mode):
+    fired = fire_all(report, since=FRIDAY, until=MONDAY)
+    # The clocks of Berlin go forward on Sunday.
+    assert [slot.isoformat()[:16] for slot, _ in fired] == ["2027-03-27T02:00", "2027-03-28T01:00", "2027-03-29T01:00"]
+    saturday, sunday, monday = (slot.isoformat() for slot, _ in fired)
+    spans = [[None, saturday], [saturday, sunday], [sunday, monday]]
+    assert [ended(result).return_value for _, result in fired] == spans
+
+
+def test_all_schedules_are_fired_in_the_order_of_time(mode):
+    fired = [(slot, result.task.name) for slot, result in fire_all(since=FRIDAY, until=timedelta(days=1))]
+    mine = [each for each in fired if each[1] in ("report", "sync")]
+    day = datetime(2027, 3, 27, tzinfo=UTC)
+    assert mine == [
+        (day, "sync"),
+        (day, "sync"),
+        (day + timedelta(hours=2), "report"),
+        (day + timedelta(hours=12), "sync"),
+    ]
+
+
+def test_time_goes_on_where_it_stands_and_can_go_back(mode):
+    assert len(fire_all(report, since=FRIDAY, until=MONDAY)) == 3
+    assert fire_all(report, until=MONDAY) == []
+    [(slot, result)] = fire_all(report, until=MONDAY + timedelta(days=1))
+    assert ended(result).return_value[0] == (slot - timedelta(days=1)).isoformat()
+    again = fire_all(report, since=FRIDAY, until=MONDAY)
+    assert len(again) == 3
+    assert ended(again[0][1]).return_value[0] is None
+
+
+def test_without_time_zones_slots_are_naive(mode):
+    with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
+        [(slot, result)] = fire_all(report, since=datetime(2027, 1, 1), until=timedelta(days=1))
+        assert slot == datetime(2027, 1, 1, 11)
+        assert ended(result).return_value == [None, "2027-01-01T11:00:00"]
+
+
+def test_too_many_slots_are_refused(mode):
+    with pytest.raises(ScheduleError, match="more than 10,000 slots"):
+        fire_all(sync, since=FRIDAY, until=timedelta(days=5001))
+
+
+def test_a_schedule_of_the_program_fires_unless_it_is_paused(db):
+    schedules.set("sync-7", every(minutes=5), sync.using(queue_name="slow").bind("7"))
+    assert ended(fire("sync-7")).return_value == "7"
+    assert_enqueued(sync, "7", queue="slow")
+    assert len(fire_all("sync-7", since=FRIDAY, until=timedelta(hours=1))) == 12
+    schedules.pause("sync-7")
+    assert fire_all("sync-7", until=MONDAY) == []
+    with pytest.raises(ScheduleError, match="'sync-7' has no next slot: it is paused or has ended"):
+        fire("sync-7")
+
+
+def test_a_function_has_such_a_schedule(mode):
+    assert_scheduled(report)
+    assert_scheduled(report, cron("0 3 * * *", tz="Europe/Berlin", jitter=600))
+    assert_scheduled(sync, every(hours=12), "new")
+    assert_scheduled(sync.module_path, what="all")
+    for wrong in ((every(hours=12), "all"), (every(hours=13),), (None, "neither"), (every(hours=12, args=["all"]),)):
+        with pytest.raises(AssertionError):
+            assert_scheduled(sync, *wrong)
+    with pytest.raises(AssertionError) as failure:
+        assert_scheduled(report, cron("0 4 * * *"))
+    assert str(failure.value) == (
+        f"{report.module_path} should have cron '0 4 * * *'. It has these:\n"
+        f"  {report.module_path}: cron '0 3 * * *', tz=Europe/Berlin, jitter=0:10:00"
+    )
+    with pytest.raises(AssertionError, match=r"ship should have a schedule\. It has none\."):
+        assert_scheduled(ship)
+
+
+def test_a_schedule_of_the_program_can_be_asserted(db):
+    schedules.set("sync-7", cron("@daily"), sync.bind("7"))
+    assert_scheduled(sync, cron("0 0 * * *", tz="UTC"), "7")
+
+
+# ------------------------------------------------------------------------------------------------------- events
+
+
+def test_an_event_is_published_and_its_subscribers_run(mode):
+    publish("paid", order_id=7)
+    run_all()
+    assert_enqueued(ship, order_id=7, times=1)
+    assert_enqueued(book, order_id=7, times=1)
+    assert published("paid") == [{"order_id": 7}]
+    assert_published("paid", order_id=7, times=1)
+    assert_published("shipped", parcels=[7])  # nobody subscribes to it
+    assert_not_published("paid", order_id=8)
+    assert_not_published("returned")
+
+
+def test_a_failing_assert_tells_what_was_published(mode):
+    with pytest.raises(AssertionError, match=r"publish\('paid'\) should .* once, but was 0 times\. Nothing was publ"):
+        assert_published("paid")
+    publish(Topic("paid", keep=timedelta(days=1)), order_id=8)
+    with pytest.raises(AssertionError) as failure:
+        assert_published("paid", order_id=7)
+    assert str(failure.value).startswith(
+        "publish('paid', order_id=7) should have been published at least once, but was 0 times. Published:\n"
+        "  publish('paid', order_id=8)"
+    )
+    with pytest.raises(AssertionError, match="should not have been published, but was 1 times"):
+        assert_not_published("paid")
+
+
+def test_an_event_that_one_subscriber_refuses_reaches_none(mode):
+    with pytest.raises(ArgumentsError):
+        publish("paid", order_id=7, price=3)
+    assert_not_published("paid")
+    assert_not_enqueued(book)
+    assert_not_enqueued(ship)
+
+
+def test_what_follows_the_end_of_a_task_gets_its_result(mode):
+    dead, paid = charge.enqueue(-1), charge.enqueue(7)
+    run_all()
+    [told], [thanked] = assert_enqueued(tell_support), assert_enqueued(thank)
+    assert told.return_value == [[-1], "DEAD", "builtins.ValueError"]
+    assert thanked.return_value == 7
+    assert [ended(result).is_finished for result in (dead, paid)] == [True, True]
+
+
+def test_events_are_forgotten_with_the_calls(dhara_manual):
+    publish("paid", order_id=7)
+    dhara_manual.clear()
+    assert published("paid") == []
+    publish("paid", order_id=7)
+    with override_settings(TASKS={"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}):
+        assert published("paid") == []
+
+
+class TestInATestCase(TestCase):
+    def test_all_of_it_is_part_of_the_transaction(self):
+        fire(report)
+        publish("paid", order_id=7)
+        charge.enqueue(-1)
+        states = {result.task.name: str(result.state) for result in run_all()}
+        expected = dict.fromkeys(("report", "ship", "book", "tell_support"), "COMPLETED")
+        self.assertEqual(states, {**expected, "charge": "DEAD"})
+        self.assertEqual(Row.objects.count(), 5)
