@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING, Any
 from django_dhara import _moved
 
 if TYPE_CHECKING:
-    from django_dhara import schedules
-    from django_dhara.errors import Discard, Retry, Snooze
+    from django_dhara import limits, schedules
+    from django_dhara.errors import Cancel, Discard, Retry, Snooze
+    from django_dhara.flows import Flow, batch, chain
+    from django_dhara.limits import Limit, Rate
     from django_dhara.operate.operations import cancel, enqueue_many, pause, resume, revive, run_now
     from django_dhara.recurrence import cron, every
     from django_dhara.tasks import Call, Task, task
@@ -16,16 +18,23 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Call",
+    "Cancel",
     "Discard",
+    "Flow",
+    "Limit",
+    "Rate",
     "Retry",
     "Snooze",
     "Task",
     "Topic",
     "Unique",
+    "batch",
     "cancel",
+    "chain",
     "cron",
     "enqueue_many",
     "every",
+    "limits",
     "on",
     "pause",
     "publish",
@@ -41,7 +50,9 @@ __version__ = "0.1.0"
 #: Where the public names come from. They are imported when first used: the pytest plugin lives in this package, and
 #: every run of pytest where it is installed would otherwise import Django.
 _HOME = {
-    **dict.fromkeys(("Discard", "Retry", "Snooze"), "errors"),
+    **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
+    **dict.fromkeys(("Flow", "batch", "chain"), "flows"),
+    **dict.fromkeys(("Limit", "Rate"), "limits"),
     **dict.fromkeys(("cancel", "enqueue_many", "pause", "resume", "revive", "run_now"), "operate.operations"),
     **dict.fromkeys(("cron", "every"), "recurrence"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
@@ -54,7 +65,7 @@ _moved.install()
 
 
 def __getattr__(name: str) -> Any:
-    if name in _moved.MOVED or name == "schedules":
+    if name in _moved.MOVED or name in ("limits", "schedules"):
         return import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

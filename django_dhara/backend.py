@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -14,9 +15,12 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 
 from django_dhara import conf, registry
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
+from django_dhara.dependencies import inputs
+from django_dhara.dependencies.after import after_of
 from django_dhara.encoding import payload
 from django_dhara.errors import PayloadError
 from django_dhara.results import read_results
@@ -132,6 +136,30 @@ class QueueBackend(BaseTaskBackend):
         """Return the result of the task with this id."""
         raise NotImplementedError
 
+    def atomic(self) -> AbstractContextManager[object]:
+        """A block of which all enqueues take effect, or none."""
+        return nullcontext()
+
+    def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
+        """Enqueue calls as parts of a running task; see `Context.add`."""
+        raise NotImplementedError
+
+    def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
+        """The results among the arguments of a task; see `inputs.filled`."""
+        raise NotImplementedError
+
+    def count_flow(self, member: UUID) -> dict[str, int]:
+        """The number of tasks in each state that occurs in a flow."""
+        raise NotImplementedError
+
+    def waits_for(self, task: UUID) -> str | None:
+        """See `TaskResult.waits_for`."""
+        raise NotImplementedError
+
+    def watch(self, task: str, seconds: float) -> Any:
+        """An object whose `wait()` and `await_()` return when the task has ended; see `TaskResult.wait`."""
+        raise NotImplementedError
+
     async def aget_result(self, result_id: str) -> TaskResult:
         """See `get_result()`."""
         return await sync_to_async(self.get_result, thread_sensitive=True)(result_id)
@@ -164,6 +192,35 @@ class DharaBackend(QueueBackend):
         for _, result in read_results(Row.objects.using(self.settings.database).filter(id=_as_uuid(result_id))):
             return result
         raise TaskResultDoesNotExist(result_id)
+
+    def atomic(self) -> AbstractContextManager[object]:
+        return transaction.atomic(using=self.settings.database)
+
+    def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
+        from django_dhara.dependencies.connect import add_parts
+
+        with self.atomic():
+            results = self.enqueue_many(calls)
+            add_parts(self.settings.database, step, lease, list(after_of(results).ids()))
+        return results
+
+    def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
+        return inputs.read(self.settings.database, task)
+
+    def count_flow(self, member: UUID) -> dict[str, int]:
+        from django_dhara.flows import count
+
+        return count(self.settings.database, member)
+
+    def waits_for(self, task: UUID) -> str | None:
+        from django_dhara.dependencies.explain import waits_for
+
+        return waits_for(self.settings.database, task)
+
+    def watch(self, task: str, seconds: float) -> Any:
+        from django_dhara.dependencies.watch import Watch
+
+        return Watch(self, task, seconds)
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Run the system checks of this alias; see `checks.py`."""

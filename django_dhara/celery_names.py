@@ -11,7 +11,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _CONTEXT = "Use @task(takes_context=True): the function's first parameter, context, has {}."
-_NO_WAIT = "You cannot wait for a result: call refresh(), then read is_finished and return_value."
 
 #: By the class on which somebody looks for them.
 _ATTRIBUTES = {
@@ -21,7 +20,7 @@ _ATTRIBUTES = {
         **dict.fromkeys(("apply", "run"), "Use call(...) to run the function immediately, in this process."),
         **dict.fromkeys(
             ("s", "si", "signature", "subtask"),
-            "Use bind(...) for enqueue_many(). To run a task after this one, enqueue it at the end of the function.",
+            "Use bind(...), for enqueue_many(), chain() and batch().",
         ),
         **dict.fromkeys(("map", "starmap", "chunks"), "Use enqueue_many(), with bind(...) for each call."),
         "AsyncResult": "Use get_result(id).",
@@ -31,7 +30,7 @@ _ATTRIBUTES = {
         "max_retries": "Use max_attempts, which counts the first run too.",
     },
     "TaskResult": {
-        **dict.fromkeys(("get", "wait"), _NO_WAIT),
+        "get": "Use wait(timeout=...).",
         "ready": "Use is_finished, after refresh().",
         **dict.fromkeys(("successful", "failed"), "Use state, after refresh()."),
         "result": "Use return_value, after refresh().",
@@ -53,11 +52,11 @@ _LEAVE_OUT = "Leave it out: {}."
 _BACKOFF = "Use backoff, with a policy from django_dhara.retry."
 
 _OPTIONS = {
-    **dict.fromkeys(("run_after", "idempotency_key", "metadata"), _FOR_ONE_CALL),
+    **dict.fromkeys(("run_after", "idempotency_key", "metadata", "after", "when", "expires"), _FOR_ONE_CALL),
     **dict.fromkeys(("countdown", "eta"), _RUN_AFTER),
     **dict.fromkeys(("time_limit", "soft_time_limit"), "Use timeout, in seconds."),
     **dict.fromkeys(("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter"), _BACKOFF),
-    **dict.fromkeys(("link", "link_error"), "Enqueue the next task at the end of the function."),
+    **dict.fromkeys(("link", "link_error"), "Enqueue the next task with using(after=result, when=...)."),
     "bind": "Use takes_context=True: the function's first parameter must then be called context.",
     "queue": "Use queue_name.",
     "max_retries": "Use max_attempts, which counts the first run too: max_retries=3 is max_attempts=4.",
@@ -71,8 +70,7 @@ _OPTIONS = {
     "serializer": _LEAVE_OUT.format("arguments are JSON"),
     **dict.fromkeys(("ignore_result", "track_started"), _LEAVE_OUT.format("results and states are always stored")),
     "headers": "Use using(metadata=...).",
-    "expires": "Tasks do not expire. Compare the time at the beginning of the function.",
-    "rate_limit": "Give the function its own queue, and a worker with a small --concurrency.",
+    "rate_limit": "Use @task(limits=Rate(10, seconds=60)), which counts over all workers.",
     "base": "Move the code of the class into a function or a decorator.",
 }
 

@@ -11,79 +11,42 @@ import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from functools import reduce
+from datetime import timedelta
+from functools import cached_property, reduce
 from inspect import currentframe
 from operator import or_
 from typing import TYPE_CHECKING, Any, overload
-from uuid import UUID
 
 from django.db import OperationalError, connections, transaction
 from django.db.models import Q
 
 from django_dhara import results
-from django_dhara.compat import DjangoTask, task_enqueued
+from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
-from django_dhara.encoding import payload
+from django_dhara.dependencies.after import After, of_ids
+from django_dhara.dependencies.connect import connect
+from django_dhara.enqueue_rows import Row, check, new_id, new_task
 from django_dhara.enqueue_unique import duplicate, new_ones
-from django_dhara.errors import IdempotencyConflict, IsolationError, PayloadError
-from django_dhara.lifecycle.insert import NewTask, insert
+from django_dhara.errors import IdempotencyConflict, IsolationError
+from django_dhara.lifecycle.insert import insert
 from django_dhara.results import TaskResult
 from django_dhara.signals import announce, current_task, is_heard, task_committed
-from django_dhara.states import State
-from django_dhara.tasks import Call, Task, bind_arguments
+from django_dhara.tasks import Call
 from django_dhara.telemetry import counters, tracing
-from django_dhara.unique import Unique
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from django_dhara.backend import DharaBackend, QueueBackend
+    from django_dhara.backend import DharaBackend
 
-try:
-    from uuid import uuid7  # type: ignore[attr-defined]  # Python 3.14
-except ImportError:
-    from uuid_utils.compat import uuid7
+__all__ = ["CHUNK", "AliasWarning", "Enqueued", "Row", "as_duplicate", "check", "enqueue", "new_id", "within_bulk"]
 
 #: Rows in one INSERT. Larger statements are no faster: the time is spent on the rows.
 CHUNK = 1000
 
 
-def new_id() -> UUID:
-    """Return the id of a new task: a UUIDv7, so ids sort by creation time, as far as the clocks agree."""
-    return UUID(bytes=uuid7().bytes)
-
-
 class AliasWarning(RuntimeWarning):
     """A task is enqueued while a transaction is open on another database only: it will not roll back with that one."""
-
-
-@dataclass(slots=True)
-class Row:
-    """A validated call, with the values of its columns."""
-
-    task: DjangoTask
-    encoded: payload.Encoded
-    id: str
-    function: str
-    key: str | None
-    hash: bytes | None
-    metadata: str | None
-    max_attempts: int
-    timeout: float | None
-    delay_seconds: float | None
-    unique: Unique | None = None
-    #: Calls with the same key are alike.
-    twin_key: bytes | None = None
-    #: When the row was inserted. None before that, and if another task has its key.
-    enqueued_at: datetime | None = None
-    committed: bool = False
-    result: TaskResult | None = None
-
-    @property
-    def queue(self) -> str:
-        return self.task.queue_name
 
 
 class Enqueued(Sequence[TaskResult]):
@@ -113,6 +76,11 @@ class Enqueued(Sequence[TaskResult]):
     def __repr__(self) -> str:
         return f"<Enqueued: {len(self)} tasks>"
 
+    @cached_property
+    def upstreams(self) -> After:
+        """These tasks for `after`. All who wait for them share one set."""
+        return of_ids(row.result.id if row.result else row.id for row in self._rows)
+
     def _result(self, row: Row) -> TaskResult:
         if row.result is None:
             row.result = _result(self._backend, row)
@@ -126,6 +94,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
         InvalidTask, ArgumentsError, PayloadError: a call is invalid; no SQL has run.
         IdempotencyConflict: a task with other arguments has the key; none of the calls is enqueued.
         IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
+        TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
     rows = [check(backend, call) for call in calls]
     connection = connections[backend.settings.database]
@@ -142,13 +111,15 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
 
 
 def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    if all(row.twin_key is None for row in rows):
+    if all(row.twin_key is None and row.awaits is None for row in rows):
         _insert_rows(connection, backend, rows)
         return
     with transaction.atomic(using=connection.alias):
-        new = new_ones(connection.alias, rows, _new_task)
+        new = new_ones(connection.alias, rows, new_task)
         if new:
             _insert_rows(connection, backend, new)
+        if waiting := [row for row in new if row.awaits and row.enqueued_at]:
+            connect(connection.alias, waiting)
     first = {row.twin_key: row for row in new}
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # its like is in the same bulk
@@ -188,47 +159,6 @@ def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyC
 _ADVICE = (
     "Use another key, or the same arguments, given the same way: by position and by name are not the same arguments."
 )
-
-
-def check(backend: QueueBackend, call: Call) -> Row:
-    """Validate a call and return the values of its columns.
-
-    Raises:
-        InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
-    """
-    task, options = call.task, backend.settings
-    backend.validate_task(task)
-    bind_arguments(task, call.args, call.kwargs)
-    try:
-        encoded = payload.encode(
-            call.args, call.kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json
-        )
-    except PayloadError as error:
-        error.add_note(f"Nothing of this call of {task.module_path} was enqueued.")
-        raise
-    dhara_task = task if isinstance(task, Task) else None
-    key = dhara_task.idempotency_key if dhara_task else None
-    unique = dhara_task.unique if dhara_task else None
-    metadata = dhara_task.metadata if dhara_task else None
-    return Row(
-        task=task,
-        encoded=encoded,
-        id=str(new_id()),
-        function=task.module_path,
-        key=key,
-        hash=payload.canonical_hash(encoded) if key is not None else None,
-        metadata=None if metadata is None else payload.encode_metadata(metadata, max_bytes=options.max_payload_bytes),
-        max_attempts=(dhara_task and dhara_task.max_attempts) or options.max_attempts,
-        timeout=dhara_task.timeout if dhara_task else None,
-        delay_seconds=dhara_task.delay.total_seconds() if dhara_task and dhara_task.delay else None,
-        unique=unique,
-        twin_key=_twin_key(call, unique) if unique else None,
-    )
-
-
-def _twin_key(call: Call, unique: Unique) -> bytes:
-    args = (None, *call.args) if call.task.takes_context else call.args
-    return unique.key(call.task.module_path, call.task.func, args, call.kwargs)
 
 
 def _warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
@@ -271,7 +201,7 @@ class _Pruned(Exception):
 
 def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     # Every bulk inserts its keys in the same order. Otherwise two bulks with common keys could deadlock.
-    ordered = sorted(rows, key=lambda row: (row.function, row.key or ""))
+    ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ())
     keyed = any(row.key is not None for row in rows)
     if len(ordered) <= CHUNK and not keyed:
         _insert(connection, backend, ordered)
@@ -306,34 +236,9 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[R
 def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
     with _isolation_explained():
-        times = insert(sql.on(connection.alias), backend.alias, current_task.get(), [_new_task(row) for row in rows])
+        times = insert(sql.on(connection.alias), backend.alias, current_task.get(), [new_task(row) for row in rows])
     for row in rows:
         row.enqueued_at, row.result = times.get(row.id), None
-
-
-def _in_utc(when: datetime | None) -> datetime | None:
-    """Convert a time to UTC.
-
-    Python allows offsets of 16 hours and more. PostgreSQL rejects them, which would abort the caller's transaction.
-    """
-    return when.astimezone(UTC) if when is not None and when.tzinfo is not None else when
-
-
-def _new_task(row: Row) -> NewTask:
-    return NewTask(
-        row.id,
-        row.function,
-        row.task.queue_name,
-        int(row.task.priority),
-        _in_utc(row.task.run_after),
-        row.delay_seconds,
-        row.encoded.text,
-        row.hash,
-        row.key,
-        row.max_attempts,
-        row.timeout,
-        row.metadata,
-    )
 
 
 @contextmanager
@@ -396,7 +301,7 @@ def _result(backend: DharaBackend, row: Row) -> TaskResult:
     return results.make(
         results.enqueued_task(row.task, run_after=now + timedelta(seconds=row.delay_seconds or 0)),
         id=row.id,
-        state=State.PENDING,
+        state=row.state,
         enqueued_at=now,
         started_at=None,
         last_attempted_at=None,

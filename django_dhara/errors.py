@@ -10,6 +10,10 @@ DharaError
 ├── ScheduleError (ValueError)         a schedule that cannot be, such as one with a misspelt cron line
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its task
+├── NotCommitted                       a wait for a task inside the transaction that has enqueued it
+├── WaitTimeout (TimeoutError)         a task has not ended within the timeout of `wait()`
+├── TaskFailed                         the task of a `wait()` is DEAD or CANCELED
+├── Cancel                             raise it in a task: nothing to do, the task and those after it are CANCELED
 ├── Discard                            raise it in a task: no retry, the task is DEAD
 ├── Retry                              raise it in a task: a failure that chooses the delay of the retry
 ├── Snooze                             raise it in a task: run again later, without using an attempt
@@ -26,12 +30,14 @@ from typing import Any
 
 __all__ = [
     "ArgumentsError",
+    "Cancel",
     "ChildDied",
     "DharaError",
     "Discard",
     "IdempotencyConflict",
     "IsolationError",
     "LeaseLost",
+    "NotCommitted",
     "PayloadError",
     "PayloadTooLarge",
     "PayloadTypeError",
@@ -40,9 +46,11 @@ __all__ = [
     "ScheduleError",
     "Snooze",
     "TaskCanceled",
+    "TaskFailed",
     "TaskInterrupted",
     "TaskTimeout",
     "UnknownFunction",
+    "WaitTimeout",
     "WorkerLost",
 ]
 
@@ -103,6 +111,23 @@ class UnknownFunction(DharaError, LookupError):
 
 class LeaseLost(DharaError):
     """The run no longer owns its task, which was rescued, revived or canceled. Its write is refused."""
+
+
+class NotCommitted(DharaError):
+    """`wait()` was called before the task was committed. No worker could ever have run it."""
+
+
+class WaitTimeout(DharaError, TimeoutError):
+    """The task has not ended within the timeout of `wait()`. It is not canceled by that."""
+
+
+class TaskFailed(DharaError):
+    """The task of a `wait()` is DEAD or CANCELED. Its result has the `errors` and the `reason`."""
+
+
+class Cancel(DharaError):
+    """Raise it in a task that has nothing to do. The task is CANCELED with the message as its reason, and so are those
+    that wait for its success. It is not a failure."""
 
 
 class Discard(DharaError):

@@ -24,6 +24,8 @@ async_paths: set[str] = set()
 plain_paths: set[str] = set()
 #: The tasks that follow when a task of a function ends in a state; see `topics.on`.
 followers: dict[tuple[str, str], dict[str, Task]] = {}
+#: The tasks that have limits, by path.
+limited: dict[str, Task] = {}
 _discovery = Lock()
 _discovered = False
 #: Why a module could not be imported.
@@ -36,6 +38,9 @@ def register(task: Task) -> None:
     known = _tasks.get(path)
     if known is None or known.func is not task.func:
         _remember(path, task)
+        limited.pop(path, None)
+        if task.limits:
+            limited[path] = task
 
 
 def _remember(path: str, task: DjangoTask) -> None:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields
-from datetime import datetime
+from datetime import datetime, timedelta
+from functools import cache
+from math import inf
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -15,17 +18,21 @@ from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.encoding import payload
-from django_dhara.errors import UnknownFunction
+from django_dhara.errors import IsolationError, TaskFailed, UnknownFunction
+from django_dhara.humanize import plain
 from django_dhara.states import State
-from django_dhara.tasks import NoDelay, Task
+from django_dhara.task_options import NoDelay
+from django_dhara.tasks import Task, backend_of
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
     from django_dhara import models
+    from django_dhara.flows import Flow
 
 #: Django's status for each of our states. Django has fewer, and no others can be added.
 STATUS = {
     State.PENDING: TaskResultStatus.READY,
+    State.HELD: TaskResultStatus.READY,
     State.RUNNING: TaskResultStatus.RUNNING,
     State.COMPLETED: TaskResultStatus.SUCCESSFUL,
     State.DEAD: TaskResultStatus.FAILED,
@@ -45,6 +52,7 @@ _REFRESHED = (
     "state",
     "progress",
     "counted",
+    "reason",
     "committed",
 )
 
@@ -64,6 +72,8 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     progress: Any = field(default=None, compare=False)
     #: The number of attempts: failed and lost runs, and the current or successful one.
     counted: int = field(default=0, compare=False)
+    #: Why it is CANCELED: it has expired, raised `Cancel`, or waited in vain. None if somebody has asked for it.
+    reason: str | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:
         __getattr__ = celery_names.missing_attribute
@@ -79,6 +89,60 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     def is_canceled(self) -> bool:
         return self.state == State.CANCELED
 
+    @property
+    def flow(self) -> Flow:
+        """This task, and all that are connected with it by waiting."""
+        from django_dhara.flows import Flow
+
+        return Flow(self)
+
+    def waits_for(self) -> str | None:
+        """Read what the task waits for right now, such as "5 of 5 slots of pdf taken". None if it is not HELD."""
+        text = backend_of(self.task).waits_for(UUID(self.id))
+        return None if text is None else plain(text)
+
+    def wait(self, timeout: float | timedelta | None = None) -> Any:
+        """Wait until the task has ended, refresh this result, and return what the function has returned.
+
+        It uses a database connection of its own while it waits.
+
+        Args:
+            timeout: in seconds, or a timedelta. None: no limit.
+
+        Raises:
+            WaitTimeout: the task has not ended in time.
+            TaskFailed: it is DEAD or CANCELED.
+            NotCommitted: it was enqueued in the transaction that is still open.
+        """
+        if watch := self._watch(timeout):
+            watch.wait()
+        return self._outcome()
+
+    async def await_result(self, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
+        """See `wait()`."""
+        if watch := await sync_to_async(self._watch)(timeout):
+            await watch.await_()
+        return await sync_to_async(self._outcome)()
+
+    def _watch(self, timeout: object) -> Any:
+        watch = backend_of(self.task).watch(self.id, _seconds(timeout))
+        if watch.is_in_transaction:  # only this connection sees what `run_all()` has done in a TestCase
+            self.refresh()
+        return None if watch.is_in_transaction and self.is_finished else watch
+
+    def _outcome(self) -> Any:
+        self.refresh()
+        if self.state == State.COMPLETED:
+            return self.return_value
+        if not self.is_finished:
+            raise IsolationError(
+                f"Task {self.id} has ended, but this connection reads it as {self.state}. Unless somebody has just "
+                "revived it, the transaction is above READ COMMITTED: call wait() outside of it."
+            )
+        last = self.errors[-1] if self.errors else None
+        why = self.reason or (last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path))
+        raise TaskFailed(f"Task {self.id} of {self.task.module_path} is {self.state}: {why}")
+
     def refresh(self) -> None:
         """Read the task from the database again.
 
@@ -92,6 +156,18 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     async def arefresh(self) -> None:
         """See `refresh()`."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
+
+
+def _seconds(timeout: object) -> float:
+    """A timeout in seconds; infinite for None.
+
+    Raises:
+        ValueError: it is not a timeout.
+    """
+    seconds = inf if timeout is None else timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if not isinstance(seconds, (int, float)) or not seconds >= 0:
+        raise ValueError(f"timeout must be zero or more seconds, a timedelta or None, not {timeout!r}.")
+    return seconds
 
 
 def make(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskResult:
@@ -127,7 +203,8 @@ def from_row(
     return make(
         task_of(row, imports=imports),
         id=str(row.id),
-        state=State(row.state),
+        state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
+        reason=getattr(row, "reason_if_present", None),
         enqueued_at=row.enqueued_at,
         started_at=row.started_at,
         last_attempted_at=row.attempted_at,
@@ -179,10 +256,16 @@ def task_of(row: models.Task, *, imports: bool = True) -> DjangoTask:
 
 def changed(task: DjangoTask, **changes: Any) -> DjangoTask:
     """Copy a task with other options. They are not validated: they may come from other code or settings."""
-    copy: DjangoTask = object.__new__(type(task))
-    for f in fields(task):
-        object.__setattr__(copy, f.name, changes[f.name] if f.name in changes else getattr(task, f.name))
+    kind: Any = type(task)
+    copy: DjangoTask = object.__new__(kind)
+    for name in _field_names(kind):
+        object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy
+
+
+@cache
+def _field_names(kind: Any) -> list[str]:
+    return [each.name for each in fields(kind)]
 
 
 def missing_task(path: str) -> DjangoTask:
@@ -220,6 +303,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     from django.db.models.functions import Cast, JSONObject
 
     from django_dhara.database import sql
+    from django_dhara.lifecycle.held import if_present
     from django_dhara.models import Attempt
 
     attempts = Attempt.objects.filter(task_id=OuterRef("id")).order_by("id")
@@ -228,7 +312,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     # some values that a row from another program may contain.
     annotated: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
     with sql.explained(rows.db):
-        found = list(annotated)
+        found = list(annotated.annotate(reason_if_present=sql.text(if_present("dhara_task", "reason"))))
     for row in found:
         runs = [Attempt(**run) for run in row.history]
         yield row, from_row(row, runs, *payload.decode(row.text), imports=imports)

@@ -1,8 +1,9 @@
 """The states of a task, the transitions between them, and the outcomes of a run.
 
 A task is PENDING until a worker claims it. Ready tasks, scheduled tasks and tasks that wait for a retry are all
-PENDING, and differ only in `run_at`. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are
-final, except that an operator can revive a DEAD or CANCELED task.
+PENDING, and differ only in `run_at`. A task is HELD instead while it waits for other tasks, and whenever it waits under
+a limit. A task is RUNNING while a run holds its lease. COMPLETED, DEAD and CANCELED are final, except that an operator
+can revive a DEAD or CANCELED task.
 
 This module does not use the database. `lifecycle` makes each transition with one guarded UPDATE.
 """
@@ -18,14 +19,20 @@ class State(TextChoices):
     """The state of a task."""
 
     PENDING = "PENDING", _("Pending")
+    HELD = "HELD", _("Held")
     RUNNING = "RUNNING", _("Running")
     COMPLETED = "COMPLETED", _("Completed")
     DEAD = "DEAD", _("Dead")
     CANCELED = "CANCELED", _("Canceled")
 
 
+QUEUED = (State.PENDING, State.HELD)
 FINAL = (State.COMPLETED, State.DEAD, State.CANCELED)
 REVIVABLE = (State.DEAD, State.CANCELED)
+
+#: Reasons for which a task is CANCELED, as they are stored.
+EXPIRED = "It expired before it could start."
+NOT_NEEDED = "None of the tasks that it waited for is dead."
 
 
 class Arrow(NamedTuple):
@@ -40,27 +47,43 @@ class Arrow(NamedTuple):
 ARROWS: tuple[Arrow, ...] = (
     Arrow(State.PENDING, "claim", State.RUNNING),
     Arrow(State.PENDING, "cancel", State.CANCELED),
+    Arrow(State.PENDING, "expire", State.CANCELED),
+    Arrow(State.PENDING, "hold", State.HELD),
+    Arrow(State.HELD, "take", State.RUNNING),
+    Arrow(State.HELD, "release", State.PENDING),
+    Arrow(State.HELD, "release", State.CANCELED),
+    Arrow(State.HELD, "cancel", State.CANCELED),
+    Arrow(State.HELD, "expire", State.CANCELED),
     Arrow(State.RUNNING, "complete", State.COMPLETED),
+    Arrow(State.RUNNING, "call off", State.CANCELED),
     Arrow(State.RUNNING, "fail", State.PENDING),
+    Arrow(State.RUNNING, "fail", State.HELD),
     Arrow(State.RUNNING, "fail", State.DEAD),
     Arrow(State.RUNNING, "fail", State.CANCELED),
     Arrow(State.RUNNING, "time out", State.PENDING),
+    Arrow(State.RUNNING, "time out", State.HELD),
     Arrow(State.RUNNING, "time out", State.DEAD),
     Arrow(State.RUNNING, "time out", State.CANCELED),
     Arrow(State.RUNNING, "discard", State.DEAD),
     Arrow(State.RUNNING, "discard", State.CANCELED),
     Arrow(State.RUNNING, "snooze", State.PENDING),
+    Arrow(State.RUNNING, "snooze", State.HELD),
     Arrow(State.RUNNING, "snooze", State.CANCELED),
     Arrow(State.RUNNING, "interrupt", State.PENDING),
+    Arrow(State.RUNNING, "interrupt", State.HELD),
     Arrow(State.RUNNING, "interrupt", State.DEAD),
     Arrow(State.RUNNING, "interrupt", State.CANCELED),
     Arrow(State.RUNNING, "hand back", State.PENDING),
+    Arrow(State.RUNNING, "hand back", State.HELD),
     Arrow(State.RUNNING, "hand back", State.CANCELED),
     Arrow(State.RUNNING, "rescue", State.PENDING),
+    Arrow(State.RUNNING, "rescue", State.HELD),
     Arrow(State.RUNNING, "rescue", State.DEAD),
     Arrow(State.RUNNING, "rescue", State.CANCELED),
     Arrow(State.DEAD, "revive", State.PENDING),
+    Arrow(State.DEAD, "revive", State.HELD),
     Arrow(State.CANCELED, "revive", State.PENDING),
+    Arrow(State.CANCELED, "revive", State.HELD),
 )
 
 
@@ -128,10 +151,22 @@ class Interrupted:
 @dataclass(frozen=True, slots=True)
 class HandedBack:
     """The worker claimed the task but did not start it, because it is stopping or does not know the path. The task is
-    PENDING for `delay` seconds, and nothing is counted."""
+    PENDING for `delay` seconds, and nothing is counted.
+
+    With `line` it is HELD there: its function is paused, or has limits that the task was not taken under.
+    """
 
     delay: float = 0.0
+    line: str | None = None
     verb = "hand back"
 
 
-Outcome = Completed | Failed | TimedOut | Discarded | Snoozed | Interrupted | HandedBack
+@dataclass(frozen=True, slots=True)
+class CalledOff:
+    """The function raised `Cancel`, or the task had expired when it was claimed: it is CANCELED."""
+
+    reason: str
+    verb = "call off"
+
+
+Outcome = Completed | Failed | TimedOut | Discarded | Snoozed | Interrupted | HandedBack | CalledOff

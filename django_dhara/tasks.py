@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from datetime import UTC, datetime, timedelta
-from inspect import Parameter, Signature, iscoroutinefunction, signature
-from typing import TYPE_CHECKING, Any, NamedTuple, Never, Self, overload
+from datetime import datetime, timedelta
+from inspect import Parameter, Signature, signature
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, overload
 from weakref import WeakKeyDictionary
 
 from django.core.exceptions import ImproperlyConfigured
@@ -15,33 +14,19 @@ from django.utils.module_loading import import_string
 
 from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.dependencies.after import After, When, after_of
 from django_dhara.encoding import payload
-from django_dhara.encoding.payload import check_text
 from django_dhara.errors import ArgumentsError
+from django_dhara.limits import AnyLimit, TaskLimits, of_task
 from django_dhara.recurrence import Recurrence
 from django_dhara.retry import Backoff
+from django_dhara.task_options import MAX_DELAY as MAX_DELAY  # noqa: PLC0414
+from django_dhara.task_options import MAX_KEY_LENGTH as MAX_KEY_LENGTH  # noqa: PLC0414
+from django_dhara.task_options import Delay, NoDelay, check_options
 from django_dhara.unique import Unique
 
-#: A key is part of an index entry, which PostgreSQL limits to about 2,700 bytes.
-MAX_KEY_LENGTH = 255
 #: For the arguments of a schedule in code, as JSON.
 MAX_SCHEDULED_BYTES = 1_000_000
-#: A later date is probably a mistake, and code that reads dates near the year 9999 fails.
-MAX_DELAY = timedelta(days=36_500)
-
-
-class Delay(timedelta):
-    """The type of `Task.delay`. In Celery `delay` is a method, so a call of it raises an error that names `enqueue`."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Never:
-        raise TypeError(
-            "delay is the time until the run and cannot be called. Use enqueue(...) with the same arguments, and "
-            "using(run_after=timedelta(seconds=10)).enqueue(...) to run it later."
-        )
-
-
-class NoDelay(Delay):
-    """The delay of a task whose `run_after` is not a timedelta."""
 
 
 class _Shape(NamedTuple):
@@ -82,6 +67,14 @@ class Task(DjangoTask):
     schedule: Sequence[Recurrence] = field(default=(), compare=False)
     #: Does a call that finds its like waiting add no task? See `Unique`.
     unique: Unique | None = field(default=None, compare=False)
+    #: How many of its tasks run at once, and how often they start; see `Limit` and `Rate`.
+    limits: Sequence[AnyLimit] = field(default=(), compare=False)
+    #: The tasks that it waits for.
+    after: After | None = field(default=None, compare=False)
+    #: How they must end: "succeeded" (also None), "dead" or "ended".
+    when: When | None = field(default=None, compare=False)
+    #: If it has not started by then, it is CANCELED. A timedelta counts from the enqueue.
+    expires: datetime | timedelta | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:  # type checkers must report unknown names
 
@@ -93,12 +86,14 @@ class Task(DjangoTask):
         __getattr__ = celery_names.missing_attribute
 
     def __post_init__(self) -> None:
-        _check_options(self)
+        check_options(self)
         object.__setattr__(self, "delay", _callable(self.delay))
         # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
         DjangoTask.__post_init__(self)
         if self.schedule:
             object.__setattr__(self, "schedule", _schedules(self))
+        if self.limits and not isinstance(self.limits, TaskLimits):
+            object.__setattr__(self, "limits", _limits(self))
         registry.register(self)
 
     @celery_names.explained
@@ -114,6 +109,9 @@ class Task(DjangoTask):
         timeout: float | None = None,
         metadata: Mapping[str, Any] | None = None,
         unique: Unique | None = None,
+        after: Any = None,
+        when: When | None = None,
+        expires: datetime | timedelta | None = None,
     ) -> Task:
         """Return a copy with other options. None leaves an option as it is.
 
@@ -124,6 +122,10 @@ class Task(DjangoTask):
                 Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
             timeout: in seconds.
             unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
+            after: the tasks to wait for: a result, its id, what `enqueue_many` has returned, or a list of these.
+            when: "succeeded", the default: all of them have. "ended": all have ended, in any way. "dead": one is DEAD.
+            expires: the task is CANCELED if it has not started by then: an aware datetime, or a timedelta from the
+                enqueue.
 
         Raises:
             InvalidTask: (Django's) the backend cannot accept a value; the message names it.
@@ -137,6 +139,9 @@ class Task(DjangoTask):
             "timeout": timeout,
             "metadata": metadata,
             "unique": unique,
+            "after": None if after is None else after_of(after),
+            "when": when,
+            "expires": expires,
         }
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
         if isinstance(run_after, timedelta):
@@ -146,8 +151,8 @@ class Task(DjangoTask):
         return replace(self, **changes)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the function's path, as Django 6.1 does. `backoff` may be a lambda, so it is not pickled."""
-        options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff")}
+        """Pickle the function's path, as Django 6.1 does. `backoff` and `limits` may have lambdas, and are left."""
+        options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
         return _unpickled, (self.module_path, options)
 
     def bind(self, *args: Any, **kwargs: Any) -> Call:
@@ -201,6 +206,7 @@ def task(
     atomic: bool = False,
     schedule: Recurrence | Sequence[Recurrence] = (),
     unique: Unique | None = None,
+    limits: AnyLimit | Sequence[AnyLimit] = (),
 ) -> Callable[[Callable[..., Any]], Task]: ...
 
 
@@ -219,6 +225,7 @@ def task(
     atomic: bool = False,
     schedule: Recurrence | Sequence[Recurrence] = (),
     unique: Unique | None = None,
+    limits: AnyLimit | Sequence[AnyLimit] = (),
 ) -> Task | Callable[[Callable[..., Any]], Task]:
     """Make a module-level function a task, for any supported Django and any tasks backend.
 
@@ -229,6 +236,7 @@ def task(
         max_attempts, backoff, timeout, atomic: see `Task`.
         schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them.
         unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
+        limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
 
     Raises:
         InvalidTask: (Django's) an option or the function is not valid.
@@ -248,6 +256,7 @@ def task(
             atomic=atomic,
             schedule=(schedule,) if isinstance(schedule, Recurrence) else schedule,
             unique=unique,
+            limits=(limits,) if isinstance(limits, AnyLimit) else limits,
         )
 
     return decorate if function is None else decorate(function)
@@ -297,25 +306,6 @@ def _shape(func: Callable[..., Any]) -> _Shape:
     return _Shape(found, sum(each.default is Parameter.empty for each in parameters), len(parameters))
 
 
-def _check_options(task: Task) -> None:
-    _check_priority(task.priority)
-    if task.max_attempts is not None and (not _whole(task.max_attempts) or not 1 <= task.max_attempts <= 10_000):
-        raise InvalidTask(f"max_attempts must be a whole number between 1 and 10000, not {task.max_attempts!r}.")
-    if task.timeout is not None and not _seconds(task.timeout):
-        raise InvalidTask(f"timeout must be a positive number of seconds, not {task.timeout!r}.")
-    if task.backoff is not None and not callable(task.backoff):
-        raise InvalidTask(f"backoff must be callable as backoff(exception, task_result), not {task.backoff!r}.")
-    if task.atomic and iscoroutinefunction(task.func):
-        raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
-    if task.metadata is not None and not isinstance(task.metadata, Mapping):
-        raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
-    if task.idempotency_key is not None:
-        _check_key(task.idempotency_key)
-    if task.unique is not None:
-        _check_unique(task)
-    _check_time(task)
-
-
 def _schedules(task: Task) -> tuple[Recurrence, ...]:
     """The schedules of a task, checked: each has a name if there are several, and arguments that fit the function."""
     given: Any = task.schedule  # Django's own `@task` takes any value
@@ -333,47 +323,11 @@ def _schedules(task: Task) -> tuple[Recurrence, ...]:
     return schedules
 
 
-def _check_priority(priority: object) -> None:
-    """Refuse what Django's check cannot compare. Django checks the range."""
-    if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
-        raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
-
-
-def _check_unique(task: Task) -> None:
-    if not isinstance(task.unique, Unique):
-        raise InvalidTask(f"unique must be made by Unique(...), not {task.unique!r}.")
-    if task.idempotency_key is not None:
-        raise InvalidTask("use idempotency_key or unique, not both: the key holds even when the task has ended.")
+def _limits(task: Task) -> TaskLimits:
     try:
-        task.unique.check(task.func)
+        return of_task(task, task.limits)
     except ValueError as error:
-        raise InvalidTask(str(error)) from None
-
-
-def _check_key(key: str) -> None:
-    try:
-        check_text(key, "idempotency_key", max_length=MAX_KEY_LENGTH)
-    except ValueError as error:
-        raise InvalidTask(str(error)) from None
-
-
-def _check_time(task: Task) -> None:
-    if task.delay is not None and not timedelta(0) <= task.delay <= MAX_DELAY:
-        raise InvalidTask(f"run_after must be between 0 and {MAX_DELAY.days} days from now, not {task.delay!r}.")
-    if task.run_after is not None and not isinstance(task.run_after, datetime):
-        raise InvalidTask(f"run_after must be a datetime or a timedelta, not {task.run_after!r}.")
-    if task.run_after is not None and not 1900 <= task.run_after.year <= datetime.now(UTC).year + 100:
-        raise InvalidTask(f"run_after must be within the next hundred years, not {task.run_after!r}.")
-    if not isinstance(task.delay, NoDelay | None) and not task.get_backend().supports_defer:
-        raise InvalidTask("Backend does not support run_after.")
-
-
-def _whole(value: object) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool)
-
-
-def _seconds(value: object) -> bool:
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value) and value > 0
+        raise InvalidTask(f"{task.module_path}: {error}") from None
 
 
 def backend_of(task: DjangoTask) -> Any:

@@ -277,10 +277,11 @@ def _prepare(connection: _Connection) -> None:
         connection.execute("SET default_transaction_isolation = 'read committed'")
     limit = str(max(int(session.deadline_seconds * SERVER_SHARE * 1000), 1))
     # The best plan of our statements does not depend on their values. Planning a claim takes as long as claiming 50
-    # tasks.
+    # tasks. A plan that was made while a table was small must not read all of it when it has grown.
     connection.execute(
         "SELECT set_config('statement_timeout', %s, false), "
-        "set_config('plan_cache_mode', 'force_generic_plan', false), set_config('jit', 'off', false)",
+        "set_config('plan_cache_mode', 'force_generic_plan', false), set_config('jit', 'off', false), "
+        "set_config('enable_seqscan', 'off', false)",
         [limit],
     )
 

@@ -1,11 +1,15 @@
 """Every write to a task. Each change of state in `states.py` has one function here.
 
-    insert.py  new -> pending
+    insert.py  new -> pending, held
     claim.py   pending -> running
+    take.py    held -> running, within limits
+    release.py held -> pending or canceled, after other tasks; expiry
     settle.py  what a run and its worker write: settle, start, renew, report, beat
     rescue.py  what the reaper writes: rescue, spare, prune
     change.py  what people ask for: cancel, revive, copy, run now, put off, move, delete
-    ended.py   what follows from an end, for the three above
+    ended.py   what follows from an end, for all of the above
+    held.py    what they need to know about held tasks
+    contents.py the large columns of claimed tasks
     lanes.py   where a claim looks
     twins.py   whether a unique task waits already
 
@@ -50,8 +54,8 @@ from django_dhara.lifecycle.claim import (
     WorkerCommand,
     claim,
     due,
-    read_contents,
 )
+from django_dhara.lifecycle.contents import read_contents
 from django_dhara.lifecycle.insert import NewTask
 from django_dhara.lifecycle.rescue import Rescued, count_expired, has_abandoned, meet, prune, rescue, spare
 from django_dhara.lifecycle.settle import (

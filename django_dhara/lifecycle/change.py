@@ -12,7 +12,9 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
+from django_dhara.dependencies.links import IS_NEEDED, RELINK, UNLINK
 from django_dhara.lifecycle.ended import MARK, with_followers
+from django_dhara.lifecycle.held import can_hold
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
 #: will not be retried. `finished`: it had already finished, and nothing was changed.
@@ -41,13 +43,13 @@ class Tally:
 _CANCEL = """/* dhara:cancel */
 WITH held AS MATERIALIZED (
     SELECT id, state, worker_id, cancel_requested_at IS NULL AS is_new FROM dhara_task
-    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'RUNNING')
+    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD', 'RUNNING')
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
 ),
 changed AS (
     UPDATE dhara_task AS task
-    SET state = CASE held.state WHEN 'PENDING' THEN 'CANCELED' ELSE task.state END,
-        finished_at = CASE held.state WHEN 'PENDING' THEN statement_timestamp() END,
+    SET state = CASE held.state WHEN 'RUNNING' THEN task.state ELSE 'CANCELED' END,
+        finished_at = CASE WHEN held.state <> 'RUNNING' THEN statement_timestamp() END,
         cancel_requested_at = coalesce(task.cancel_requested_at, statement_timestamp())
     FROM held WHERE task.id = held.id
     RETURNING task.id, task.lease, task.backend, task.queue, held.state, held.worker_id, held.is_new
@@ -58,23 +60,23 @@ command AS (
     FROM changed WHERE state = 'RUNNING' AND is_new
 )
 {after_the_end}
-SELECT id, CASE state WHEN 'PENDING' THEN 'canceled' ELSE 'requested' END, backend,
+SELECT id, CASE state WHEN 'RUNNING' THEN 'requested' ELSE 'canceled' END, backend,
        CASE state WHEN 'RUNNING' THEN queue END
 FROM changed
 """
 
 #: Those tasks of `_CANCEL` that have ended by it.
-_CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state = 'PENDING'"
+_CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
-#: The counters start at 0 again. The rows of earlier attempts stay.
+#: The counters start at 0 again. The rows of earlier attempts stay. The task no longer expires.
 _REVIVE = """/* dhara:revive */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
 )
 UPDATE dhara_task AS task
-SET state = 'PENDING', run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
-    worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL
+SET state = {waits_as}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
+    worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL{reset}
 FROM held WHERE task.id = held.id AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
 """
@@ -82,11 +84,11 @@ RETURNING task.id, 'revived', task.backend, task.queue
 _RUN_NOW = """/* dhara:run_now */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task
-    WHERE id = ANY (%(id)s::uuid[]) AND state = 'PENDING' AND run_at > statement_timestamp()
+    WHERE id = ANY (%(id)s::uuid[]) AND state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
 )
 UPDATE dhara_task AS task SET run_at = statement_timestamp()
-FROM held WHERE task.id = held.id AND task.state = 'PENDING'
+FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
 """
 
@@ -97,13 +99,13 @@ WITH held AS MATERIALIZED (
     ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
 )
 UPDATE dhara_task AS task SET {change}
-FROM held WHERE task.id = held.id AND task.state = 'PENDING'
+FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, '{answer}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
 """
 
-_IS_IN_ANOTHER_QUEUE = "state = 'PENDING' AND queue <> %(queue)s AND backend <> ALL (%(without)s::text[])"
-_HAS_ANOTHER_PRIORITY = "state = 'PENDING' AND priority <> %(priority)s"
-_IS_DUE_SOONER = "state = 'PENDING' AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)"
+_IS_IN_ANOTHER_QUEUE = "state IN ('PENDING', 'HELD') AND queue <> %(queue)s AND backend <> ALL (%(without)s::text[])"
+_HAS_ANOTHER_PRIORITY = "state IN ('PENDING', 'HELD') AND priority <> %(priority)s"
+_IS_DUE_SOONER = "state IN ('PENDING', 'HELD') AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)"
 
 _CHANGE_QUEUE = _MOVE.format(
     verb="change_queue", applies=_IS_IN_ANOTHER_QUEUE, change="queue = %(queue)s", answer="moved"
@@ -121,11 +123,11 @@ _PUT_OFF = _MOVE.format(
 #: The attempts are deleted, too, as by `prune`.
 _DELETE = """/* dhara:delete */
 WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('COMPLETED', 'DEAD', 'CANCELED')
+    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('COMPLETED', 'DEAD', 'CANCELED') {unneeded}
     ORDER BY id FOR UPDATE {skip_locked}
 ),
 deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY(SELECT id FROM held)) RETURNING id, backend),
-history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))
+history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted))){unlink}
 SELECT id, 'deleted', backend, NULL FROM deleted
 """
 
@@ -137,35 +139,50 @@ _COPY = f"""/* dhara:copy */
 WITH held AS MATERIALIZED (
     SELECT * FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
     ORDER BY id FOR NO KEY UPDATE {{skip_locked}}
-)
+),
+copied AS (
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload_hash, idempotency_key, max_attempts,
-                        timeout, metadata, parent_id, enqueued_at, run_at)
+                        timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {_COPY_KEY.format(task="held")},
-       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp()
+       max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(),
+       {{waits_as}}{{waits_for}}
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
-RETURNING parent_id, 'copied', backend, queue
+RETURNING id, parent_id, backend, queue
+){{relink}}
+SELECT parent_id, 'copied', backend, queue FROM copied
 """
 _HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {_COPY_KEY.format(task="dhara_task")})"""
 
+#: The parts of these statements for tables that can hold tasks, and for older ones.
+_WITH_HELD = {
+    "waits_as": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
+    "waits_for": ", line, awaits",
+    "reset": ", expires_at = NULL, reason = NULL",
+    "unneeded": f"AND NOT {IS_NEEDED}",
+    "unlink": UNLINK,
+    "relink": RELINK,
+}
+_WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
+
 
 def cancel(execute: Execute, id_: UUID) -> Answer | None:
-    """pending -> canceled; a running task is asked to stop. None: there is no such task."""
+    """pending, held -> canceled; a running task is asked to stop. None: there is no such task."""
     tally = cancel_all(execute, [id_], wait=True)
     answer: Any = next(iter(tally.changed), "finished")
     return None if tally.missing else answer
 
 
 def revive(execute: Execute, id_: UUID) -> bool | None:
-    """dead, canceled -> pending, with its counters at 0. False: it is in another state. None: there is no such task."""
+    """dead, canceled -> pending, held, with its counters at 0. False: it is in another state. None: no such task."""
     tally = revive_all(execute, [id_], wait=True)
     return None if tally.missing else bool(tally.changed)
 
 
 def run_now(execute: Execute, id_: UUID) -> bool | None:
-    """pending -> pending, due now. False: the task was not scheduled for later. None: there is no such task."""
+    """Make a waiting task due now. False: the task was not scheduled for later. None: there is no such task."""
     tally = run_now_all(execute, [id_], wait=True)
     return None if tally.missing else bool(tally.changed)
 
@@ -178,7 +195,7 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
             moment. Otherwise they are skipped and counted as `busy`. Wait for one row only: two calls that wait for
             many could deadlock.
     """
-    return _change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'RUNNING')", wait=wait)
+    return _change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
@@ -188,13 +205,15 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """`run_now` for many tasks; `wait` as in `cancel_all`."""
-    return _change(execute, _RUN_NOW, list(ids), "state = 'PENDING' AND run_at > statement_timestamp()", wait=wait)
+    return _change(
+        execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
+    )
 
 
 def change_queue_all(
     execute: Execute, ids: Iterable[UUID], *, queue: str, without: Sequence[str] = (), wait: bool = False
 ) -> Tally:
-    """pending -> pending, in the queue `queue`.
+    """Move pending and held tasks to the queue `queue`.
 
     Args:
         without: backends that do not have this queue. Their tasks are not changed.
@@ -205,18 +224,18 @@ def change_queue_all(
 
 
 def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int, wait: bool = False) -> Tally:
-    """pending -> pending, with another priority; `wait` as in `cancel_all`."""
+    """Give pending and held tasks another priority; `wait` as in `cancel_all`."""
     return _change(execute, _CHANGE_PRIORITY, list(ids), _HAS_ANOTHER_PRIORITY, wait=wait, priority=priority)
 
 
 def put_off_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
-    """pending -> pending, due in `seconds`, unless they are due later already; `wait` as in `cancel_all`."""
+    """Make waiting tasks due in `seconds`, unless they are due later already; `wait` as in `cancel_all`."""
     return _change(execute, _PUT_OFF, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
 
 
 def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """Delete completed, dead and canceled tasks with their attempts; `wait` as in `cancel_all`."""
-    return _change(execute, _DELETE, list(ids), "state IN ('COMPLETED', 'DEAD', 'CANCELED')", wait=wait)
+    """Delete finished tasks with their attempts, unless other tasks still need them; `wait` as in `cancel_all`."""
+    return _change(execute, _DELETE, list(ids), "state IN ('COMPLETED', 'DEAD', 'CANCELED') {unneeded}", wait=wait)
 
 
 def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
@@ -242,10 +261,9 @@ def _change(
     tally = Tally({})
     done = set()
     parameters = {"id": ids, **given}
-    statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", after_the_end=MARK)
-    statement, followers = with_followers(
-        statement, "SELECT id, 'CANCELED' AS state FROM changed WHERE state = 'PENDING'"
-    )
+    parts = _WITH_HELD if statement in (_REVIVE, _COPY, _DELETE) and can_hold(execute) else _WITHOUT_HELD
+    statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", after_the_end=MARK, **parts)
+    statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)
     for id_, answer, backend, queue in rows:
         tally.changed.setdefault(answer, []).append(id_)
@@ -253,7 +271,7 @@ def _change(
         if queue is not None:
             tally.wake.add((backend, queue))
     if rest := [id_ for id_ in ids if id_ not in done]:
-        _count_unchanged(execute, tally, applies, {**parameters, "id": rest})
+        _count_unchanged(execute, tally, applies.format(**parts), {**parameters, "id": rest})
     return tally
 
 

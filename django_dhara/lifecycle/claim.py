@@ -15,8 +15,10 @@ from uuid import UUID
 
 from django_dhara import _moved
 from django_dhara.database.sql import Execute, compiled, condition, number, text
+from django_dhara.lifecycle.contents import CONTENTS
+from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.lanes import IN_READY_INDEX, OF_ALL_QUEUES, OF_NAMED_QUEUES
-from django_dhara.models import Task
+from django_dhara.models import MIN_PRIORITY, PAUSED, Task
 
 
 @dataclass(slots=True)
@@ -51,6 +53,11 @@ class Claim:
     #: Must the run store its start with `lifecycle.start` before it calls the function? It must if its loss makes the
     #: task DEAD, because only a loss after the start counts.
     tells_start: bool = False
+    #: The keys under which it was taken; None if it was PENDING.
+    line: str | None = None
+    #: It must not start: its time is over, or its function is paused.
+    is_expired: bool = False
+    is_paused: bool = False
 
     @property
     def attempt(self) -> int:
@@ -128,6 +135,7 @@ def claim(
     view: ClaimView = WHOLE,
     with_contents: bool = True,
     max_lost: int | None = None,
+    notes: ClaimNotes | None = None,
 ) -> Claimed:
     """pending -> running: claim at most `limit` ready tasks for a worker, and read the commands to it.
 
@@ -143,11 +151,14 @@ def claim(
             text, the whole statement fails.
         max_lost: a task is DEAD after so many lost runs. Only for workers that call `start` for claims with
             `tells_start`; None for others.
+        notes: it is read and updated. None if the tables cannot hold tasks; nothing expires or is paused then.
     """
     parameters = _parameters(wanted, unknown, view, limit, suspects)
-    statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents)
+    statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None)
+    if notes:
+        parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
-    claimed = _parsed(rows)
+    claimed = _parsed(rows, notes)
     return claimed if limit else claimed._replace(view=view)
 
 
@@ -172,49 +183,23 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
         "exclude": list(wanted.exclude),
         "unknown": list(unknown),
         "limit": limit,
+        "lowest": MIN_PRIORITY,
         "suspects": min(suspects, limit),
         "since": view.since,
         "places": view.places,
     }
 
 
-#: Limit for all tracebacks of one task that a claim reads, in bytes.
-TRACEBACK_BYTES = 1_000_000
-#: Every attempt is included with its error class and worker, but older tracebacks are empty: all of them could exceed
-#: the size of a value in PostgreSQL. `octet_length` does not read the tracebacks.
-_HISTORY = f"""
-CASE WHEN task.failures + task.lost > 0 THEN (
-    SELECT json_agg(json_build_array(error_class, CASE WHEN size <= {TRACEBACK_BYTES} THEN traceback ELSE '' END,
-                                     worker_id) ORDER BY id)::text
-    FROM (SELECT id, error_class, traceback, worker_id, sum(octet_length(traceback)) OVER (ORDER BY id DESC) AS size
-          FROM dhara_attempt WHERE task_id = task.id) AS attempt) END"""
-#: Columns whose values can be large, or impossible to convert to text.
-_CONTENTS = {
-    "payload": "task.payload::text",
-    "metadata": "task.metadata::text",
-    "checkpoint": "task.checkpoint::text",
-    "history": _HISTORY,
-}
-_READ_CONTENTS = (
-    f"/* dhara:contents */ SELECT {', '.join(_CONTENTS.values())} FROM dhara_task AS task WHERE id = %(id)s"
-)
-
-
-def read_contents(execute: Execute, claimed: Claim) -> None:
-    """Read the columns that a claim without `with_contents` has omitted."""
-    for contents in execute(_READ_CONTENTS, {"id": claimed.id}):
-        for name, value in zip(_CONTENTS, contents, strict=True):
-            setattr(claimed, name, value)
-
-
-def _parsed(rows: Sequence[tuple[Any, ...]]) -> Claimed:
+def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claimed:
     """Parse the rows: one for each claimed task, and one with everything else."""
     claims = [Claim(*row[3:]) for row in rows if row[0] is None]
     claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id))
     [(others, since, places)] = [row[:3] for row in rows if row[0] is not None]
-    notes = json.loads(others)
+    found = json.loads(others)
+    if notes:
+        notes.has_lower, notes.has_links = found["has_lower"], bool(found["has_links"])
     view = WHOLE if places is None else ClaimView(since, places)
-    return Claimed(claims, [_command(*command) for command in notes["commands"] or ()], notes["due_in"], view)
+    return Claimed(claims, [_command(*command) for command in found["commands"] or ()], found["due_in"], view)
 
 
 def _command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
@@ -278,7 +263,7 @@ first_pending AS MATERIALIZED (
 due AS MATERIALIZED (
     SELECT queue, priority, run_at, id,
            ceil(%(limit)s::numeric / count(*) OVER (PARTITION BY priority))::bigint AS share
-    FROM first_pending WHERE is_open AND run_at <= statement_timestamp()
+    FROM first_pending WHERE is_open AND run_at <= statement_timestamp() AND priority >= %(lowest)s::int
     ORDER BY priority DESC, random()
 ),
 trusted AS MATERIALIZED (
@@ -302,7 +287,7 @@ chosen AS MATERIALIZED (
                     UNION ALL SELECT id, priority, run_at, false FROM suspect) AS candidate
     ORDER BY priority DESC, is_rest, run_at, id LIMIT %(limit)s
 )"""
-_CLAIMED = """claimed AS (
+_START_OF_RUN = """
     UPDATE dhara_task AS task
     SET state = 'RUNNING', lease = task.lease + 1, worker_id = %(worker)s,
         lease_until = statement_timestamp() + make_interval(secs => %(lease)s),
@@ -317,8 +302,9 @@ _CLAIMED = """claimed AS (
               coalesce(task.attempted_at, statement_timestamp()),
               extract(epoch FROM statement_timestamp() - greatest(task.run_at, task.enqueued_at))::float8,
               {history},
-              task.attempted_at IS NULL
-),
+              task.attempted_at IS NULL, {line}, {is_expired}, {is_paused}
+"""
+_CLAIMED = """claimed AS ({start_of_run}),
 latest AS (SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start),
 next_place AS (
     SELECT queue, priority, least(run_at, start) AS run_at,
@@ -332,6 +318,9 @@ UNION ALL
 SELECT jsonb_build_object(
     'commands', (SELECT jsonb_agg(jsonb_build_array(id, verb, argument::text) ORDER BY id) FROM dhara_command
                  WHERE worker_id = %(worker)s AND answered_at IS NULL),
+    'has_lower', EXISTS (SELECT FROM first_pending
+                         WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
+    'has_links', {has_links},
     'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
                WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),
@@ -342,18 +331,38 @@ SELECT jsonb_build_object(
 _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
 
+#: Such tasks are claimed and not skipped, which would slow down each claim behind them. The run ends or holds them.
+_MUST_NOT_START = {
+    "is_expired": """(task.expires_at <= statement_timestamp()
+                      AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
+    "is_paused": f"""task.function = ANY (ARRAY(
+        SELECT name FROM dhara_override WHERE backend = %(backend)s AND is_function AND {PAUSED}))""",
+}
+_HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
+
+
+def start_of_run(*, with_contents: bool, **columns: str) -> str:
+    """The UPDATE that gives the tasks of the CTE `chosen` to a worker, and returns the fields of `Claim`.
+
+    Args:
+        columns: SQL for the last three fields.
+    """
+    contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
+    columns = {"line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
+    return _START_OF_RUN.format(tells_start=_TELLS_START, **contents, **columns)
+
 
 @cache
-def _statement(alias: str, *, named: bool, with_contents: bool = True) -> str:
+def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
     """The statement of a claim. `Task.objects.ready()` says what is ready, here as in the admin and the metrics."""
     return _STATEMENT.format(
         **_parts(_ready().select_for_update(skip_locked=True), alias, named=named),
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         most_lanes=MOST_LANES,
-        tells_start=_TELLS_START,
+        start_of_run=start_of_run(with_contents=with_contents, **(_MUST_NOT_START if can_hold else {})),
+        has_links=_HAS_LINKS if can_hold else "false",
         nulls=", ".join(["NULL"] * len(fields(Claim))),
-        **(_CONTENTS if with_contents else dict.fromkeys(_CONTENTS, "NULL::text")),
     )
 
 

@@ -26,6 +26,12 @@ class NewTask(NamedTuple):
     max_attempts: int
     timeout: float | None
     metadata: str | None
+    #: With one of these two it is HELD.
+    line: str | None = None
+    awaits: str | None = None
+    #: Like `run_at` and `delay`, for the time at which it expires.
+    expires_at: datetime | None = None
+    expires_in: float | None = None
 
 
 _INSERT_INTO = """
@@ -43,30 +49,44 @@ VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
         %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
 {_UNLESS_KEY_IS_TAKEN}"""
+_ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
+            %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
+            %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[]"""
 #: For many tasks: an array for each column. COPY would be no alternative: it cannot skip a taken key.
 INSERT_CALLS = f"""{_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.priority,
        coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
        call.payload, call.hash, call.key, call.max_attempts, call.timeout, call.metadata,
        'PENDING', statement_timestamp()
-FROM unnest(%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
-            %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
-            %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[])
+FROM unnest({_ARRAYS})
      AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
 """
 _INSERT_KEYED = f"{INSERT_CALLS}{_UNLESS_KEY_IS_TAKEN}"
 #: Without keys every row is inserted, so one timestamp is returned for all of them.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
+#: For tasks that need columns which older tables lack.
+_INSERT_HELD = f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
+SELECT %(backend)s, %(parent)s::uuid, id, function, queue, priority,
+       coalesce(run_at, statement_timestamp() + make_interval(secs => coalesce(delay, 0))),
+       payload, hash, key, max_attempts, timeout, metadata,
+       CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END, statement_timestamp(),
+       line, awaits, coalesce(expires_at, statement_timestamp() + make_interval(secs => expires_in))
+FROM unnest({_ARRAYS},
+            %(line)s::text[], %(awaits)s::text[], %(expires_at)s::timestamptz[], %(expires_in)s::float8[])
+     AS call({", ".join(NewTask._fields)})
+{_UNLESS_KEY_IS_TAKEN}"""
 
 
 def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
-    """new -> pending. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
+    """new -> pending, held. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
 
     Args:
         parent: the task whose run enqueues them.
     """
     common = {"backend": backend, "parent": parent}
+    if any(task[-4:] != (None, None, None, None) for task in tasks):
+        return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
     if len(tasks) == 1:
         return dict(execute(_INSERT_ONE, {**common, **tasks[0]._asdict()}))
     if any(task.key is not None for task in tasks):

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, compiled, condition, text
+from django_dhara.dependencies.links import IS_NEEDED, UNLINK
 from django_dhara.lifecycle.ended import MARK, with_followers
+from django_dhara.lifecycle.held import WAITS_AS, can_hold
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
 
@@ -111,7 +113,7 @@ decided AS MATERIALIZED (
 ),
 rescued AS (
     UPDATE dhara_task AS task
-    SET state = held.next,
+    SET state = CASE held.next WHEN 'PENDING' THEN {waits_as} ELSE held.next END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN statement_timestamp() END,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         lost = task.lost + 1 - held.free, interrupted = task.interrupted + held.free, lease = task.lease + held.free,
@@ -146,7 +148,7 @@ def rescue(
     limit: int = 500,
     until: float = inf,
 ) -> list[Rescued]:
-    """running -> pending, dead or canceled: take back the tasks whose lease has ended.
+    """running -> pending, held, dead or canceled: take back the tasks whose lease has ended.
 
     A worker that still writes heartbeats has one more lease to renew them.
 
@@ -215,7 +217,7 @@ def _rescue(alias: str) -> str:
     tasks = Task.objects.abandoned().filter(up_long_enough, in_time, condition(_HAS_NO_HEARTBEAT))
     budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at")
     abandoned = _abandoned(alias, tasks, *budget)
-    return _RESCUE.format(abandoned=abandoned, most_unstarted=MOST_UNSTARTED, after_the_end=MARK)
+    return _RESCUE.format(abandoned=abandoned, most_unstarted=MOST_UNSTARTED, waits_as=WAITS_AS, after_the_end=MARK)
 
 
 def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
@@ -229,7 +231,7 @@ def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
 _PRUNE = """/* dhara:prune */
 WITH held AS MATERIALIZED ({finished}),
 deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY(SELECT id FROM held)) RETURNING id),
-history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))
+history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted))){unlink}
 SELECT count(*) FROM deleted
 """
 
@@ -246,11 +248,13 @@ def prune(
 ) -> int:
     """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago. Returns how many.
 
+    Tasks that others still need are kept.
+
     Args:
         keyed_older_than: the seconds for tasks with an idempotency key, if that is longer.
     """
     parameters = {**_ages(backend, older_than, keyed_older_than), "limit": limit}
-    [[count]] = execute(_prune(alias, state), parameters)
+    [[count]] = execute(_prune(alias, state, has_links=can_hold(execute)), parameters)
     return int(count)
 
 
@@ -258,7 +262,8 @@ def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
     """Count the tasks that `prune` would delete without its limit."""
-    statement = f"SELECT count(*) FROM ({compiled(_expired(state).values_list('id'), alias)}) AS expired"
+    expired = _expired(state, has_links=can_hold(execute))
+    statement = f"SELECT count(*) FROM ({compiled(expired.values_list('id'), alias)}) AS expired"
     [[count]] = execute(statement, _ages(backend, older_than, keyed_older_than))
     return int(count)
 
@@ -268,16 +273,16 @@ def _ages(backend: str, older_than: float, keyed_older_than: float) -> dict[str,
 
 
 @cache
-def _prune(alias: str, state: State) -> str:
-    locked = _expired(state).values_list("id").select_for_update(skip_locked=True)
-    return _PRUNE.format(finished=compiled(locked, alias, limit="%(limit)s"))
+def _prune(alias: str, state: State, *, has_links: bool = True) -> str:
+    locked = _expired(state, has_links=has_links).values_list("id").select_for_update(skip_locked=True)
+    return _PRUNE.format(finished=compiled(locked, alias, limit="%(limit)s"), unlink=UNLINK if has_links else "")
 
 
-def _expired(state: State) -> TaskQuerySet:
+def _expired(state: State, *, has_links: bool) -> TaskQuerySet:
     """Tasks of a backend whose retention in `state` is over. SQL parameters: `backend`, `age`, `keyed_age`."""
     old = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
     unkeyed_or_older = condition(
         "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
-    return ended.order_by("finished_at")
+    return (ended.filter(condition(f"NOT {IS_NEEDED}")) if has_links else ended).order_by("finished_at")

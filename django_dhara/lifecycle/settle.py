@@ -14,7 +14,19 @@ from uuid import UUID
 from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.ended import MARK, with_followers
-from django_dhara.states import Completed, Discarded, Error, Failed, HandedBack, Interrupted, Outcome, State, TimedOut
+from django_dhara.lifecycle.held import WAITS_AS
+from django_dhara.states import (
+    CalledOff,
+    Completed,
+    Discarded,
+    Error,
+    Failed,
+    HandedBack,
+    Interrupted,
+    Outcome,
+    State,
+    TimedOut,
+)
 
 
 class Ending(NamedTuple):
@@ -59,6 +71,13 @@ class Settled(NamedTuple):
     refused: bool = False
 
 
+_NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITS_AS} ELSE held.next END"
+#: In its place if an ending brings a line or a reason as its `message`. Older tables lack these columns.
+_WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
+                     WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
+        line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
+        reason = CASE held.verb WHEN 'call off' THEN held.message END"""
+
 #: The state 'RUNNING' is a column of `ending`, so that the planner does not see the constant in the condition.
 #: Otherwise it would read the index of running tasks, and if it expected few of them, once for each row of `ending`.
 #:
@@ -77,7 +96,7 @@ held AS MATERIALIZED (
     SELECT ending.*, statement_timestamp() - make_interval(secs => ending.ago) AS ended_at,
            ending.verb IN ('fail', 'time out', 'discard') AS failed,
            CASE WHEN ending.verb = 'complete' THEN 'COMPLETED'
-                WHEN task.cancel_requested_at IS NOT NULL THEN 'CANCELED'
+                WHEN task.cancel_requested_at IS NOT NULL OR ending.verb = 'call off' THEN 'CANCELED'
                 WHEN ending.verb = 'discard' THEN 'DEAD'
                 WHEN ending.verb IN ('fail', 'time out') AND task.failures + 1 >= task.max_attempts
                     THEN 'DEAD'
@@ -89,7 +108,7 @@ held AS MATERIALIZED (
 ),
 settled AS (
     UPDATE dhara_task AS task
-    SET state = held.next,
+    SET {_NEXT_STATE},
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
@@ -126,7 +145,7 @@ SELECT nr, state FROM settled
 
 
 def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[Settled]:
-    """running -> completed, pending, dead or canceled, for many runs at once. Answers in the order of `endings`.
+    """running -> completed, pending, held, dead or canceled, for many runs. Answers in the order of `endings`.
 
     The statement that changes the state also counts the failure, interruption or snooze.
 
@@ -136,7 +155,9 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     now = monotonic()
     columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    statement, followers = with_followers(_SETTLE, "SELECT id, state FROM settled")
+    needs_columns = "hold" in parameters["verb"] or "call off" in parameters["verb"]
+    statement = _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS) if needs_columns else _SETTLE
+    statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     answers: list[Settled | None] = [None] * len(endings)
     for number, state in rows:
@@ -161,6 +182,9 @@ def _columns(ending: Ending, now: float) -> tuple[Any, ...]:
             error, delay = outcome.error, outcome.delay
         case Discarded() | Interrupted():
             error = outcome.error
+        case CalledOff(reason=message) | HandedBack(line=str(message)):
+            verb = "hold" if isinstance(outcome, HandedBack) else outcome.verb
+            return ending.id, ending.lease, verb, ending.seconds, ago, None, None, None, message, None, None
         case HandedBack():
             delay = outcome.delay or None
         case _:

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.insert import NewTask
+from django_dhara.models import FIRST_KEY, LIMITED
 
 #: If a task is enqueued all the time, somebody may always hold it, so that it never starts. So many seconds past its
 #: time, another one takes its key, and it is free. The time doubles while the queue does not keep up.
@@ -35,7 +36,14 @@ class Twin(NamedTuple):
     patience: float
 
 
-_FIND = """/* dhara:twins */
+#: A task that was claimed and handed back has not started.
+_IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
+#: It is overdue because its key is taken, not because enqueues hold it.
+_IS_BEHIND_A_RUN = f"""EXISTS (
+    SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
+                                 AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
+
+_FIND = f"""/* dhara:twins */
 WITH known AS MATERIALIZED (
     SELECT known.key, known.task_id, known.patience, given.until_ended
     FROM dhara_unique AS known JOIN unnest(%(key)s::bytea[], %(until_ended)s::bool[]) AS given(key, until_ended)
@@ -44,11 +52,13 @@ WITH known AS MATERIALIZED (
 alive AS MATERIALIZED (
     SELECT task.id FROM dhara_task AS task JOIN known ON task.id = known.task_id
     WHERE task.finished_at IS NULL AND task.id IS DISTINCT FROM %(parent)s::uuid
-      AND CASE WHEN task.lease > 0 THEN known.until_ended
+      AND CASE WHEN NOT ({_IS_WAITING}) THEN known.until_ended
+               WHEN task.expires_at <= statement_timestamp() THEN false
+               WHEN task.line IS NOT NULL AND {_IS_BEHIND_A_RUN} THEN true
                ELSE task.run_at > statement_timestamp() - make_interval(secs => known.patience) END
     ORDER BY task.id FOR KEY SHARE OF task
 )
-SELECT known.key, known.task_id, alive.id IS NOT NULL, coalesce(task.lease = 0 AND task.finished_at IS NULL, false),
+SELECT known.key, known.task_id, alive.id IS NOT NULL, coalesce({_IS_WAITING}, false),
        known.patience
 FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS task ON task.id = known.task_id
 """
@@ -107,20 +117,23 @@ def _patience(before: Twin | None) -> float:
     return 2 * before.patience if before and before.is_waiting else PATIENCE_SECONDS
 
 
-_REPLACE = """/* dhara:replace */
-UPDATE dhara_task
+_REPLACE = f"""/* dhara:replace */
+UPDATE dhara_task AS task
 SET payload = %(payload)s::jsonb, metadata = %(metadata)s::jsonb,
+    line = CASE WHEN line IS NOT NULL THEN coalesce(%(line)s, line) END,
+    expires_at = coalesce(%(expires_at)s::timestamptz,
+                          statement_timestamp() + make_interval(secs => %(expires_in)s::float8)),
     run_at = least(
         coalesce(%(run_at)s::timestamptz,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
         enqueued_at + make_interval(secs => %(max_wait)s::float8))
-WHERE id = %(twin)s::uuid AND state = 'PENDING' AND lease = 0
+WHERE id = %(twin)s::uuid AND {_IS_WAITING}
 RETURNING id
 """
 
 
 def replace(execute: Execute, twin: UUID, task: NewTask, max_wait: float | None) -> bool:
-    """pending -> pending: give a task that waits the arguments and the time of `task`. False: it has changed meanwhile.
+    """Give a task that waits the arguments and the time of `task`. False: it has changed meanwhile.
 
     Args:
         max_wait: the longest time since the task was enqueued, in seconds.

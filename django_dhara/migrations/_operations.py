@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from django.contrib.postgres import operations as postgres
+from django.core.management import CommandError
 from django.db import migrations, models, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
@@ -104,6 +105,39 @@ class AddTimesCheck(migrations.AddConstraint):
     def _is_here(self, schema_editor: Any, model: Any) -> bool:
         connection = schema_editor.connection
         return connection.vendor == "postgresql" and self.allow_migrate_model(connection.alias, model)
+
+
+class ReplaceCheck(migrations.AlterConstraint):
+    """Give a CHECK another condition under the same name, without stopping writes. It can be run again."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        model, connection = to_state.apps.get_model(app_label, self.model_name), schema_editor.connection
+        if connection.vendor != "postgresql" or not self.allow_migrate_model(connection.alias, model):
+            return
+        check = to_state.models[app_label, self.model_name].get_constraint_by_name(self.name)
+        table = model._meta.db_table  # noqa: SLF001
+        with transaction.atomic(using=connection.alias):
+            _briefly(schema_editor, f"ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {self.name}")
+            _briefly(schema_editor, f"{check.create_sql(model, schema_editor)} NOT VALID")
+        schema_editor.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {self.name}")
+
+    database_backwards = database_forwards
+
+
+class KeepHeldTasks(migrations.RunSQL):
+    """Refuses to be reversed while tasks are HELD: what they wait for would be lost."""
+
+    def __init__(self) -> None:
+        super().__init__(migrations.RunSQL.noop, migrations.RunSQL.noop)
+
+    def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        model, alias = from_state.apps.get_model(app_label, "task"), schema_editor.connection.alias
+        if self.allow_migrate_model(alias, model) and (
+            count := model.objects.using(alias).filter(state="HELD").count()
+        ):
+            raise CommandError(
+                f"{count} tasks are HELD, which older tables cannot store. Let them run, or cancel them."
+            )
 
 
 _CHECKS = "SELECT convalidated FROM pg_constraint WHERE conname = %s AND conrelid = to_regclass(quote_ident(%s))"

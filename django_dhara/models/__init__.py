@@ -13,17 +13,34 @@ if not apps.is_installed("django_dhara"):  # Django's own error would be about a
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.events import Event
 from django_dhara.models.keys import UniqueKey
+from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
+from django_dhara.models.links import Link, Sweep
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter
-from django_dhara.models.tasks import SUSPECTED, WAITING, Attempt, Task, TaskQuerySet
+from django_dhara.models.tasks import (
+    AWAITING,
+    FIRST_KEY,
+    IN_LINE,
+    LIMITED,
+    SUSPECTED,
+    WAITING,
+    Attempt,
+    Task,
+    TaskQuerySet,
+)
 from django_dhara.models.workers import Command, Queue, ReaperContact, Worker
 
 __all__ = [
+    "AWAITING",
+    "FIRST_KEY",
+    "IN_LINE",
+    "LIMITED",
     "MAX_COUNT",
     "MAX_LEASE",
     "MAX_PRIORITY",
     "MIN_PRIORITY",
+    "PAUSED",
     "READABLE",
     "SUSPECTED",
     "WAITING",
@@ -33,12 +50,17 @@ __all__ = [
     "BulkChange",
     "Command",
     "Event",
+    "Limit",
+    "LimitKey",
+    "Link",
     "Minute",
+    "Override",
     "Quarter",
     "Queue",
     "ReaperContact",
     "Schedule",
     "Slot",
+    "Sweep",
     "Task",
     "TaskQuerySet",
     "Token",

@@ -10,12 +10,12 @@ import uuid
 from typing import TYPE_CHECKING
 
 from django.db import models
-from django.db.models import F, Q
-from django.db.models.functions import Now
+from django.db.models import F, Q, Value
+from django.db.models.functions import Left, Now, StrIndex
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, readable
-from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -23,6 +23,12 @@ if TYPE_CHECKING:
 
 #: `pending().trusted()` and `pending().suspects()`, for statements that the ORM cannot write. Each has an index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
+#: The same for `awaiting()` and `in_line()`, and for `limited()`, whose index has `FIRST_KEY` in it.
+AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
+LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
+
+#: The columns that the tables of the previous release lack.
+NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
 
 
 class TaskQuerySet(models.QuerySet["Task"]):
@@ -38,6 +44,22 @@ class TaskQuerySet(models.QuerySet["Task"]):
     def scheduled(self) -> TaskQuerySet:
         """Tasks that wait for their `run_at` because of a delay, a retry or a snooze."""
         return self.pending().filter(run_at__gt=Now())
+
+    def held(self) -> TaskQuerySet:
+        """No index has all of them: use `awaiting()` and `in_line()` on large tables."""
+        return self.filter(state=State.HELD)
+
+    def awaiting(self) -> TaskQuerySet:
+        """Tasks that wait for other tasks."""
+        return self.held().filter(awaits__isnull=False)
+
+    def in_line(self) -> TaskQuerySet:
+        """Tasks that wait under a limit, or since their function was paused."""
+        return self.held().filter(awaits__isnull=True)
+
+    def limited(self) -> TaskQuerySet:
+        """Tasks that are in a line or were taken from one, and have not ended."""
+        return self.filter(line__isnull=False, awaits__isnull=True, finished_at__isnull=True)
 
     def suspects(self) -> TaskQuerySet:
         """Tasks with a lost run: they were running when a worker died, and may have killed it."""
@@ -60,7 +82,7 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.filter(state__in=FINAL)
 
     def cancelable(self) -> TaskQuerySet:
-        return self.filter(state__in=(State.PENDING, State.RUNNING))
+        return self.filter(state__in=(*QUEUED, State.RUNNING))
 
     def revivable(self) -> TaskQuerySet:
         return self.filter(state__in=REVIVABLE)
@@ -69,6 +91,15 @@ class TaskQuerySet(models.QuerySet["Task"]):
         """Tasks in the queues `include` (all if it is empty), except those in `exclude`."""
         chosen = self.filter(queue__in=include) if include else self
         return chosen.exclude(queue__in=exclude) if exclude else chosen
+
+
+_Manager = models.Manager.from_queryset(TaskQuerySet)
+
+
+class TaskManager(_Manager["Task"]):
+    def get_queryset(self) -> TaskQuerySet:
+        """New columns are read only when they are used, or after `defer(None)`, so that older tables work too."""
+        return TaskQuerySet(self.model, using=self._db, hints=self._hints).defer(*NEW_COLUMNS)  # type: ignore[attr-defined]
 
 
 class Task(models.Model):
@@ -110,7 +141,12 @@ class Task(models.Model):
     attempted_at = models.DateTimeField(null=True, help_text="Start of the newest run.")
     finished_at = models.DateTimeField(null=True)
 
-    objects = TaskQuerySet.as_manager()
+    line = models.CharField(null=True, help_text="The keys of its limits; see `limiting/lines.py`.")
+    awaits = models.CharField(null=True, help_text="The `when` of a task after others, until it is released.")
+    expires_at = models.DateTimeField(null=True, help_text="It is canceled if it has not started by then.")
+    reason = models.CharField(null=True, help_text="Why it was canceled, unless somebody asked for that.")
+
+    objects = TaskManager()
 
     class Meta:
         db_table = "dhara_task"
@@ -122,7 +158,12 @@ class Task(models.Model):
             ("snooze_task", "Can put pending tasks off"),
         )
         constraints = (
-            models.CheckConstraint(name="dhara_task_state", condition=Q(state__in=State.values)),
+            # It also keeps the first release from reviving a task as PENDING that has to wait for others.
+            models.CheckConstraint(
+                name="dhara_task_state",
+                condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)
+                | Q(state__in=(State.HELD, State.CANCELED)),
+            ),
             models.CheckConstraint(
                 name="dhara_task_running_has_lease",
                 condition=~Q(state=State.RUNNING) | Q(worker_id__isnull=False, lease_until__isnull=False, lease__gt=0),
@@ -188,6 +229,29 @@ class Task(models.Model):
                 name="dhara_task_dead",
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),
                 condition=Q(state=State.DEAD),
+            ),
+            # Tasks that use no limits, flows or expiry have no entry in the rest.
+            models.Index(
+                name="dhara_task_lines",
+                fields=("backend", "queue", "function", "priority", "line", "run_at", "id"),
+                condition=Q(state=State.HELD, awaits__isnull=True),
+            ),
+            models.Index(
+                F("backend"),
+                F("state"),
+                Left("line", StrIndex("line", Value("\n"))),
+                F("enqueued_at"),
+                F("id"),
+                name="dhara_task_limited",
+                condition=Q(line__isnull=False, awaits__isnull=True, finished_at__isnull=True),
+            ),
+            models.Index(
+                name="dhara_task_awaiting", fields=("id",), condition=Q(state=State.HELD, awaits__isnull=False)
+            ),
+            models.Index(
+                name="dhara_task_expiring",
+                fields=("backend", "expires_at"),
+                condition=Q(expires_at__isnull=False, started_at__isnull=True, finished_at__isnull=True),
             ),
         )
 

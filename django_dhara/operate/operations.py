@@ -10,19 +10,18 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, overload
 from uuid import UUID
 
 from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends, task_enqueued
-from django_dhara.database import notify
-from django_dhara.signals import announce, is_heard, task_canceled, task_committed
-from django_dhara.tasks import Call, backend_of
+from django_dhara.dependencies.after import After, EmptyStage, When, after_of
+from django_dhara.dependencies.links import chunks
+from django_dhara.signals import is_heard, task_committed
+from django_dhara.tasks import Call, Task, backend_of
 
 if TYPE_CHECKING:
-    from django.dispatch import Signal
-
     from django_dhara.backend import DharaBackend
     from django_dhara.lifecycle import Answer, Tally
     from django_dhara.results import TaskResult
@@ -35,13 +34,14 @@ Verb = Literal["cancel", "revive", "run_now", "copy", "change_queue", "change_pr
 MAX_SNOOZE = 10 * 365 * 86_400.0
 
 
-def enqueue_many(calls: Iterable[Call]) -> Sequence[TaskResult]:
+def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult]:
     """Enqueue many calls, of one or several functions, with one statement for each thousand.
 
     Either all of them are enqueued or none: they share a transaction, the caller's if one is open.
 
     Args:
         calls: from `task.bind(...)` or `Call(task, args, kwargs)`, all for the same backend.
+        after, when: as in `Task.using`, for all calls. If there are no calls, who waits for them waits for `after`.
 
     Returns:
         The results, in the order of `calls`.
@@ -50,10 +50,12 @@ def enqueue_many(calls: Iterable[Call]) -> Sequence[TaskResult]:
         ArgumentsError, PayloadError, IdempotencyConflict: as in `enqueue`, for the first invalid call.
         ValueError: the calls belong to several backends.
     """
-    calls = list(calls)
-    for call in calls:
-        if not isinstance(call, Call):
-            raise TypeError(f"enqueue_many takes calls made by task.bind(...), not {type(call).__name__}.")
+    calls = checked_calls(calls, "enqueue_many")
+    if after is not None or when is not None:
+        upstreams = None if after is None else after_of(after)
+        calls = _waiting(calls, upstreams, when)
+        if upstreams and not calls:
+            return EmptyStage(upstreams)
     if not calls:
         return []
     aliases = {call.task.backend for call in calls}
@@ -63,25 +65,58 @@ def enqueue_many(calls: Iterable[Call]) -> Sequence[TaskResult]:
     return backend.enqueue_many(calls)
 
 
-def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> Answer:
-    """Cancel a task.
+def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
+    """The calls as a list. Raises TypeError, which names `place`, if one is something else."""
+    given: object = calls
+    found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
+    for call in found:
+        if not isinstance(call, Call):
+            raise TypeError(f"{place} takes calls made by task.bind(...), not {type(call).__name__}.")
+    return found
+
+
+def _waiting(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
+    """The calls with further upstreams. Most of them have the same task, which is copied once."""
+    copies: dict[int, Task] = {}
+    for key, task in {id(call.task): call.task for call in calls}.items():
+        if not isinstance(task, Task):
+            raise TypeError(f"{task.module_path} cannot wait for others: decorate it with django_dhara.task.")
+        copies[key] = task.using(after=[task.after, upstreams] if task.after and upstreams else upstreams, when=when)
+    return [Call(copies[id(call.task)], call.args, call.kwargs) for call in calls]
+
+
+@overload
+def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> Answer: ...  # type: ignore[overload-overlap]
+
+
+@overload
+def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[Answer]: ...
+
+
+def cancel(task: Any, *, backend: str = "default") -> Answer | list[Answer]:
+    """Cancel a task, or many. Tasks that wait for their success are canceled, too.
 
     Args:
-        task: its id, or the result of `enqueue`.
+        task: its id, or the result of `enqueue`. For a list of them there is a list of answers, in which a task that
+            no longer exists is "finished".
 
     Returns:
-        "canceled": the task was pending and will not run. "requested": it is running, and is notified within a second.
+        "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
         It will not run again, but if this run succeeds it is COMPLETED. "finished": it had already ended.
 
     Raises:
         TaskResultDoesNotExist: (Django's) there is no such task.
     """
+    if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
+        ids = [id_of(each) for each in task]
+        answers: Any = change_each("cancel", ids, database=our_backend(backend).settings.database)
+        return [answers.get(id_, "finished") for id_ in ids]
     answer: Answer = next(iter(_changed("cancel", task, backend)), "finished")
     return answer
 
 
 def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
-    """Make a DEAD or CANCELED task PENDING again, with all its attempts. It keeps its history.
+    """Put a DEAD or CANCELED task back into its queue, with all its attempts. It keeps its history.
 
     Args:
         task: its id, or the result of `enqueue`.
@@ -111,11 +146,22 @@ def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
 
 
 def _changed(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
-    task_id = getattr(task, "id", task)
-    tally = change(verb, [_as_uuid(task_id)], database=our_backend(alias).settings.database, wait=True)
+    task_id = id_of(task)
+    tally = change(verb, [task_id], database=our_backend(alias).settings.database, wait=True)
     if tally.missing:
         raise TaskResultDoesNotExist(str(task_id))
     return tally.changed
+
+
+def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
+    """Change any number of tasks, and wait for those that are locked. Returns what was done, by id."""
+    done: dict[UUID, str] = {}
+    for chunk in chunks(ids, 1000):
+        tally = change(verb, chunk, database=database)
+        done |= {id_: answer for answer, changed in tally.changed.items() for id_ in changed}
+        for id_ in [id_ for id_ in chunk if id_ not in done] if tally.busy else ():
+            done.update((id_, answer) for answer in change(verb, [id_], database=database, wait=True).changed)
+    return done
 
 
 def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False, **arguments: object) -> Tally:
@@ -146,18 +192,30 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "delete": lifecycle.delete_all,
     }
     tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
+    _follow_at_commit(database, tally)
+    return tally
+
+
+def _follow_at_commit(database: str, tally: Tally) -> None:
+    from django_dhara.operate.follow_up import announce_canceled, follow_up
+
     for alias, queue in tally.wake:
         wake_at_commit(database, alias, queue)
     if canceled := tally.changed.get("canceled"):
-        transaction.on_commit(partial(_announce_canceled, database, canceled), using=database, robust=True)
+        transaction.on_commit(partial(announce_canceled, database, canceled), using=database, robust=True)
     if tally.copies:
         _announce_copied(database, list(tally.copies.values()))
-    return tally
+    ended = [*(canceled or ()), *tally.changed.get("deleted", ())]
+    waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
+    if ended or waiters:
+        transaction.on_commit(partial(follow_up, database, ended, waiters), using=database, robust=True)
 
 
 def wake_at_commit(database: str, alias: str, queue: str) -> None:
     """Wake the workers that serve a queue of the backend `alias` when the current transaction commits."""
-    transaction.on_commit(partial(_wake, database, alias, queue), using=database, robust=True)
+    from django_dhara.operate.follow_up import wake
+
+    transaction.on_commit(partial(wake, database, alias, queue), using=database, robust=True)
 
 
 def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, object]:
@@ -234,30 +292,12 @@ def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
 
 def _announce_copied(database: str, ids: Sequence[UUID]) -> None:
     """Send the signals for copies, which are new tasks: `task_enqueued` now, `task_committed` at the commit."""
+    from django_dhara.operate.follow_up import announce_all
+
     if is_heard(task_enqueued, logging.DEBUG):
-        _announce_all(task_enqueued, database, ids)
+        announce_all(task_enqueued, database, ids)
     if task_committed.receivers:
-        transaction.on_commit(partial(_announce_all, task_committed, database, ids), using=database, robust=True)
-
-
-def _wake(database: str, alias: str, queue: str) -> None:
-    backend = next((b for b in task_backends.all() if b.alias == alias), None)
-    if isinstance(backend, _backend_class()) and backend.settings.notify:
-        notify.send(database, alias, [queue])
-
-
-def _announce_canceled(database: str, ids: Sequence[UUID]) -> None:
-    """Send `task_canceled` for pending tasks, which no worker will settle."""
-    if is_heard(task_canceled, logging.INFO):
-        _announce_all(task_canceled, database, ids)
-
-
-def _announce_all(signal: Signal, database: str, ids: Sequence[UUID]) -> None:
-    from django_dhara.models import Task as Row
-    from django_dhara.results import read_results
-
-    for _, result in read_results(Row.objects.using(database).filter(id__in=ids), imports=False):
-        announce(signal, _backend_class(), task_result=result)
+        transaction.on_commit(partial(announce_all, task_committed, database, ids), using=database, robust=True)
 
 
 def pause(queue: str, *, backend: str = "default") -> bool:
@@ -370,7 +410,9 @@ def _backend_class() -> type[DharaBackend]:
     return DharaBackend
 
 
-def _as_uuid(task_id: object) -> UUID:
+def id_of(task: object) -> UUID:
+    """The id of a result, or the id that was given, as a UUID."""
+    task_id = getattr(task, "id", task)
     if isinstance(task_id, UUID):
         return task_id
     if not isinstance(task_id, str):

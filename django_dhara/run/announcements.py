@@ -27,7 +27,7 @@ from django_dhara.run.context import result
 from django_dhara.run.execution import Run
 from django_dhara.scheduling.tick import Started
 from django_dhara.signals import announce, is_heard
-from django_dhara.states import Completed, Discarded, Failed, Outcome, State, TimedOut
+from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, State, TimedOut
 
 Call = Callable[[], Any]
 
@@ -149,11 +149,11 @@ def facts(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
 
 def _failed(run: Run, outcome: Failed | TimedOut | Discarded, state: State, source: Run | Raised) -> None:
     task_result, delay = _result(run, outcome, state), getattr(outcome, "delay", None)
-    delay = delay if state is State.PENDING else None
+    delay = delay if state in QUEUED else None
     _announce_with_exception(
         signals.attempt_failed, run, source, task_result=task_result, error=outcome.error, delay=delay
     )
-    if state is State.PENDING:
+    if state in QUEUED:
         announce(signals.task_retried, run.backend, task_result=task_result, delay=delay)
 
 
@@ -187,9 +187,9 @@ def _result(run: Run, outcome: Outcome, state: State) -> Any:
     errors = [TaskError(exception_class_path=error.class_path, traceback=error.traceback)] if error else []
     if state is State.CANCELED:
         end_canceled(errors)
-    ended = timezone.now() if state is not State.PENDING else None
+    ended = timezone.now() if state not in QUEUED else None
     value = json.loads(outcome.result) if isinstance(outcome, Completed) else None
-    return result(run, state, *errors, finished_at=ended, return_value=value)
+    return result(run, state, *errors, finished_at=ended, return_value=value, reason=getattr(outcome, "reason", None))
 
 
 def of_rescued(backend: type, database: str, rescued: list[Rescued]) -> list[Call]:

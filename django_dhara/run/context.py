@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import json
-from datetime import datetime
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 
 from django_dhara import celery_names, results
-from django_dhara.compat import TaskContext, TaskError
+from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.encoding import payload
+from django_dhara.limiting import tokens
+from django_dhara.operate.operations import checked_calls
 from django_dhara.results import in_django_time
 from django_dhara.scheduling.slots import SlotOf, slot_of
 from django_dhara.states import State
+from django_dhara.tasks import Call
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -116,6 +120,45 @@ class Context(TaskContext):
         """
         text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
         self._run.reporter.progress(self._run, text)
+
+    def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
+        """Enqueue calls as parts of this task: whoever waits for it, now or later, waits for them too.
+
+        A retry adds them again, unless the task is atomic or they have idempotency keys.
+
+        Raises:
+            LeaseLost, TaskCanceled: this run should stop. Nothing was added.
+            InvalidTask: (Django's) a part would wait for this task.
+        """
+        parts = checked_calls([calls] if isinstance(calls, Call) else calls, "context.add")
+        if others := {call.task.backend for call in parts} - {self._run.alias}:
+            raise ValueError(f"context.add takes calls of the backend {self._run.alias!r}, not of {min(others)!r}.")
+        backend: Any = task_backends[self._run.alias]
+        added: Sequence[results.TaskResult] = backend.add_parts(*self._run.key, parts)
+        return added
+
+    async def aadd(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
+        """See `add()`."""
+        return await sync_to_async(self.add)(calls)
+
+    def throttle(self, seconds: float | timedelta) -> None:
+        """Let no task with this one's key start for `seconds`, in any worker; for example after a 429.
+
+        It holds back the task's rates, or else its limits; of these only the ones with `per`, if there are any. The run
+        continues: raise `Snooze` to repeat it.
+
+        Raises:
+            ValueError: the function has no limits.
+        """
+        claim = self._run.claim
+        keys = tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
+        if not keys:
+            raise ValueError(f"{claim.function} has no limits to throttle: add @task(limits=Rate(...)).")
+        tokens.throttle(self._run.alias, keys, seconds)
+
+    async def athrottle(self, seconds: float | timedelta) -> None:
+        """See `throttle()`."""
+        await sync_to_async(self.throttle)(seconds)
 
 
 def result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:

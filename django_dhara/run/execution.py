@@ -24,8 +24,10 @@ from django_dhara import lifecycle, registry, retry
 from django_dhara.compat import DjangoTask, TaskError, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
+from django_dhara.dependencies import inputs
 from django_dhara.encoding import payload
 from django_dhara.errors import (
+    Cancel,
     DharaError,
     Discard,
     PayloadError,
@@ -37,9 +39,12 @@ from django_dhara.errors import (
     UnknownFunction,
 )
 from django_dhara.lifecycle import Claim, Ending
+from django_dhara.limiting import lines
 from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_task, is_heard
 from django_dhara.states import (
+    EXPIRED,
+    CalledOff,
     Completed,
     Discarded,
     Error,
@@ -107,6 +112,8 @@ class Run:
     #: The id of the task whose end this one follows, and its result, which the function gets.
     follows: str | None = None
     followed: TaskResult | None = None
+    #: In which form it gets the results that are among its arguments; None: there are none.
+    inputs: str | None = None
     outcome: Outcome | None = None
     #: What the function raised. Its traceback refers to this run, so the worker removes it when the run has ended.
     exception: BaseException | None = None
@@ -154,7 +161,7 @@ class Run:
 
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
-    """Run a task: find its function, decode its arguments, call it, and judge how it ended.
+    """Run a task: find its function, decode its arguments, check that it may start, call it, and judge how it ended.
 
     A step returns an outcome if the run ends there. The later steps are then left out.
 
@@ -163,7 +170,7 @@ def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
             loop or in a child process. What it returns is returned.
     """
     try:
-        return find(run) or decode(run) or call(run)
+        return find(run) or decode(run) or admit(run) or call(run)
     except BaseException as error:
         return judge(run, error)
 
@@ -183,10 +190,25 @@ def decode(run: Run) -> Outcome | None:
     try:
         run.args, run.kwargs = payload.decode(run.claim.payload)
         run.follows = payload.followed(run.claim.payload)
+        run.inputs = inputs.form_of(run.claim.payload)
     except PayloadError as error:
         run.exception = error
         return Discarded(describe(run, error))
     return None
+
+
+def admit(run: Run) -> Outcome | None:
+    """End a task that has expired. Send one to its line if it is paused, or was not taken under its function's limits.
+
+    Tasks have no line yet if they are older than the limit, or come from a schedule or from the end of another task.
+    """
+    claim, task = run.claim, run.task
+    if claim.is_expired:
+        return CalledOff(EXPIRED)
+    if isinstance(task, Task) and task.limits and not lines.covers(claim.line, task.limits):
+        args = [run.follows] if run.follows else run.args
+        return HandedBack(line=lines.line_of(task, args, run.kwargs, before=claim.line or ""))
+    return HandedBack(line="") if claim.is_paused else None
 
 
 def prepare(run: Run) -> Outcome | None:
@@ -207,7 +229,7 @@ def execute(run: Run) -> Outcome:
 def _execute(run: Run) -> Outcome:
     try:
         _announce_start(run)
-        _read_followed(run)
+        _read_results(run)
         return _execute_atomic(run) if run.is_atomic else complete(run, begin(run)())
     except BaseException as error:
         return judge(run, error)
@@ -246,16 +268,19 @@ async def _aexecute(run: Run) -> Outcome:
             await sync_to_async(_announce_start)(run)  # receivers may use the ORM, which fails on the event loop
         else:
             _announce_start(run)
-        if run.follows is not None:
-            await sync_to_async(_read_followed)(run)
+        if run.follows or run.inputs:
+            await sync_to_async(_read_results)(run)
         value = await begin(run)()
     except BaseException as error:
         return judge(run, error)
     return complete(run, value)
 
 
-def _read_followed(run: Run) -> None:
-    """Read the result of the task that has ended, for a function that subscribes to it; see `topics.on`."""
+def _read_results(run: Run) -> None:
+    """Read the results that the function gets: those among its arguments, or that of the end which it subscribes to."""
+    if run.inputs is not None:
+        backend: Any = task_backends[run.alias]
+        run.args, run.kwargs = inputs.filled([run.args, run.kwargs], backend.read_inputs(run.claim.id), run.inputs)
     if run.follows is not None:
         run.followed = task_backends[run.alias].get_result(run.follows)
 
@@ -318,6 +343,8 @@ def judge(run: Run, error: BaseException) -> Outcome:
     if isinstance(error, CancelledError) and run.canceled:
         error = run.exception = TaskCanceled("the run was asked to stop")
     described = describe(run, error)
+    if isinstance(error, Cancel):
+        return CalledOff(described.message or "The function raised Cancel.")
     if isinstance(error, Discard):
         return Discarded(described)
     delay = _delay(run, error, described)

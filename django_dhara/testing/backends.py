@@ -206,7 +206,7 @@ def _new_entry(alias: str, row: Row) -> Entry:
     now = timezone.now()
     values: dict[str, Any] = dict.fromkeys(Claim.__dataclass_fields__)
     values |= dict.fromkeys(("lease", "failures", "lost", "interrupted", "snoozed"), 0)
-    values |= {"id": UUID(row.id), "function": row.function}
+    values |= {"id": UUID(row.id), "function": row.function, "line": row.line}
     values |= {"queue": row.task.queue_name, "priority": row.task.priority}
     values |= {"payload": row.encoded.text, "max_attempts": row.max_attempts, "timeout": row.timeout, "waited": 0.0}
     values |= {"idempotency_key": row.key, "metadata": row.metadata, "enqueued_at": now, "cancel_requested": False}

@@ -12,6 +12,7 @@ It uses the statements of `lifecycle` and the functions of `run.execution`. Thes
   gets a CancelledError at its timeout.
 - `context.canceled`, `stopping` and `lease_at_risk` are always False. Progress and checkpoints are stored when the
   function ends.
+- Limits, their order and pauses hold. Rates and throttles do not delay anything.
 - Ctrl-C and pytest's own exceptions (`pytest.fail()`, a timeout) count as a failure and are then raised in the test.
 """
 
@@ -35,6 +36,7 @@ from django.utils import timezone, translation
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.lifecycle import Claim
+from django_dhara.limiting import tokens
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, execution
 from django_dhara.run.execution import Run
@@ -58,7 +60,7 @@ class Store(Protocol):
         """running -> the state after `outcome`. Returns None if the run no longer owns the task."""
 
     def follow(self, run: Run) -> None:
-        """Enqueue what follows from the end of a task, unless `settle` does it."""
+        """Enqueue and release what follows from the end of a task, unless `settle` does it."""
 
     def execute(self, run: Run) -> Outcome:
         """Run a plain function to its end."""
@@ -181,16 +183,14 @@ class Drain:
         #: The number of runs of each task, in the order of their first runs, and the paths of their functions.
         self.ran: dict[UUID, int] = {}
         self.paths: dict[UUID, str] = {}
+        self._runs = 0
 
     def run_next(self) -> bool:
         """Run the next task. Returns False if there is none."""
-        claim = self._claim()
-        if claim is None:
-            return False
-        self.ran[claim.id] = self.ran.get(claim.id, 0) + 1
-        self.paths[claim.id] = claim.function
-        self.run(claim)
-        return True
+        runs = self._runs
+        while self._runs == runs and (claim := self._claim()):
+            self.run(claim)
+        return self._runs > runs
 
     def has_more(self) -> bool:
         """Whether there is another task. It is claimed and handed back immediately."""
@@ -203,6 +203,9 @@ class Drain:
         """Run a claimed task in its own context, and send its signals."""
         run = self._new_run(claim)
         state = contextvars.copy_context().run(self._perform, run)
+        if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):  # those were not admitted
+            self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
+            self._runs += 1
         _keep_cause(run)
         if run.unknown:
             logger.error("%s", run.exception)
@@ -261,6 +264,7 @@ class Drain:
         return True
 
     def _perform(self, run: Run) -> State | None:
+        tokens.is_enforced.set(False)
         translation.deactivate()
         timezone.deactivate()
         run.outcome = execution.prepare(run)

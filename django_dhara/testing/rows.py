@@ -13,15 +13,34 @@ from django.db.models.functions import Now
 from django_dhara import lifecycle
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
+from django_dhara.dependencies.advance import Advance
+from django_dhara.dependencies.sweep import sweep_all
 from django_dhara.lifecycle import Claim, Ending, Report, Wanted
-from django_dhara.models import Queue, Task, TaskQuerySet
+from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.lifecycle.release import expire
+from django_dhara.lifecycle.take import Terms
+from django_dhara.limiting.lines import Lane
+from django_dhara.limiting.room import Rooms
+from django_dhara.limiting.taker import Taker
+from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
+from django_dhara.operate.follow_up import announce_decided
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
 from django_dhara.run.execution import Run
-from django_dhara.states import Outcome, State
+from django_dhara.states import QUEUED, Outcome, State
 
 #: Leases are long because tests do not renew them.
 LEASE_SECONDS = 86_400.0
+
+
+class _TakerWithoutRates(Taker):
+    """Whether a test passes must not depend on how fast it runs."""
+
+    def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Rooms:
+        rooms = super()._rooms(execute, lane, keys)
+        for room in rooms.values():
+            room.number, room.throttled_seconds = None if room.rule.seconds else room.number, 0.0
+        return rooms
 
 
 class Rows:
@@ -35,21 +54,47 @@ class Rows:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
         self._execute = sql.on(self._database)
+        self._wanted = Wanted(backend.alias, queues or ())
+        self._taker = _TakerWithoutRates(self._wanted, 0.0)
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
             return None
-        haul = lifecycle.claim(
+        claim = self._next(worker, unknown)
+        if claim is None and self._sweep():
+            return self._next(worker, unknown)
+        return claim
+
+    def _next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
+        """The task with the highest priority; a pending one before a held one of the same."""
+        self._taker.look(self._execute)
+        while lane := self._taker.next_lane(unknown):
+            if claim := self._claim_pending(worker, unknown, ClaimNotes(lane.priority)):
+                return claim
+            for claim in self._taker.take(self._execute, Terms(worker, LEASE_SECONDS), 1, unknown):
+                lifecycle.read_contents(self._execute, claim)
+                return claim
+        return self._claim_pending(worker, unknown, ClaimNotes())
+
+    def _claim_pending(self, worker: UUID, unknown: Collection[str], notes: ClaimNotes) -> Claim | None:
+        claimed = lifecycle.claim(
             self._execute,
             self._database,
-            Wanted(self._backend.alias, self._queues or ()),
+            self._wanted,
             worker,
             limit=1,
             suspects=1,
             lease_seconds=LEASE_SECONDS,
             unknown=unknown,
+            notes=notes,
         )
-        return next(iter(haul.claims), None)
+        return next(iter(claimed.claims), None)
+
+    def _sweep(self) -> bool:
+        """Returns whether it has changed a task."""
+        decided = expire(self._execute, self._backend.alias, limit=MAX_COUNT) + sweep_all(self._execute)
+        announce_decided(self._database, decided)
+        return bool(decided)
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         ending = Ending(run.claim.id, run.claim.lease, outcome, run.seconds)
@@ -58,7 +103,7 @@ class Rows:
         return settled.state
 
     def follow(self, run: Run) -> None:
-        """`lifecycle.settle` has done it."""
+        announce_decided(self._database, Advance([run.claim.id]).run(self._execute))
 
     def execute(self, run: Run) -> Outcome:
         return execution.execute(run)
@@ -72,19 +117,20 @@ class Rows:
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
         closed = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
-        waiting = self._mine().pending().filter(run_at__gt=after).on_queues(self._queues or ())
+        waiting = self._waiting().filter(run_at__gt=after).on_queues(self._queues or ())
         waiting = waiting.exclude(function__in=unknown).exclude(queue__in=closed.values("name"))
         wait = waiting.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:
-        self._mine().pending().update(run_at=F("run_at") - back)
+        self._waiting().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
-        self._mine().scheduled().update(run_at=F("run_at") + forth)
+        self._waiting().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
+        self._waiting().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
 
     def result(self, id_: UUID) -> TaskResult:
         return self._backend.get_result(str(id_))
 
-    def _mine(self) -> TaskQuerySet:
-        return Task.objects.using(self._database).filter(backend=self._backend.alias)
+    def _waiting(self) -> TaskQuerySet:
+        return Task.objects.using(self._database).filter(backend=self._backend.alias, state__in=QUEUED)

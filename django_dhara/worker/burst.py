@@ -13,11 +13,11 @@ from django_dhara.lifecycle import Due, Wanted
 
 if TYPE_CHECKING:
     from django_dhara.run.executors import Fail
-    from django_dhara.worker.claim_scope import ClaimScope
     from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.intake import Intake
 
 #: How long a burst waits before it fails: for a database that is away or not migrated, and for tasks that others have
-#: locked. Nobody watches a burst, so it must not wait for ever.
+#: locked. It also waits so long for a token. Nobody watches a burst, so it must not wait for ever.
 PATIENCE_SECONDS = 10.0
 #: Between two checks of locked tasks.
 LOOK_SECONDS = 0.05
@@ -33,9 +33,9 @@ class Burst:
         fail: called with a reason when tasks stay locked.
     """
 
-    def __init__(self, options: Options, wanted: Wanted, held: HeldRuns, scope: ClaimScope, fail: Fail) -> None:
+    def __init__(self, options: Options, wanted: Wanted, held: HeldRuns, intake: Intake, fail: Fail) -> None:
         self._alias, self._wanted, self._fail = options.database, wanted, fail
-        self._held, self._claim_scope = held, scope
+        self._held, self._claim_scope, self._intake = held, intake.scope, intake
         self.is_over = False
         self._gives_up_at = inf
 
@@ -47,6 +47,8 @@ class Burst:
             self._gives_up_at = inf
             return False
         if not self._held.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
+            return False
+        if self._intake.notes and self._intake.taker.goes_on(demand.left_out, PATIENCE_SECONDS):
             return False
         found = lifecycle.due(execute, self._alias, self._wanted, limit=MOST_NAMED, unknown=demand.left_out)
         self.is_over = not found

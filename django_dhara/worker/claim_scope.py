@@ -54,8 +54,8 @@ class ClaimScope:
         self._was_full_scan = self._view.is_whole or self._claimed_at >= self.whole_at
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
 
-    def learn(self, demand: Demand, haul: Claimed) -> None:
-        """Record what a claim for `demand` returned."""
+    def learn(self, demand: Demand, haul: Claimed, *, has_left_some: bool = False) -> None:
+        """Record what a claim for `demand` returned. `has_left_some`: it gave way to held tasks."""
         self._view = haul.view
         now = monotonic()
         pause_ends = now + (now - self._claimed_at) * PAUSE_RATIO
@@ -64,7 +64,9 @@ class ClaimScope:
         for kind in _kinds(haul.claims):
             self._absent.pop(kind, None)
         self.found_none_of = frozenset()
-        if not haul.claims:
+        if has_left_some:
+            self._absent.clear()
+        elif not haul.claims:
             self._absent |= dict.fromkeys(demand.kinds, inf if self._was_full_scan else self.whole_at)
             if self._was_full_scan:
                 self.found_none_of = demand.kinds

@@ -6,6 +6,7 @@ is read after its claim, until the row is found.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -17,6 +18,9 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Claimed, ClaimView, Ending, Wanted
+from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.lifecycle.take import Terms
+from django_dhara.limiting.taker import Taker
 from django_dhara.states import HandedBack
 from django_dhara.telemetry import log_lines
 
@@ -39,7 +43,7 @@ class Claiming:
         #: The task that is being read. It is still set here if the session was lost while reading it.
         self._reading: UUID | None = None
 
-    def claim(self, execute: Execute, demand: Demand, view: ClaimView) -> Claimed:
+    def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> Claimed:
         """Like `lifecycle.claim`, but a task that cannot be read is claimed alone and has no arguments, so that its run
         ends as DEAD."""
         claim = partial(
@@ -53,6 +57,7 @@ class Claiming:
             unknown=demand.left_out,
             view=view,
             max_lost=self._options.max_lost,
+            notes=notes,
         )
         if not (self._one_by_one and demand.limit):
             try:
@@ -65,6 +70,19 @@ class Claiming:
         found = claim(limit=1, with_contents=False)
         self._one_by_one -= len(found.claims)  # no claim: the row may still be locked by the claim that failed
         return found._replace(claims=[claimed for claimed in found.claims if self._read(execute, claimed)])
+
+    def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
+        """Claim tasks that wait under limits, with the same care."""
+        terms = Terms(self._worker, self._options.lease_seconds, demand.suspects, self._options.max_lost)
+        claims = taker.take(execute, terms, 1 if self._one_by_one else demand.limit, demand.left_out)
+        if len(claims) > 1:
+            self._one_by_one = len(claims)  # it stays if the session is lost
+            with suppress(Busy, *UNREADABLE):
+                lifecycle.read_contents(execute, *claims)
+                self._one_by_one = 0
+                return claims
+        self._one_by_one = max(self._one_by_one - len(claims), 0)
+        return [claimed for claimed in claims if self._read(execute, claimed)]
 
     def _read(self, execute: Execute, claimed: Claim) -> bool:
         """Read the task's contents into the claim; False if the task was postponed instead."""

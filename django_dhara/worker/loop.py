@@ -8,7 +8,6 @@ when the database is back.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from time import monotonic
@@ -19,7 +18,6 @@ import psycopg
 
 from django_dhara import signals, stats
 from django_dhara.conf import Options
-from django_dhara.database import notify
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.lifecycle import Rescued, Settled, Wanted
 from django_dhara.run import announcements, isolation
@@ -28,15 +26,15 @@ from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
 from django_dhara.worker.burst import LOOK_SECONDS, Burst
 from django_dhara.worker.burst import PATIENCE_SECONDS as BURST_PATIENCE_SECONDS
-from django_dhara.worker.claim_scope import ClaimScope
-from django_dhara.worker.claiming import Claiming
 from django_dhara.worker.commands import Commands
 from django_dhara.worker.drain import FAREWELL_SECONDS, Drain
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.held_runs import HeldRuns
+from django_dhara.worker.intake import BROKEN_SECONDS, COMMAND_SECONDS, Intake  # noqa: F401 - names of the first release
 from django_dhara.worker.leases import Leases
 from django_dhara.worker.listening import ListeningSession
 from django_dhara.worker.reconnect import Connector
+from django_dhara.worker.releaser import Releaser
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.settle_thread import SettleThread
 from django_dhara.worker.settling import Settler
@@ -47,10 +45,6 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.worker.maintenance import Service
 
-#: Pause after a claim that the database refused.
-BROKEN_SECONDS = 1.0
-#: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
-COMMAND_SECONDS = 0.8
 #: How often runs are checked: for timeouts, blocked event loops, and tasks that wait too long here.
 CHECK_SECONDS = 0.1
 
@@ -86,7 +80,6 @@ class Worker:
         self.services: list[Service] = []
         self.exit_code = 0
 
-        self._tasks_left = max_tasks
         self._drain = Drain(self.presence, options.drain_seconds)
         self._session, settle_session = (
             Session(options.database, f"dhara {what} {self.id}"[:21], deadline_seconds=options.deadline_seconds)
@@ -108,11 +101,13 @@ class Worker:
         self._summary = Summary(type(backend), self.presence.name, self._recorder, self._settler.count, self._held)
         self._connector = Connector(self._session, self.presence, options, self._on_reconnected)
 
-        self._claim_at = self._report_at = self._check_at = 0.0
+        self._intake = Intake(self.id, wanted, options, self._held, self._listening, self._commands)
+        self._intake.tasks_left = max_tasks
+        self._releaser = Releaser(self.id, options, self._intake, self._recorder, self.run_aside)
+        self._settler.on_settled = self._releaser.settled
+        self._burst = Burst(options, wanted, self._held, self._intake, self.fail) if burst else None
+        self._report_at = self._check_at = 0.0
         self._unanswered_at: list[float] = []
-        self._claim_scope, self._claiming = ClaimScope(), Claiming(self.id, wanted, options)
-        self._burst = Burst(options, wanted, self._held, self._claim_scope, self.fail) if burst else None
-        self._rechecks_left, self._paused_until = 0, 0.0
 
     # ---------------------------------------------------------------------------------------------------------- running
 
@@ -147,7 +142,7 @@ class Worker:
     def stop(self) -> None:
         """Start the drain: claim nothing more, let functions finish, then exit. From any thread; a second call changes
         nothing."""
-        self._drain.is_wanted = True
+        self._drain.is_wanted = self._intake.is_draining = True
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
         self._waker.ring()
@@ -198,6 +193,7 @@ class Worker:
             self._report,
             self._answer_commands,
             self._return_unanswered,
+            self._release,
             self._claim,
             self._tick_services,
             self._write_stats,
@@ -215,8 +211,6 @@ class Worker:
             log_lines.STATEMENT_FAILED.log_throttled(
                 (action.__name__, type(error).__name__), worker=self.presence.name, exc_info=True
             )
-            if action == self._claim:
-                self._claim_at = self._paused_until = monotonic() + BROKEN_SECONDS
 
     def _next_due(self) -> float:
         due = [self.pulse.due_at, *([self._check_at] if self._held.is_busy else [])]
@@ -227,66 +221,18 @@ class Worker:
             due.append(self._settler.due_at(at_once=self._drain.is_wanted))
         if self._leases.is_late:
             return min(due)
-        if self._may_claim_more():
-            return 0.0
-        due += [self._claim_at, self._summary.due_at, *(service.due_at for service in self.services)]
+        due += [self._intake.due_at, self._releaser.due_at, self._summary.due_at]
+        due += [service.due_at for service in self.services]
         return min([*due, *self._unanswered_at[:1], *([self._report_at] if self._reports else [])])
 
     # ------------------------------------------------------------------------------------------- claiming and settling
 
+    def _release(self) -> None:
+        self._intake.check_tables(self._session.execute)
+        self._releaser.tick(self._session.execute)
+
     def _claim(self) -> None:
-        """Claim as many tasks as fit. Another claim follows at once while claims find tasks; polling is for an empty
-        queue."""
-        self._listen()
-        if not self._may_claim_more() and monotonic() < self._claim_at:
-            return
-        self._claim_at = monotonic() + BUSY_SECONDS
-        sent_at = monotonic()
-        demand = self._held.demand(0 if self._drain.is_wanted else self._tasks_left)
-        if rests := self._claim_scope.rests(demand):
-            demand = demand._replace(limit=0)
-        claimed = self._claiming.claim(self._session.execute, demand, self._claim_scope.look())
-        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
-        if demand.limit:
-            counters.CLAIM_TASKS.observe(len(claimed.claims))
-            self._claim_scope.learn(demand, claimed)
-        if self._tasks_left is not None:
-            self._tasks_left -= len(claimed.claims)
-        self._held.take(claimed.claims, sent_at + self.options.lease_seconds)
-        self._paused_until = 0.0
-        again_at = self._claim_scope.rests_until if rests else self._claim_scope.look_again_at
-        self._claim_at = min(self._next_poll(claimed.due_in), again_at)
-        self._commands.obey(self._session.execute, claimed.orders)
-
-    def _listen(self) -> None:
-        if self._listening.open(self._session):
-            self._claim_at = 0.0  # notifications sent before LISTEN are lost, so claim now
-        queues = self._listening.heard()
-        if any(self.wanted.takes(queue) for queue in queues):
-            self._claim_at, self._rechecks_left = 0.0, len(notify.LOOK_AGAIN_SECONDS)
-
-    def _may_claim_more(self) -> bool:
-        if not self._is_claiming or monotonic() < self._paused_until:
-            return False
-        demand = self._held.demand(self._tasks_left)
-        return demand.limit > 0 and self._claim_scope.may_bring(demand)
-
-    @property
-    def _is_claiming(self) -> bool:
-        return not self._drain.is_wanted and self._tasks_left != 0
-
-    def _next_poll(self, due_in: float | None) -> float:
-        """When to claim next: soon after a wake-up, when the next task is due, or at the latest after the poll
-        interval."""
-        pause = self.options.poll_seconds * random.uniform(0.9, 1.1)
-        if self._held.is_busy and not self._listening.hears:
-            pause = min(pause, COMMAND_SECONDS)
-        if due_in is not None:
-            pause = min(pause, due_in + 0.001)
-        if self._rechecks_left:
-            pause = min(pause, notify.LOOK_AGAIN_SECONDS[-self._rechecks_left])
-            self._rechecks_left -= 1
-        return monotonic() + pause
+        self._intake.claim(self._session)
 
     def _settle(self) -> None:
         self._settler.settle(self._session.execute, at_once=self._drain.is_wanted)
@@ -328,8 +274,7 @@ class Worker:
         """Renew all leases first, even expired ones: until a reaper takes the tasks, they are still this worker's."""
         self._leases.renew_all(self._session.execute)
         self._held.resume()
-        self._claim_scope.forget()
-        self._claim_at = 0.0
+        self._intake.forget()
         self._unanswered_at = [monotonic(), monotonic() + self._session.deadline_seconds]
 
     def _on_disconnected(self, error: Disconnected) -> None:
@@ -375,7 +320,8 @@ class Worker:
             self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, what))
             counters.RESCUED.add(self.wanted.backend, task.queue)
         self._held.tell(*announcements.of_rescued(type(self.backend), self.options.database, rescued))
-        self._claim_at, self._claim_scope.found_none_of = 0.0, frozenset()
+        self._intake.ended += [task.id for task in rescued]
+        self._intake.wake()
 
     def run_aside(self, *calls: Callable[[], None]) -> None:
         """Run calls of the project's code on the signal thread."""
@@ -395,13 +341,15 @@ class Worker:
         if self._drain.is_wanted:
             return self._drain.may_leave(self._held)
         is_idle = not self._held.endings and self._connector.is_registered
-        return is_idle and (self._tasks_left == 0 or (self._burst is not None and self._burst.is_over))
+        return is_idle and (self._intake.tasks_left == 0 or (self._burst is not None and self._burst.is_over))
 
     def _check_burst(self) -> None:
-        if self._burst is None or self._rechecks_left or any(service.is_waiting for service in self.services):
+        if self._burst is None or self._intake.rechecks_left or self._releaser.is_waiting:
+            return
+        if any(service.is_waiting for service in self.services):
             return
         if self._burst.goes_on(self._session.execute):
-            self._claim_at = self._paused_until = monotonic() + LOOK_SECONDS
+            self._intake.rest(LOOK_SECONDS)
 
     def _shut_down(self) -> None:
         """Release the remaining runs, write their outcomes if the database answers, and close everything."""
@@ -433,6 +381,7 @@ class Worker:
                 self._settler.take_in()
             until = min(self._settler.due_at(at_once=True), ends)
             self._waker.wait(until - monotonic(), None, lambda: not self._held.endings or self._settler.has_news)
+        self._releaser.follow_up(self._session.execute)
         self._recorder.flush(self._session.execute)
         self.presence.stopped(self._session.execute)
         if self._drain.signals < 2:

@@ -157,6 +157,7 @@ class Pruner:
             partial(prune_bulk_changes, options=options),
             prune_events,
             prune_keys,
+            prune_limits,
         ]
         #: Work that this process has not finished once. A burst may end before any of it is due.
         self._unfinished = list(self._jobs)
@@ -331,3 +332,13 @@ def prune_events(execute: Execute) -> int:
 def prune_keys(execute: Execute) -> int:
     """Delete one batch of keys whose tasks should long have started; returns how many."""
     return _prune_by_time(execute, "dhara_unique", "key", "expires_at")
+
+
+#: When an override has stopped meaning anything.
+_VOID_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
+
+
+def prune_limits(execute: Execute) -> int:
+    """Delete one batch each of unused keys, rules that no worker has, and void overrides; returns the largest count."""
+    tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _VOID_SINCE}
+    return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())

@@ -6,7 +6,7 @@ An outcome that cannot be stored must neither cause its work to be done again no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from math import inf
 from time import monotonic
@@ -19,10 +19,10 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Ending, Settled
+from django_dhara.lifecycle import Claim, Ending, Settled
 from django_dhara.run import announcements
 from django_dhara.run.execution import Run
-from django_dhara.states import Completed, Error, HandedBack
+from django_dhara.states import Completed, Error, HandedBack, State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.batch_size import BatchSize
 from django_dhara.worker.settle_thread import SettleThread
@@ -84,6 +84,8 @@ class Settler:
         self._settled = self._failed = 0
         #: Is each run logged? Checked once for each batch.
         self._logs_runs = False
+        #: Called with the claim and the new state of each task that was settled.
+        self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
 
     def due_at(self, *, at_once: bool) -> float:
         """When to settle next, by the monotonic clock. The settle thread wakes the loop itself.
@@ -187,6 +189,7 @@ class Settler:
         elif answer.state is not None:
             ending = self._held.forget(run)
             self._settled += 1
+            self.on_settled(run.claim, answer.state)
             for event in stats.events_of(run, ending, answer.state, run.alias):
                 self._failed += event.what == "failed"
                 self._recorder.add(event)

@@ -18,7 +18,7 @@ from django.db.models.expressions import Expression, Value
 from django.db.models.fields import NOT_PROVIDED
 from django.db.models.functions import Now
 
-from django_dhara.migrations._operations import AddTimesCheck, RunDeferredSQL
+from django_dhara.migrations._operations import AddTimesCheck, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
 
 #: They touch no row and take no lock that stops reads or writes; ValidateConstraint reads beside both. What a migration
 #: defers are the indexes and constraints of the tables that it makes, and of added fields, which are looked at below.
@@ -26,6 +26,8 @@ HARMLESS = (
     AddIndexConcurrently,
     RemoveIndexConcurrently,
     AddTimesCheck,  # it waits for its lock for three seconds, by itself
+    ReplaceCheck,  # the same
+    KeepHeldTasks,
     RunDeferredSQL,
     ValidateConstraint,
     migrations.AlterModelManagers,

@@ -1,0 +1,60 @@
+"""What follows when tasks have ended: links are marked, and those who wait are released or canceled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from time import monotonic
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.dependencies import links
+from django_dhara.lifecycle.release import Decided, release
+
+#: Tasks in one statement.
+BATCH = 1000
+
+
+class Advance:
+    """Work that is done one statement at a time, since a cancellation can reach any number of tasks.
+
+    It is true while there is more to do.
+
+    Args:
+        ended: tasks and sets that may have ended.
+        waiters: tasks whose wait may be over.
+    """
+
+    def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
+        self.ended, self.waiters = set(ended), set(waiters)
+
+    def __bool__(self) -> bool:
+        return bool(self.ended or self.waiters)
+
+    def step(self, execute: Execute) -> list[Decided]:
+        """Run one statement. If it fails, the sweep makes up for it."""
+        if self.waiters:
+            decided = release(execute, _pop(self.waiters))
+            self.ended.update(task.id for task in decided if task.reason)
+            return decided
+        self.mark(execute, _pop(self.ended))
+        return []
+
+    def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True) -> None:
+        """Like `links.mark`, and keep what follows for the next steps."""
+        marked = links.mark(execute, ids, just_ended=just_ended)
+        self.ended.update(marked.wholes, ids if marked.has_more else ())
+        self.waiters.update(marked.waiters)
+
+    def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
+        """Run statements until nothing is left, or `seconds` have passed."""
+        ends, decided = monotonic() + seconds, []
+        while self and monotonic() < ends:
+            decided += self.step(execute)
+        return decided
+
+
+def _pop(ids: set[UUID]) -> list[UUID]:
+    batch = list(islice(ids, BATCH))
+    ids.difference_update(batch)
+    return batch

@@ -1,0 +1,166 @@
+"""The statements on `dhara_link`.
+
+`OFFSET 0` keeps a lateral subquery apart, so that it is one lookup in an index for each row, whatever the statistics of
+a table that grows by a million rows at once say.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, TypeVar
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, array
+
+T = TypeVar("T")
+
+#: The values of `Link.Status`.
+OPEN, DEAD, CANCELED, COMPLETED = range(4)
+ANY_STATUS = f"status IN ({OPEN}, {DEAD}, {CANCELED}, {COMPLETED})"
+#: Rows of one statement.
+CHUNK = 5000
+#: Who waits for a result listens here for the id of its task.
+CHANNEL = "dhara ended"
+
+
+def chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def has_link(owner: str, kind: str, status: int) -> str:
+    """SQL: does the owner have such a link? It looks from the end, since the beginning of a large set is done first."""
+    return f"""((SELECT true FROM dhara_link WHERE status = {status} AND owner_id = {owner} AND kind = '{kind}'
+                 ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
+
+
+class NewLink(NamedTuple):
+    """The values of a link's columns."""
+
+    owner: str
+    upstream: str
+    kind: str
+    is_set: bool = False
+    argument: str | None = None
+
+
+_INSERT = """/* dhara:link */
+INSERT INTO dhara_link (owner_id, upstream_id, kind, is_set, argument)
+SELECT * FROM unnest(%(owner)s::uuid[], %(upstream)s::uuid[], %(kind)s::text[], %(is_set)s::bool[],
+                     %(argument)s::uuid[])
+ON CONFLICT (upstream_id, owner_id) DO NOTHING
+"""
+
+
+def insert(execute: Execute, links: Sequence[NewLink]) -> None:
+    """Insert the links that do not exist yet."""
+    for chunk in chunks(links):
+        execute(_INSERT, dict(zip(NewLink._fields, map(array, zip(*chunk, strict=True)), strict=True)))
+
+
+class Marked(NamedTuple):
+    """What to look at after `mark`: sets and tasks whose parts have changed, and tasks whose wait may be over.
+
+    `has_more`: there were too many links for one statement.
+    """
+
+    wholes: set[UUID]
+    waiters: set[UUID]
+    has_more: bool
+
+
+#: - `node`: those of the tasks and sets that somebody waits for.
+#: - `judged`: their status, with their parts. A task that was deleted counts as canceled.
+#: - `marked`: their links. None becomes OPEN again after a revive: `release` checks what has failed anyway.
+#: - `told`: processes that wait for a result.
+#:
+#: A set that has a dead member keeps its status when its last member ends. Those who wait for it are returned as well.
+_MARK = f"""/* dhara:mark */
+WITH node AS MATERIALIZED (
+    SELECT given.id, {has_link("given.id", "PART", OPEN)} AS has_open,
+           CASE WHEN link.is_set THEN 'COMPLETED'
+                ELSE coalesce((SELECT state FROM dhara_task WHERE id = given.id), 'CANCELED') END AS state
+    FROM unnest(%(id)s::uuid[]) AS given(id)
+    CROSS JOIN LATERAL (SELECT is_set FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
+),
+judged AS MATERIALIZED (
+    SELECT id, has_open, CASE WHEN state = 'CANCELED' OR {has_link("node.id", "PART", CANCELED)} THEN {CANCELED}
+                              WHEN state = 'DEAD' OR {has_link("node.id", "PART", DEAD)} THEN {DEAD}
+                              WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} END AS status
+    FROM node
+),
+locked AS MATERIALIZED (
+    SELECT link.*, judged.status FROM judged CROSS JOIN LATERAL (
+        SELECT upstream_id, owner_id FROM dhara_link
+        WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN (judged.status, {COMPLETED})
+        FOR NO KEY UPDATE SKIP LOCKED) AS link
+    WHERE judged.status IS NOT NULL LIMIT %(limit)s
+),
+marked AS (
+    UPDATE dhara_link AS link SET status = locked.status
+    FROM locked WHERE link.upstream_id = locked.upstream_id AND link.owner_id = locked.owner_id
+    RETURNING link.owner_id, link.kind
+),
+told AS (
+    DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
+        SELECT upstream_id FROM dhara_link
+        WHERE owner_id = '{UUID(int=0)}'
+          AND upstream_id = ANY (ARRAY(SELECT id FROM node WHERE state IN ('COMPLETED', 'DEAD', 'CANCELED')))
+        FOR UPDATE SKIP LOCKED))
+    RETURNING pg_notify('{CHANNEL}', upstream_id::text)
+)
+SELECT owner_id, kind, count(*) FROM marked GROUP BY 1, 2
+UNION ALL
+SELECT DISTINCT link.*, 0 FROM judged CROSS JOIN LATERAL (
+    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = judged.id AND status + 0 = judged.status OFFSET 0) AS link
+WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.has_open
+"""
+
+
+def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True) -> Marked:
+    """Write on the links to these tasks or sets how they have ended, if they have.
+
+    Args:
+        just_ended: False returns only the owners of links that have changed.
+    """
+    rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended})
+    return Marked(
+        {owner for owner, kind, _ in rows if kind == "PART"},
+        {owner for owner, kind, _ in rows if kind == "AFTER"},
+        has_more=sum(count for _, _, count in rows) >= CHUNK,
+    )
+
+
+#: Must this finished task stay? A completed one would count as canceled while a link to it is not marked.
+#: And a task that may still run needs the results among its arguments, but it does not keep a failure that holds it up.
+IS_NEEDED = f"""EXISTS (
+    SELECT FROM dhara_link AS link
+    WHERE link.upstream_id = dhara_task.id AND (
+        (dhara_task.state = 'COMPLETED' AND link.status <> {COMPLETED})
+        OR (link.argument IS NOT NULL AND (
+            SELECT owner.state NOT IN ('COMPLETED', 'CANCELED')
+                   AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded')
+            FROM dhara_task AS owner WHERE owner.id = link.owner_id)))
+    OFFSET 0)"""
+#: A CTE for statements with the CTE `deleted`. Those tasks take their links with them, and leave their sets if they
+#: have succeeded.
+UNLINK = f""", unlinked AS (
+    DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM dhara_link
+        WHERE ({ANY_STATUS} AND owner_id = ANY (ARRAY(SELECT id FROM deleted)))
+           OR (upstream_id = ANY (ARRAY(SELECT id FROM deleted)) AND kind = 'PART' AND status + 0 = {COMPLETED})
+        FOR UPDATE SKIP LOCKED))
+)"""
+#: CTEs for the statement with the CTE `copied`. A copy takes the place of its original, and waits for the same tasks.
+#: Either end of a link, or both, may have been copied.
+RELINK = f""", redirected AS (
+    UPDATE dhara_link AS link SET upstream_id = copied.id, status = {OPEN}
+    FROM copied WHERE link.upstream_id = copied.parent_id AND link.kind <> 'WATCH'
+),
+inherited AS (
+    INSERT INTO dhara_link (owner_id, upstream_id, kind, is_set, argument, status)
+    SELECT copied.id, coalesce(upstream.id, link.upstream_id), link.kind, link.is_set, link.argument,
+           CASE WHEN upstream.id IS NULL THEN link.status ELSE {OPEN} END
+    FROM copied JOIN dhara_link AS link ON link.{ANY_STATUS} AND link.owner_id = copied.parent_id
+    LEFT JOIN copied AS upstream ON upstream.parent_id = link.upstream_id
+    WHERE link.kind = 'AFTER'
+)"""

@@ -1,0 +1,154 @@
+"""Tasks that start after others: the two most common forms, and a handle for a whole flow.
+
+Both forms are short for `using(after=...)`, which builds any graph.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django.db import transaction
+
+from django_dhara.compat import TaskResultDoesNotExist, task_backends
+from django_dhara.database import sql
+from django_dhara.dependencies.after import When
+from django_dhara.dependencies.links import ANY_STATUS, chunks
+from django_dhara.operate import operations
+from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.tasks import Call, backend_of
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+
+__all__ = ["Flow", "batch", "chain"]
+
+
+def chain(*steps: Call | Iterable[Call]) -> Any:
+    """Enqueue steps, each of which starts when the one before it has succeeded. All are enqueued, or none.
+
+    Args:
+        steps: calls from `task.bind(...)`. A list of calls is one step, whose tasks run side by side.
+
+    Returns:
+        The result of the last step; its results if it is a list.
+    """
+    stages = [operations.checked_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
+    first = next((call for stage in stages for call in stage), None)
+    if first is None:
+        return []
+    results = None
+    with backend_of(first.task).atomic():
+        for stage in stages:
+            results = operations.enqueue_many(stage, after=results)
+    return results[0] if results and isinstance(steps[-1], Call) else results
+
+
+def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> TaskResult:
+    """Enqueue calls, and a closing task that starts after all of them. All are enqueued, or none.
+
+    Args:
+        calls, then: from `task.bind(...)`. Without calls, the closing task starts at once.
+        when: as in `Task.using`.
+
+    Returns:
+        The result of the closing task.
+    """
+    [closing] = operations.checked_calls([then], "batch")
+    with backend_of(closing.task).atomic():
+        members = operations.enqueue_many(operations.checked_calls(calls, "batch"))
+        return operations.enqueue_many([closing], after=members, when=when)[0]
+
+
+#: The tasks that links connect with one of them, in either direction.
+_MEMBERS = f"""/* dhara:flow */
+WITH RECURSIVE node(id) AS (
+    SELECT %(id)s::uuid
+    UNION
+    SELECT next.* FROM node CROSS JOIN LATERAL (
+        SELECT owner_id FROM dhara_link WHERE upstream_id = node.id AND kind <> 'WATCH'
+        UNION ALL
+        SELECT upstream_id FROM dhara_link WHERE {ANY_STATUS} AND owner_id = node.id OFFSET 0) AS next
+)
+SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task WHERE id = node.id OFFSET 0) AS task {{}}
+"""
+_COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
+_STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
+_UNLINK = "/* dhara:unlink */ DELETE FROM dhara_link WHERE upstream_id = ANY (%(id)s::uuid[])"
+
+
+class Flow:
+    """All tasks that are connected by waiting for each other, directly or through others.
+
+    Each method reads the flow anew. It raises Django's TaskResultDoesNotExist if no task of it is left.
+
+    Args:
+        member: any of its tasks: the result of `enqueue`, or its id.
+    """
+
+    def __init__(self, member: TaskResult | str | UUID, *, backend: str = "default") -> None:
+        self.id = operations.id_of(member)
+        self.backend: str = getattr(member, "backend", backend)
+
+    def __repr__(self) -> str:
+        return f"<Flow of task {self.id}>"
+
+    def counts(self) -> dict[str, int]:
+        """The number of its tasks in each state, such as `{"COMPLETED": 7, "HELD": 1, "DEAD": 0, ...}`."""
+        backend: Any = task_backends[self.backend]
+        return dict.fromkeys(State.values, 0) | dict(backend.count_flow(self.id))
+
+    def cancel(self) -> int:
+        """Cancel all tasks that have not ended, also those that wait for an end or a failure. Returns their number."""
+        seen: set[UUID] = set()
+        count = 0
+        # Those that wait come first, so that none starts because of the others' end. A step may add parts meanwhile.
+        while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
+            seen.update(ids)
+            count += len(operations.change_each("cancel", ids, database=self._database))
+        return count
+
+    def revive(self) -> int:
+        """Retry its dead and canceled tasks. Those that had not started wait for the others again. Returns how many."""
+        with transaction.atomic(using=self._database):
+            ids = [id_ for id_, state in self._states() if state in REVIVABLE]
+            return len(operations.change_each("revive", ids, database=self._database))
+
+    def delete(self) -> int:
+        """Delete all its tasks. Returns their number.
+
+        Raises:
+            ValueError: some have not ended. Nothing was deleted.
+        """
+        with transaction.atomic(using=self._database):
+            states = dict(self._states())
+            left = sum(state not in FINAL for state in states.values()) or self._delete(list(states))
+            if left:
+                raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
+        return len(states)
+
+    def _delete(self, ids: list[UUID]) -> int:
+        """Returns how many are left, because somebody has revived them meanwhile."""
+        for chunk in chunks(ids):
+            sql.on(self._database)(_UNLINK, {"id": sql.array(chunk)})
+        return len(ids) - len(operations.change_each("delete", ids, database=self._database))
+
+    @property
+    def _database(self) -> str:
+        return operations.our_backend(self.backend).settings.database
+
+    def _states(self) -> Sequence[Any]:
+        return _read(self._database, _STATES, self.id)
+
+
+def count(database: str, member: UUID) -> dict[str, int]:
+    """The number of tasks in each state that occurs in a flow."""
+    return dict(_read(database, _COUNTS, member))
+
+
+def _read(database: str, statement: str, member: UUID) -> Sequence[Any]:
+    rows = sql.on(database)(statement, {"id": member})
+    if not rows:
+        raise TaskResultDoesNotExist(str(member))
+    return rows

@@ -1,0 +1,124 @@
+"""The order in which a worker serves the lines of one lane. It is only a plan: `take` checks everything again.
+
+Lines take turns, so a long one does not hold up a short one. A line whose key is full is set aside and keeps its turn.
+It returns when a task of this worker frees the key, when the key's time has come, or at the next look.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from heapq import heappop, heappush
+from math import inf
+from time import monotonic
+
+from django_dhara.database.sql import Execute
+from django_dhara.limiting.lines import Lane, keys_of
+from django_dhara.models import IN_LINE
+
+#: Lines that one statement finds, and about the most that are remembered. A later walk finds the others again.
+SLICE, MOST_LINES = 2500, 20_000
+
+_FIRST = f"""SELECT line, run_at FROM dhara_task
+    WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
+          AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
+#: It jumps along the index from the first task of a line to the first of the next, and reads none in between.
+_WALK = f"""/* dhara:lines */
+WITH RECURSIVE head AS (
+    ({_FIRST.format(">= %(start)s")})
+    UNION ALL
+    SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST.format("> head.line")}) AS next
+)
+SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT %(limit)s
+"""
+
+
+class Turns:
+    """The lines of a lane that may have a task to start. All times are those of the monotonic clock."""
+
+    def __init__(self, backend: str, lane: Lane) -> None:
+        self._backend, self.lane = backend, lane
+        #: When a task of this lane was taken last.
+        self.served_at = 0.0
+        self._next: deque[str] = deque()
+        #: Lines by the key that holds them up, and a heap of the times at which such keys open.
+        self._aside: dict[str, list[str]] = {}
+        self._openings: list[tuple[float, str]] = []
+        self._known: set[str] = set()
+        #: The line at which the walk continues; None: it has reached the end.
+        self._start: str | None = ""
+        #: Should another walk follow? A line may have appeared behind this one.
+        self._walks_again = False
+        #: A key that all lines have is full, or the function is paused.
+        self._closed_by, self._closed_until = "", 0.0
+
+    @property
+    def due_at(self) -> float:
+        """When there is something to try."""
+        if self._next or self._start is not None:
+            return self._closed_until
+        return max(self._closed_until, self._openings[0][0]) if self._openings else inf
+
+    def look_again(self) -> None:
+        """Assume that anything has changed."""
+        self._closed_until, self._walks_again, self._start = 0.0, bool(self._start), self._start or ""
+        for key in reversed(list(self._aside)):
+            self.free(key)
+        self._openings.clear()
+
+    def free(self, key: str) -> None:
+        """The key may have room again."""
+        self._next.extendleft(reversed(self._aside.pop(key, ())))
+        if key == self._closed_by:
+            self._closed_until = 0.0
+
+    def walk(self, execute: Execute) -> float:
+        """Find more lines, if a walk is under way. Returns the seconds until the first that is not due yet."""
+        if self._start is None or len(self._next) >= MOST_LINES:
+            return inf
+        found = execute(_WALK, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE})
+        if len(found) == SLICE:
+            self._start = found[-1][1]
+        else:
+            self._start, self._walks_again = "" if self._walks_again else None, False
+        new = [line for due_in, line in sorted(found) if due_in <= 0 and line not in self._known]
+        self._known.update(new)
+        self._next.extend(new)
+        return min((due_in for due_in, _ in found if due_in > 0), default=inf)
+
+    def pop(self, count: int) -> list[str]:
+        """Remove the next lines. Those that are not given back are forgotten until the next walk."""
+        while self._openings and self._openings[0][0] <= monotonic():
+            self.free(heappop(self._openings)[1])
+        lines: list[str] = []
+        while self._next and len(lines) < count:
+            line = self._next.popleft()
+            self._known.remove(line)
+            if full := next((key for key in keys_of(line) if key in self._aside), None):
+                self.set_aside(line, full, inf)
+            else:
+                lines.append(line)
+        return lines
+
+    def give_back(self, waiting: list[str], served: list[str]) -> None:
+        """Lines that are still waiting keep their turn. Those that were served come last."""
+        served = served[: max(MOST_LINES - 1 - len(self._next) - len(waiting), 0)]
+        self._known.update(waiting, served)
+        self._next.extendleft(reversed(waiting))
+        self._next.extend(served)
+
+    def set_aside(self, line: str, key: str, seconds: float) -> None:
+        """The line waits for this key, which opens in `seconds`."""
+        if len(self._known) - len(self._next) < MOST_LINES:
+            if key not in self._aside and seconds < inf:
+                heappush(self._openings, (monotonic() + seconds, key))
+            self._aside.setdefault(key, []).append(line)
+            self._known.add(line)
+
+    def close(self, key: str, seconds: float) -> None:
+        """All lines wait for this key, which opens in `seconds`."""
+        self._closed_by, self._closed_until = key, monotonic() + seconds
+
+    def skip_ahead(self) -> None:
+        """Another worker serves the same lines right now: continue somewhere else."""
+        self._next.rotate(random.randint(0, len(self._next)))

@@ -1,0 +1,274 @@
+"""How many tasks run at once, and how often they start, over all workers.
+
+    @task(limits=[Limit(20), Limit(1, per="customer_id"), Rate(100, seconds=60, per="account_id")])
+    def sync(customer_id, account_id): ...
+
+The functions of this module change a limit while workers run. They take effect with the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from copy import copy
+from datetime import datetime, timedelta
+from inspect import Parameter, signature
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import sync_to_async
+
+from django_dhara import registry
+from django_dhara.compat import DjangoTask
+from django_dhara.database import sql
+from django_dhara.encoding.payload import check_text
+from django_dhara.limiting import rules
+from django_dhara.limiting.lines import MAX_LINE_BYTES, MAX_VALUE_BYTES, key_of, value_of
+
+if TYPE_CHECKING:
+    from django_dhara.limiting.overrides import Subject
+
+__all__ = ["Limit", "Rate", "pause", "reset", "resume", "set"]
+
+MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
+
+Per = str | Callable[..., Any] | None
+
+
+class AnyLimit:
+    """What `Limit` and `Rate` have in common."""
+
+    seconds: float | None = None
+    burst: int | None = None
+    fifo = False
+
+    def __init__(self, number: int | None, per: Per, name: str) -> None:
+        given: object = per
+        if not (given is None or isinstance(given, str) or callable(given)):
+            raise ValueError(f"per must be the name of an argument, or a callable that returns the key, not {per!r}.")
+        self.number, self.per = number, per
+        self.name = check_text(name, "name", max_length=MAX_NAME_LENGTH) if name else ""
+
+    def __repr__(self) -> str:
+        options = [f"{name}={value!r}" for name, value in vars(self).items() if value and name != "number"]
+        return f"{type(self).__name__}({', '.join([repr(self.number), *options])})"
+
+    @property
+    def per_name(self) -> str:
+        """The name of the argument or of the callable; empty without `per`."""
+        name = getattr(self.per, "__name__", "key") if callable(self.per) else self.per or ""
+        return "key" if name == "<lambda>" else name
+
+    def throttle(self, seconds: float | timedelta, key: object = None, *, backend: str = "default") -> None:
+        """Hold a named limit back for `seconds`, in all workers. It takes effect at once, also in a transaction.
+
+        Args:
+            key: the value of `per`, if the limit has it.
+        """
+        from django_dhara.limiting import tokens
+
+        tokens.throttle(backend, [self._key(key)], seconds)
+
+    def _key(self, value: object) -> str:
+        if not self.name:
+            raise ValueError(f"{self!r} needs a name to be used outside of @task: add name=...")
+        if (value is None) != (self.per is None):
+            raise ValueError(f"{self!r} needs a key." if self.per else f"{self!r} has no per=..., so it takes no key.")
+        return key_of(self.name, "" if value is None else value_of(value))
+
+
+class Limit(AnyLimit):
+    """At most `number` tasks run at once, over all workers.
+
+    Args:
+        number: without it, the keys of `per` only take turns.
+        per: the number holds for each value of this argument. A callable gets the arguments and returns the value.
+        name: functions whose limits have the same name share the slots. By default it is made of the function's path.
+        fifo: tasks start in the order of their enqueue. None passes one that waits for its retry or its time.
+
+    Raises:
+        ValueError: a value is not valid.
+    """
+
+    def __init__(self, number: int | None = None, *, per: Per = None, name: str = "", fifo: bool = False) -> None:
+        needs_number = number is not None or per is None or fifo
+        super().__init__(check_number(number) if needs_number else None, per, name)
+        self.fifo = bool(fifo)
+
+
+class Rate(AnyLimit):
+    """`number` tasks start in `seconds`, evenly spaced, over all workers.
+
+    Args:
+        seconds: a number or a timedelta.
+        burst: how many may start at once after a quiet time. By default one, or those of 50 ms if that is more.
+        per, name: as for `Limit`.
+
+    Raises:
+        ValueError: a value is not valid.
+    """
+
+    def __init__(
+        self, number: int, seconds: float | timedelta = 1, *, burst: int | None = None, per: Per = None, name: str = ""
+    ) -> None:
+        super().__init__(check_number(number), per, name)
+        length: object = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+        if not isinstance(length, (int, float)) or not 0.001 <= length <= MAX_SECONDS:
+            raise ValueError(f"seconds must be a number or a timedelta from 1 ms to a year, not {seconds!r}.")
+        self.seconds, self.burst = float(length), None if burst is None else check_number(burst, "burst")
+
+    def take(self, key: object = None, *, timeout: float | None = None, backend: str = "default") -> None:
+        """Wait for a token of a named rate, in a function that makes many calls.
+
+        Args:
+            key: the value of `per`, if the rate has it.
+
+        Raises:
+            TimeoutError: there will be no token within `timeout` seconds.
+        """
+        for seconds in self._waits(key, timeout, backend):
+            time.sleep(seconds)
+
+    async def atake(self, key: object = None, *, timeout: float | None = None, backend: str = "default") -> None:  # noqa: ASYNC109
+        """See `take()`."""
+        waits = self._waits(key, timeout, backend)
+        while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
+            await asyncio.sleep(seconds)
+
+    def _waits(self, key: object, timeout: float | None, backend: str) -> Iterator[float]:
+        from django_dhara.limiting import tokens
+
+        return tokens.waits(backend, self, self._key(key), timeout)
+
+
+def check_number(number: object, label: str = "the number of a limit") -> int:
+    if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
+        hint = " To let nothing start, use limits.pause()." if number == 0 else ""
+        raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
+    return number
+
+
+class TaskLimits(tuple[AnyLimit, ...]):
+    """The checked limits of a task. Each has a name, and one with `fifo` is the first."""
+
+    __slots__ = ()
+
+
+def of_task(task: DjangoTask, given: Any) -> TaskLimits:
+    """Check the value of `@task(limits=...)`.
+
+    Raises:
+        ValueError: it does not fit the function.
+    """
+    limits = [_named(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
+    names = [limit.name for limit in limits]
+    if twice := next((name for name in names if names.count(name) > 1), None):
+        raise ValueError(f"two limits are called {twice!r}: give one of them another name=...")
+    if sum(limit.fifo for limit in limits) > 1:
+        raise ValueError("only one limit of a task can have fifo=True.")
+    if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
+        raise ValueError(f"its {len(limits)} limits are too long together: use fewer, or shorter names.")
+    return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
+
+
+def _named(task: DjangoTask, given: object) -> AnyLimit:
+    if not isinstance(given, AnyLimit):
+        raise ValueError(f"limits must be made by Limit(...) or Rate(...), not {given!r}.")
+    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
+    names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    if isinstance(given.per, str) and given.per not in names:
+        raise ValueError(f"per={given.per!r} is not one of its arguments ({', '.join(names)}).")
+    limit = copy(given)
+    time_, per = f"@{limit.seconds:.10g}s" if limit.seconds else "", f":{limit.per_name}" if limit.per else ""
+    limit.name = limit.name or f"{task.module_path}{time_}{per}"
+    return limit
+
+
+def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
+    """Give a limit or a rate another number, in place of the one in the code. Tasks that run continue.
+
+    Args:
+        limit: a named limit, or its name.
+        key: only for this value of `per`, such as one customer. It wins over a number for the whole limit.
+
+    Returns:
+        False if that number was set already.
+
+    Raises:
+        ValueError: there is no such limit, or the number is not valid.
+    """
+    from django_dhara.limiting import overrides
+
+    return overrides.set_number(_of_limit(limit, key, backend), check_number(number))
+
+
+def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
+    """Take back what `set()` did with the same `limit` and `key`. Returns False if no number was set."""
+    from django_dhara.limiting import overrides
+
+    return overrides.reset(_of_limit(limit, key, backend))
+
+
+def pause(
+    what: DjangoTask | AnyLimit | str,
+    *,
+    key: object = None,
+    reason: str = "",
+    until: datetime | timedelta | None = None,
+    backend: str = "default",
+) -> bool:
+    """Let no more tasks of a function, a limit or a key start. Tasks that run continue.
+
+    Args:
+        what: a task, which needs no limits for this; a named limit; or the name of a limit.
+        key: only this value of the limit's `per`.
+        reason: shown with each task that waits because of it.
+        until: when the pause ends by itself.
+
+    Returns:
+        False if it was paused already. It then gets the new reason and end.
+
+    Raises:
+        ValueError: there is no such limit, or a value is not valid.
+    """
+    from django_dhara.limiting import overrides
+
+    return overrides.pause(_subject(what, key, backend), reason, until)
+
+
+def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
+    """End what `pause()` began with the same `what` and `key`. Returns False if it was not paused."""
+    from django_dhara.limiting import overrides
+
+    return overrides.resume(_subject(what, key, backend))
+
+
+def _subject(what: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subject:
+    from django_dhara.limiting.overrides import Subject
+    from django_dhara.operate.operations import our_backend
+
+    if not isinstance(what, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+        return _of_limit(what, key, alias)
+    if key is not None:
+        raise ValueError(f"{what.module_path} is a function, which has no keys: pass the limit or its name.")
+    alias = what.backend if alias == "default" else alias
+    return Subject(our_backend(alias).settings.database, alias, what.module_path, is_function=True)
+
+
+def _of_limit(limit: object, key: object, alias: str) -> Subject:
+    from django_dhara.limiting.overrides import Subject
+    from django_dhara.operate.operations import our_backend
+
+    database = our_backend(alias).settings.database
+    if isinstance(limit, AnyLimit) and limit.name:
+        name, rule = limit.name, rules.rule_of(limit)
+    else:
+        registry.discover()
+        known = rules.in_code(alias) | rules.declared(sql.on(database), alias)
+        if not isinstance(limit, str) or limit not in known:
+            shown = getattr(limit, "module_path", limit)
+            raise ValueError(f"{shown!r} is not the name of a limit. There are: {', '.join(sorted(known)) or 'none'}.")
+        name, rule = limit, known[limit].rule
+    if key is not None and not rule.per:
+        raise ValueError(f"The limit {name!r} has no per=..., so it has no key {key!r}.")
+    return Subject(database, alias, name, "" if key is None else value_of(key))

@@ -1,0 +1,138 @@
+from datetime import datetime, timezone
+
+from django.db import migrations, models
+from django.db.models.functions import Now
+
+from django_dhara.migrations._operations import KeepHeldTasks, PostgresSQL, RunDeferredSQL
+
+READABLE = datetime(2, 1, 1, tzinfo=timezone.utc), datetime(9999, 1, 1, tzinfo=timezone.utc)
+
+
+class Migration(migrations.Migration):
+
+    # It comes last: when these tables exist, the columns and indexes of held tasks do, too.
+    dependencies = [
+        ('dhara', '0010_held_indexes'),
+    ]
+
+    operations = [
+        migrations.CreateModel(
+            name='Limit',
+            fields=[
+                ('id', models.BigAutoField(primary_key=True, serialize=False)),
+                ('backend', models.CharField()),
+                ('name', models.CharField()),
+                ('rule', models.JSONField(help_text='Its number and options.')),
+                ('functions', models.JSONField(default=list, help_text='The paths of the functions that have it.')),
+                ('workers', models.JSONField(default=list, help_text='The ids of the workers whose code has this rule.')),
+                ('since', models.DateTimeField(db_default=Now(), help_text='Since when there are such workers, without a break.')),
+                ('kept_until', models.DateTimeField()),
+            ],
+            options={
+                'db_table': 'dhara_limit',
+                'permissions': (('pause_limit', 'Can pause and resume functions, limits and keys'),),
+            },
+        ),
+        migrations.CreateModel(
+            name='LimitKey',
+            fields=[
+                ('pk', models.CompositePrimaryKey('key', 'backend', blank=True, editable=False, primary_key=True, serialize=False)),
+                ('key', models.CharField(help_text='See `limiting/lines.py`.')),
+                ('backend', models.CharField()),
+                ('stamp', models.UUIDField(help_text='New after each change; see `lifecycle/take.py`.')),
+                ('tokens', models.FloatField(help_text='Of a rate, at `counted_at`. Empty: as many as it can have.', null=True)),
+                ('counted_at', models.DateTimeField(db_default=Now())),
+                ('throttled_until', models.DateTimeField(null=True)),
+                ('kept_until', models.DateTimeField()),
+            ],
+            options={
+                'db_table': 'dhara_limit_key',
+                'default_permissions': (),
+            },
+        ),
+        migrations.CreateModel(
+            name='Link',
+            fields=[
+                ('pk', models.CompositePrimaryKey('upstream_id', 'owner_id', blank=True, editable=False, primary_key=True, serialize=False)),
+                ('upstream_id', models.UUIDField()),
+                ('owner_id', models.UUIDField()),
+                ('kind', models.CharField(choices=[('AFTER', 'The owner starts after the upstream'), ('PART', 'Who waits for the owner also waits for the upstream'), ('WATCH', 'A process waits for the result of the upstream')])),
+                ('is_set', models.BooleanField(db_default=False, help_text='Is the upstream a set?')),
+                ('argument', models.UUIDField(help_text="The id by which the owner's arguments name the upstream.", null=True)),
+                ('status', models.SmallIntegerField(choices=[(0, 'Open'), (1, 'Dead'), (2, 'Canceled'), (3, 'Completed')], db_default=0)),
+            ],
+            options={
+                'db_table': 'dhara_link',
+                'default_permissions': (),
+            },
+        ),
+        migrations.CreateModel(
+            name='Override',
+            fields=[
+                ('id', models.BigAutoField(primary_key=True, serialize=False)),
+                ('backend', models.CharField()),
+                ('is_function', models.BooleanField(db_default=False)),
+                ('name', models.CharField(help_text='The name of the limit, or the path of the function.')),
+                ('value', models.CharField(db_default='', help_text='The value of one key; empty: the whole limit.')),
+                ('number', models.IntegerField(help_text='In place of the number in the code.', null=True)),
+                ('paused_at', models.DateTimeField(null=True)),
+                ('paused_until', models.DateTimeField(help_text='Empty: until somebody resumes it.', null=True)),
+                ('reason', models.CharField(db_default='', help_text='Why it is paused.')),
+            ],
+            options={
+                'db_table': 'dhara_override',
+                'default_permissions': (),
+            },
+        ),
+        migrations.CreateModel(
+            name='Sweep',
+            fields=[
+                ('id', models.SmallIntegerField(primary_key=True, serialize=False)),
+                ('place', models.JSONField(help_text='Empty: at the beginning.', null=True)),
+                ('due_at', models.DateTimeField()),
+            ],
+            options={
+                'db_table': 'dhara_sweep',
+                'default_permissions': (),
+            },
+        ),
+        migrations.AddConstraint(
+            model_name='limit',
+            constraint=models.UniqueConstraint(fields=('backend', 'name', 'rule'), name='dhara_limit_rule'),
+        ),
+        migrations.AddConstraint(
+            model_name='limit',
+            constraint=models.CheckConstraint(condition=models.Q(('kept_until__range', READABLE), ('since__range', READABLE)), name='dhara_limit_times'),
+        ),
+        migrations.AddConstraint(
+            model_name='limitkey',
+            constraint=models.CheckConstraint(condition=models.Q(('counted_at__range', READABLE), ('kept_until__range', READABLE), ('throttled_until__range', READABLE)), name='dhara_limit_key_times'),
+        ),
+        migrations.AddIndex(
+            model_name='link',
+            index=models.Index(fields=['status', 'owner_id', 'upstream_id'], name='dhara_link_owner'),
+        ),
+        migrations.AddConstraint(
+            model_name='override',
+            constraint=models.UniqueConstraint(fields=('backend', 'is_function', 'name', 'value'), name='dhara_override_key'),
+        ),
+        migrations.AddConstraint(
+            model_name='override',
+            constraint=models.CheckConstraint(condition=models.Q(('number__range', (1, 1000000000))), name='dhara_override_number'),
+        ),
+        migrations.AddConstraint(
+            model_name='override',
+            constraint=models.CheckConstraint(condition=models.Q(('paused_at__range', READABLE), ('paused_until__range', READABLE)), name='dhara_override_times'),
+        ),
+        migrations.AddConstraint(
+            model_name='sweep',
+            constraint=models.CheckConstraint(condition=models.Q(('due_at__range', READABLE)), name='dhara_sweep_times'),
+        ),
+        PostgresSQL("ALTER TABLE dhara_limit_key SET (fillfactor = 50)", model_name='limitkey'),
+        PostgresSQL(
+            "ALTER TABLE dhara_link SET (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000)",
+            model_name='link',
+        ),
+        RunDeferredSQL(),
+        KeepHeldTasks(),
+    ]

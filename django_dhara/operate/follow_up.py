@@ -1,0 +1,56 @@
+"""What follows when a change of tasks has committed: workers are woken, signals are sent, flows go on."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from uuid import UUID
+
+from django.dispatch import Signal
+
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import task_backends
+from django_dhara.database import notify, sql
+from django_dhara.dependencies.advance import Advance
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.release import Decided
+from django_dhara.models import Task
+from django_dhara.results import read_results
+from django_dhara.signals import announce, is_heard, task_canceled
+from django_dhara.states import NOT_NEEDED
+
+#: A caller spends at most so long on the tasks that wait. The sweep does the rest.
+FOLLOW_SECONDS = 2.0
+
+
+def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()) -> None:
+    """Release or cancel what waits; the arguments are those of `Advance`."""
+    advance = Advance(ended, waiters)
+    if advance and can_hold(sql.on(database)):
+        decided = advance.run(sql.on(database), FOLLOW_SECONDS)
+        for alias, queue in {(task.backend, task.queue) for task in decided if not task.reason}:
+            wake(database, alias, queue)
+        announce_decided(database, decided)
+
+
+def wake(database: str, alias: str, queue: str) -> None:
+    """Wake the workers of a queue, if this project has the backend `alias`."""
+    backend = next((each for each in task_backends.all() if each.alias == alias), None)
+    if isinstance(backend, DharaBackend) and backend.settings.notify:
+        notify.send(database, alias, [queue])
+
+
+def announce_decided(database: str, decided: Iterable[Decided]) -> None:
+    """Send `task_canceled` for the canceled ones, except for those that waited for a failure that did not come."""
+    announce_canceled(database, [task.id for task in decided if task.reason not in (None, NOT_NEEDED)])
+
+
+def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
+    """Send `task_canceled` for tasks that were waiting, which no worker will settle."""
+    if ids and is_heard(task_canceled, logging.INFO):
+        announce_all(task_canceled, database, ids)
+
+
+def announce_all(signal: Signal, database: str, ids: Sequence[UUID]) -> None:
+    for _, result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
+        announce(signal, DharaBackend, task_result=result)

@@ -1,0 +1,117 @@
+"""The checks of a task's options. A mistake is reported where the option is given, not when the task runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Never
+
+from django.conf import settings
+
+from django_dhara.compat import InvalidTask
+from django_dhara.dependencies.after import WHEN
+from django_dhara.encoding.payload import check_text
+from django_dhara.unique import Unique
+
+if TYPE_CHECKING:
+    from django_dhara.tasks import Task
+
+#: A key is part of an index entry, which PostgreSQL limits to about 2,700 bytes.
+MAX_KEY_LENGTH = 255
+#: A later date is probably a mistake, and code that reads dates near the year 9999 fails.
+MAX_DELAY = timedelta(days=36_500)
+
+
+class Delay(timedelta):
+    """The type of `Task.delay`. In Celery `delay` is a method, so a call of it raises an error that names `enqueue`."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Never:
+        raise TypeError(
+            "delay is the time until the run and cannot be called. Use enqueue(...) with the same arguments, and "
+            "using(run_after=timedelta(seconds=10)).enqueue(...) to run it later."
+        )
+
+
+class NoDelay(Delay):
+    """The delay of a task whose `run_after` is not a timedelta."""
+
+
+def check_options(task: Task) -> None:
+    """Raises InvalidTask (Django's), which names the value."""
+    _check_priority(task.priority)
+    if task.max_attempts is not None and (not _whole(task.max_attempts) or not 1 <= task.max_attempts <= 10_000):
+        raise InvalidTask(f"max_attempts must be a whole number between 1 and 10000, not {task.max_attempts!r}.")
+    if task.timeout is not None and not _seconds(task.timeout):
+        raise InvalidTask(f"timeout must be a positive number of seconds, not {task.timeout!r}.")
+    if task.backoff is not None and not callable(task.backoff):
+        raise InvalidTask(f"backoff must be callable as backoff(exception, task_result), not {task.backoff!r}.")
+    if task.atomic and iscoroutinefunction(task.func):
+        raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
+    if task.metadata is not None and not isinstance(task.metadata, Mapping):
+        raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
+    if task.idempotency_key is not None:
+        _check_key(task.idempotency_key)
+    if task.unique is not None:
+        _check_unique(task)
+    _check_time(task)
+    _check_waiting(task)
+
+
+def _check_waiting(task: Task) -> None:
+    if task.when is not None and task.when not in WHEN:
+        raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
+    if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
+        raise InvalidTask(f"after needs a backend of django_dhara, and TASKS[{task.backend!r}] is none.")
+    given: object = task.expires
+    is_time = isinstance(given, datetime) and 1900 <= given.year <= datetime.now(UTC).year + 100
+    if not (given is None or is_time or (isinstance(given, timedelta) and timedelta(0) < given <= MAX_DELAY)):
+        raise InvalidTask(f"expires must be a positive timedelta or a datetime within a hundred years, not {given!r}.")
+    if isinstance(given, datetime) and settings.USE_TZ and given.utcoffset() is None:
+        raise InvalidTask(f"expires must be an aware datetime, not {given!r}.")
+    if isinstance(given, timedelta) and task.delay and given <= task.delay:
+        raise InvalidTask(f"expires ({given}) counts from the enqueue: make it longer than run_after ({task.delay}).")
+
+
+def _check_priority(priority: object) -> None:
+    """Refuse what Django's check cannot compare. Django checks the range."""
+    if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
+        raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
+
+
+def _check_unique(task: Task) -> None:
+    if not isinstance(task.unique, Unique):
+        raise InvalidTask(f"unique must be made by Unique(...), not {task.unique!r}.")
+    if task.idempotency_key is not None:
+        raise InvalidTask("use idempotency_key or unique, not both: the key holds even when the task has ended.")
+    try:
+        task.unique.check(task.func)
+    except ValueError as error:
+        raise InvalidTask(str(error)) from None
+
+
+def _check_key(key: str) -> None:
+    try:
+        check_text(key, "idempotency_key", max_length=MAX_KEY_LENGTH)
+    except ValueError as error:
+        raise InvalidTask(str(error)) from None
+
+
+def _check_time(task: Task) -> None:
+    if task.delay is not None and not timedelta(0) <= task.delay <= MAX_DELAY:
+        raise InvalidTask(f"run_after must be between 0 and {MAX_DELAY.days} days from now, not {task.delay!r}.")
+    if task.run_after is not None and not isinstance(task.run_after, datetime):
+        raise InvalidTask(f"run_after must be a datetime or a timedelta, not {task.run_after!r}.")
+    if task.run_after is not None and not 1900 <= task.run_after.year <= datetime.now(UTC).year + 100:
+        raise InvalidTask(f"run_after must be within the next hundred years, not {task.run_after!r}.")
+    if not isinstance(task.delay, NoDelay | None) and not task.get_backend().supports_defer:
+        raise InvalidTask("Backend does not support run_after.")
+
+
+def _whole(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)
+
+
+def _seconds(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value) and value > 0

@@ -1,0 +1,204 @@
+"""When a worker claims, and how it shares its room between pending tasks and those that wait under limits.
+
+Another claim follows at once while claims find tasks; polling is for an empty queue. The higher priority comes first,
+whichever kind has it. With equal priorities the two kinds take turns.
+"""
+
+from __future__ import annotations
+
+import random
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+import psycopg
+
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.session import BUSY_SECONDS, Session
+from django_dhara.database.sql import NOT_MIGRATED, Execute
+from django_dhara.lifecycle import Claim, Wanted
+from django_dhara.lifecycle.held import ClaimNotes, can_hold
+from django_dhara.limiting.taker import SEARCH_SECONDS, Taker
+from django_dhara.models import MIN_PRIORITY
+from django_dhara.telemetry import counters
+from django_dhara.worker.claim_scope import ClaimScope
+from django_dhara.worker.claiming import Claiming
+
+if TYPE_CHECKING:
+    from django_dhara.worker.commands import Commands
+    from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.listening import ListeningSession
+
+#: Pause after a claim that the database refused.
+BROKEN_SECONDS = 1.0
+#: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
+COMMAND_SECONDS = 0.8
+
+
+class Intake:
+    """The claims of one worker. All times are those of the monotonic clock."""
+
+    def __init__(
+        self,
+        worker: UUID,
+        wanted: Wanted,
+        options: Options,
+        runs: HeldRuns,
+        listening: ListeningSession,
+        commands: Commands,
+    ) -> None:
+        self.wanted, self._options = wanted, options
+        self._runs, self._listening, self._commands = runs, listening, commands
+        self.scope, self.taker = ClaimScope(), Taker(wanted, options.poll_seconds)
+        self._claiming = Claiming(worker, wanted, options)
+        #: How many more tasks the worker may claim; None: any number.
+        self.tasks_left: int | None = None
+        self.is_draining = False
+        #: How many more claims follow a wake-up.
+        self.rechecks_left = 0
+        #: None while the tables cannot hold tasks.
+        self.notes: ClaimNotes | None = None
+        #: Tasks that have ended here, for the releaser. A claim that finds no links empties the list.
+        self.ended: list[UUID] = []
+        self._claim_at = self._paused_until = self._check_tables_at = 0.0
+        #: Which kind had tasks last, and whether the last search of the lines was in vain.
+        self._was_pending = self._was_in_vain = False
+
+    @property
+    def due_at(self) -> float:
+        """When to call `claim` next."""
+        return 0.0 if self._may_claim_more() else min(self._claim_at, self._take_at())
+
+    def wake(self) -> None:
+        """There may be new tasks."""
+        self._claim_at, self.scope.found_none_of = 0.0, frozenset()
+        self.taker.wake()
+
+    def expect_lines(self) -> None:
+        """A task waits under a limit or a pause."""
+        self.taker.has_lines = True
+        self.taker.wake()
+
+    def rest(self, seconds: float) -> None:
+        """Claim next in so many seconds."""
+        self._claim_at = self._paused_until = monotonic() + seconds
+
+    def forget(self) -> None:
+        """It may be another server now."""
+        self.scope.forget()
+        self._paused_until = 0.0
+        self.wake()
+
+    def check_tables(self, execute: Execute) -> None:
+        """Find out whether the tables can hold tasks, again and again until they can."""
+        if self.notes is None and monotonic() >= self._check_tables_at:
+            self._check_tables_at = monotonic() + self._options.poll_seconds
+            self.notes = ClaimNotes() if can_hold(execute) else None
+
+    def claim(self, session: Session) -> None:
+        """Claim as many tasks as fit, if that is due."""
+        self._listen(session)
+        try:
+            priority = self._look_at_lines(session.execute)
+            if self._may_claim_more() or monotonic() >= self._claim_at:
+                self._claim_pending(session.execute, priority)
+            if priority is not None:
+                self._take_held(session.execute)
+        except (psycopg.Error, UnicodeError) as error:
+            if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
+                self.notes = None
+            self.rest(BROKEN_SECONDS)
+            raise
+        except Exception:
+            self.rest(BUSY_SECONDS)
+            raise
+
+    def _listen(self, session: Session) -> None:
+        if self._listening.open(session):
+            self.wake()  # notifications sent before LISTEN are lost
+        if any(self.wanted.takes(queue) for queue in self._listening.heard()):
+            self.wake()
+            self.rechecks_left = len(notify.LOOK_AGAIN_SECONDS) + 1
+        if self.rechecks_left and monotonic() >= self._claim_at:
+            self.taker.wake()
+
+    @property
+    def _most(self) -> int | None:
+        return 0 if self.is_draining else self.tasks_left
+
+    def _start(self, claims: list[Claim], sent_at: float) -> None:
+        if self.tasks_left is not None:
+            self.tasks_left -= len(claims)
+        self._runs.take(claims, sent_at + self._options.lease_seconds)
+
+    # ---------------------------------------------------------------------------------------------------- pending tasks
+
+    def _may_claim_more(self) -> bool:
+        if monotonic() < self._paused_until:
+            return False
+        demand = self._runs.demand(self._most)
+        return demand.limit > 0 and self.scope.may_bring(demand)
+
+    def _claim_pending(self, execute: Execute, held_priority: int | None) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if rests := self.scope.rests(demand):
+            demand = demand._replace(limit=0)
+        if self.notes:
+            self.notes.lowest_priority = self._lowest_priority(held_priority)
+        claimed = self._claiming.claim(execute, demand, self.scope.look(), self.notes)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        if demand.limit:
+            counters.CLAIM_TASKS.observe(len(claimed.claims))
+            self.scope.learn(demand, claimed, has_left_some=bool(self.notes and self.notes.has_lower))
+        if not (self.notes and self.notes.has_links):
+            self.ended.clear()
+        self._start(claimed.claims, sent_at)
+        self._was_pending |= bool(claimed.claims)
+        self._paused_until, self._was_in_vain = 0.0, False
+        again_at = self.scope.rests_until if rests else self.scope.look_again_at
+        self._claim_at = min(self._next_poll(claimed.due_in), again_at)
+        self._commands.obey(execute, claimed.orders)
+
+    def _lowest_priority(self, held_priority: int | None) -> int:
+        """Pending tasks below it give way to held ones, but not to a long search among lines that are all full."""
+        if held_priority is None or self._was_in_vain:
+            return MIN_PRIORITY
+        return held_priority + 1 if self._was_pending else held_priority
+
+    def _next_poll(self, due_in: float | None) -> float:
+        """When to claim next: soon after a wake-up, when the next task is due, or after the poll interval."""
+        pause = self._options.poll_seconds * random.uniform(0.9, 1.1)
+        if self._runs.is_busy and not self._listening.hears:
+            pause = min(pause, COMMAND_SECONDS)
+        if due_in is not None:
+            pause = min(pause, due_in + 0.001)
+        self.rechecks_left = max(self.rechecks_left - 1, 0)
+        if self.rechecks_left:
+            pause = min(pause, notify.LOOK_AGAIN_SECONDS[-self.rechecks_left])
+        return monotonic() + pause
+
+    # ------------------------------------------------------------------------------------------------------- held tasks
+
+    def _take_at(self) -> float:
+        if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._most)).limit):
+            return inf
+        return max(self._paused_until, min(self.taker.look_at, self.taker.due_at(demand.left_out)))
+
+    def _look_at_lines(self, execute: Execute) -> int | None:
+        """Return the highest priority at which a held task may be able to start."""
+        if monotonic() < self._take_at():
+            return None
+        if monotonic() >= self.taker.look_at:
+            self.taker.look(execute)
+        lane = self.taker.next_lane(self._runs.demand(self._most).left_out)
+        return None if lane is None else lane.priority
+
+    def _take_held(self, execute: Execute) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if demand.limit:
+            claims = self._claiming.take(execute, self.taker, demand)
+            self._start(claims, sent_at)
+            self._was_pending &= not claims
+            self._was_in_vain = not claims and monotonic() - sent_at > SEARCH_SECONDS
