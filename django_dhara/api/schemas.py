@@ -258,6 +258,8 @@ class Queue(BaseModel):
     retrying: int = Field(description="Scheduled tasks that have failed before.")
     running: int
     suspects: int = Field(description="PENDING tasks that were running when a worker died. No other count has them.")
+    awaiting: int = Field(description="HELD tasks that wait for other tasks.")
+    in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
     at_least: bool = Field(description="True: the counts stopped at a limit, and there may be more.")
     oldest_ready_at: Told | None = Field(description="Since when its oldest ready task has been due.")
 

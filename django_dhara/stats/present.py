@@ -11,7 +11,8 @@ from django.db.models import Count, Q
 from django.db.models.functions import Now
 
 from django_dhara.database import sql
-from django_dhara.models import WAITING, Task, TaskQuerySet
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.operate import fleet
 from django_dhara.states import State
 from django_dhara.stats.past import LIMIT_SECONDS
@@ -26,6 +27,8 @@ KNOWN_LANES = 10_000
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The most dead tasks that are read, for all backends together.
 DEATHS = 50_000
+#: The same for tasks that wait for others, whose index has neither backend nor queue. The oldest are read.
+AWAITERS = 20_000
 
 
 class Standing(NamedTuple):
@@ -36,6 +39,9 @@ class Standing(NamedTuple):
     running: int
     suspects: int
     dead: int
+    #: HELD tasks that wait for other tasks, and those that wait under a limit or for a paused function.
+    awaiting: int = 0
+    in_line: int = 0
 
 
 def standing(alias: str, backend: str | None) -> Standing:
@@ -51,12 +57,15 @@ def standing(alias: str, backend: str | None) -> Standing:
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS):
+        has_held = can_hold(sql.on(alias))
         return Standing(
             ready=_capped(tasks.ready().trusted()),
             scheduled=_capped(tasks.scheduled().trusted()),
             running=_capped(tasks.running()),
             suspects=_capped(tasks.pending().suspects()),
             dead=_capped(tasks.filter(state=State.DEAD, finished_at__isnull=False)),
+            awaiting=min(sum(row[2] for row in _awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
+            in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count() if has_held else 0,
         )
 
 
@@ -82,6 +91,14 @@ class Waiting(NamedTuple):
     #: When the next retry is due.
     next_retry: datetime | None
     paused_at: datetime | None
+    #: HELD tasks, as in `Standing`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `AWAITERS` for all queues together.
+    awaiting: int = 0
+    in_line: int = 0
+    is_held_capped: bool = False
+
+    @property
+    def held(self) -> int:
+        return self.awaiting + self.in_line
 
 
 # It finds the pairs of queue and priority that have waiting tasks with one index lookup each, like a claim, and then
@@ -147,8 +164,51 @@ def waiting(alias: str, backend: str | None) -> list[Waiting]:
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    rows = _bounded(alias, _WAITING, {"backend": backend})
-    return [Waiting(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows]
+    execute = sql.on(alias)
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        rows = execute(_WAITING, {"backend": backend})
+        held = [*_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})] if can_hold(execute) else []
+    queues = {row[:2]: Waiting(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
+    for row in held:
+        known = queues.get(row[:2]) or Waiting._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
+        awaiting, in_line, is_capped = row[2:]
+        queues[row[:2]] = known._replace(
+            awaiting=known.awaiting + awaiting,
+            in_line=known.in_line + in_line,
+            is_held_capped=known.is_held_capped or is_capped,
+        )
+    return [queues[name] for name in sorted(queues)]
+
+
+# A skip scan over the queues, as above.
+_IN_LINE = f"""/* dhara:stats_in_line */
+WITH RECURSIVE used AS (
+    (SELECT backend, queue FROM dhara_task
+     WHERE {IN_LINE} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, queue LIMIT 1)
+    UNION ALL
+    SELECT following.* FROM used CROSS JOIN LATERAL (
+        SELECT backend, queue FROM dhara_task
+        WHERE {IN_LINE} AND (backend, queue) > (used.backend, used.queue)
+          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
+        ORDER BY backend, queue LIMIT 1) AS following
+)
+SELECT backend, queue, 0, number, number >= {DEPTH_LIMIT}
+FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
+    SELECT count(*) AS number FROM (
+        SELECT FROM dhara_task WHERE {IN_LINE} AND (backend, queue) = (used.backend, used.queue)
+        ORDER BY function, priority LIMIT {DEPTH_LIMIT}) AS few) AS counted
+"""
+_AWAITING = f"""/* dhara:stats_awaiting */
+SELECT * FROM (
+    SELECT backend, queue, count(*), 0, sum(count(*)) OVER () >= %(most)s
+    FROM (SELECT backend, queue FROM dhara_task WHERE {AWAITING} ORDER BY id LIMIT %(most)s) AS oldest
+    GROUP BY backend, queue) AS any_backend
+WHERE %(backend)s::text IS NULL OR backend = %(backend)s
+"""
+
+
+def _awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
+    return sql.on(alias)(_AWAITING, {"backend": backend, "most": AWAITERS})
 
 
 class WorkerSeen(NamedTuple):
