@@ -47,7 +47,9 @@ def _queue(name: str, backend: str, waiting: stats.Waiting | None, held: fleet.H
         retrying=waiting.retries if waiting else 0,
         running=held.running if held else 0,
         suspects=held.suspects if held else 0,
-        at_least=bool(waiting and waiting.is_capped),
+        awaiting=waiting.awaiting if waiting else 0,
+        in_line=waiting.in_line if waiting else 0,
+        at_least=bool(waiting and (waiting.is_capped or waiting.is_held_capped)),
         oldest_ready_at=waiting and waiting.ready_since,
     )
 

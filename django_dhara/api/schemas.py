@@ -307,6 +307,8 @@ class Now(BaseModel):
     running: int
     suspects: int
     dead: int
+    awaiting: int = Field(description="HELD tasks that wait for other tasks.")
+    in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
 
 
 class FunctionStats(BaseModel):
