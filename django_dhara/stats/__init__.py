@@ -6,6 +6,8 @@ histogram.py    histograms of times, and their percentiles
 past.py         what happened in a period
 present.py      waiting tasks, running tasks and workers now
 schedules.py    schedules and topics now, and the rules for what needs attention
+backlog.py      the tasks that wait in lines
+limits.py       limits, their keys and pauses now
 trouble.py      what needs attention, the worst first
 glance.py       all of these together
 

@@ -1,0 +1,326 @@
+"""Limits now: what is in force, who has the slots, who waits, and what is paused.
+
+    with reading(database) as execute:
+        survey(execute, backend)             # all limits, and the paused functions
+        detail(execute, backend, "pdf")      # one limit with its keys and tasks
+
+It all needs the tables for which `can_hold` asks. The values of keys are arguments of tasks: show them through
+`shown_value`, and do not look one up for a user while `redaction.is_redacting()`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from typing import Any, Literal, NamedTuple
+from uuid import UUID
+
+from django_dhara import registry
+from django_dhara.access import redaction
+from django_dhara.database import sql
+from django_dhara.database.sql import Execute, array
+from django_dhara.limiting import rules
+from django_dhara.limiting.lines import key_of, keys_of, split
+from django_dhara.limiting.room import HOLDERS, Room, Rooms
+from django_dhara.limiting.rules import Declared, Rule
+from django_dhara.models import PAUSED
+from django_dhara.stats import backlog
+from django_dhara.stats.backlog import Backlog, Depth, Line, total
+from django_dhara.stats.past import LIMIT_SECONDS
+
+#: The keys and the tasks that `detail` returns by default.
+KEYS, TASKS = 50, 20
+#: The most paused functions; keys of each kind to choose from; and rows of a table that are searched.
+MOST_PAUSES, MOST_KEYS, MOST_ROWS = 1_000, 20_000, 200_000
+
+#: full: all slots are taken, or a rate has no token.
+Status = Literal["open", "full", "throttled", "paused"]
+
+
+@contextmanager
+def reading(database: str) -> Iterator[Execute]:
+    """Run statements with a time limit, and without JIT, which takes longer than they do.
+
+    Raises:
+        TooSlow: one takes longer than `LIMIT_SECONDS`.
+    """
+    with sql.time_limit(database, LIMIT_SECONDS, jit="off"):
+        yield sql.on(database)
+
+
+def shown_value(value: str) -> str | None:
+    """None if it must not be shown. A key may be computed from any argument, so any redaction hides it."""
+    return None if value and redaction.is_redacting() else value
+
+
+class Paused(NamedTuple):
+    """A pause that is in force."""
+
+    since: datetime
+    until: datetime | None
+    reason: str
+
+
+class Change(NamedTuple):
+    """What somebody has set for exactly this limit or key."""
+
+    #: Of the row in `dhara_override`.
+    id: int | None = None
+    number: int | None = None
+    pause: Paused | None = None
+
+
+class KeySeen(NamedTuple):
+    """One key, or with an empty `value` a limit as a whole."""
+
+    value: str
+    #: `room.number` is the number in force, and `room.pause` may be that of the whole limit.
+    room: Room
+    change: Change
+    running: int
+    waiting: Depth
+
+    @property
+    def status(self) -> Status:
+        if self.room.pause:
+            return "paused"
+        if self.room.throttled_seconds:
+            return "throttled"
+        return "open" if self.room.free else "full"
+
+    @property
+    def next_token_seconds(self) -> float | None:
+        """0: there is one. None: it is no rate, or one that has tokens for each key."""
+        if self.room.per_second is None or (self.room.rule.per and not self.value):
+            return None
+        return max((1 - self.room.tokens) / self.room.per_second, 0.0)
+
+
+class LimitSeen(NamedTuple):
+    """A limit or a rate."""
+
+    backend: str
+    name: str
+    #: What the code says: that of the workers, or else of this process, or else of the last worker that had it.
+    rule: Rule
+    functions: list[str]
+    #: Whether a living worker has declared it.
+    is_live: bool
+    #: With `per`, its counts are those of all keys together, and it is only ever open or paused.
+    whole: KeySeen
+    #: How many keys have a number of their own, are paused, are throttled.
+    changed_keys: int
+    paused_keys: int
+    throttled_keys: int
+
+
+class PausedFunction(NamedTuple):
+    """`waiting` lacks the tasks that are still PENDING, since no worker has come across them."""
+
+    backend: str
+    function: str
+    pause: Paused
+    waiting: Depth
+
+
+class Survey(NamedTuple):
+    """All limits and paused functions of a backend, by name, and the lanes in which tasks wait."""
+
+    limits: list[LimitSeen]
+    paused_functions: list[PausedFunction]
+    backlogs: list[Backlog]
+
+
+def survey(execute: Execute, backend: str) -> Survey:
+    """Read all limits, without their keys."""
+    lanes = backlog.backlogs(execute, backend)
+    limits = _limits(execute, backend, known(execute, backend), lanes)
+    return Survey(limits, _paused_functions(execute, backend, lanes), lanes)
+
+
+def known(execute: Execute, backend: str) -> dict[str, Declared]:
+    """The limits of workers and of this process, by name."""
+    with suppress(Exception):  # limits must be visible while a module is broken
+        registry.discover()
+    stored = rules.declared(execute, backend)
+    own = {name: each._replace(is_live=False) for name, each in rules.in_code(backend).items()}
+    return stored | own | {name: each for name, each in stored.items() if each.is_live}
+
+
+#: The keys that are special in some way, once for each way. The lower the rank, the more they matter.
+_MARKED = f"""
+    SELECT name, value, rank
+    FROM (SELECT name, value, number, {PAUSED} AS is_paused FROM dhara_override
+          WHERE backend = %(backend)s AND NOT is_function AND name = ANY (%(names)s::text[]) AND value <> ''
+          LIMIT {MOST_ROWS}) AS override
+    CROSS JOIN LATERAL (VALUES (0, is_paused), (3, number IS NOT NULL)) AS mark(rank, holds) WHERE holds
+    UNION ALL
+    SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2),
+           CASE WHEN throttled_until > statement_timestamp() THEN 1 ELSE 4 END
+    FROM (SELECT key, throttled_until FROM dhara_limit_key WHERE backend = %(backend)s LIMIT {MOST_ROWS}) AS used
+    WHERE strpos(key, E'\\t') > 0
+    UNION ALL
+    SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2), 2
+    FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MOST_ROWS}) AS task) AS use"""
+_PAUSED, _THROTTLED, _RUNNING, _CHANGED, _USED = range(5)
+_COUNTS = f"""/* dhara:stats_limits */
+SELECT name, rank, count(*) FROM ({_MARKED}) AS marked WHERE rank < {_USED} GROUP BY name, rank
+"""
+
+
+def _limits(execute: Execute, backend: str, limits: dict[str, Declared], lanes: Sequence[Backlog]) -> list[LimitSeen]:
+    if not (names := sorted(limits)):
+        return []
+    rooms = Rooms(execute, backend, {name: each.rule for name, each in limits.items()}, names)
+    changes = _changes(execute, backend, names)
+    rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
+    counts = Counter({(name, rank): count for name, rank, count in rows})
+
+    def seen(name: str) -> LimitSeen:
+        waiting = total(lane.depth for lane in lanes if name in lane.names)
+        whole = KeySeen("", rooms[name], changes[name], counts[name, _RUNNING], waiting)
+        return LimitSeen(
+            backend, name, *limits[name], whole, counts[name, _CHANGED], counts[name, _PAUSED], counts[name, _THROTTLED]
+        )
+
+    return [seen(name) for name in names]
+
+
+_CHANGES = f"""/* dhara:stats_overrides */
+SELECT key, id, number, {PAUSED} AS is_paused, paused_at, paused_until, reason
+FROM unnest(%(keys)s::text[]) AS key LEFT JOIN dhara_override
+    ON backend = %(backend)s AND NOT is_function
+       AND name = split_part(key, E'\\t', 1) AND value = split_part(key, E'\\t', 2)
+"""
+
+
+def _changes(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, Change]:
+    rows = execute(_CHANGES, {"backend": backend, "keys": array(keys)})
+    return {key: Change(id_, number, Paused(*pause) if paused else None) for key, id_, number, paused, *pause in rows}
+
+
+_FUNCTIONS = f"""/* dhara:stats_paused_functions */
+SELECT name, paused_at, paused_until, reason FROM dhara_override
+WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MOST_PAUSES}
+"""
+
+
+def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) -> list[PausedFunction]:
+    return [
+        PausedFunction(backend, path, Paused(*pause), total(each.depth for each in lanes if each.lane.function == path))
+        for path, *pause in execute(_FUNCTIONS, {"backend": backend})
+    ]
+
+
+class TaskSeen(NamedTuple):
+    """A task that has a slot, or waits for one."""
+
+    id: UUID
+    function: str
+    queue: str
+    #: Of its key under this limit.
+    value: str
+    #: The start of its run; or, if it waits, when it is or was due.
+    since: datetime
+    worker_id: UUID | None = None
+
+
+class Detail(NamedTuple):
+    """One limit with its keys and tasks."""
+
+    limit: LimitSeen
+    #: Paused and throttled keys, then those with waiting tasks, the oldest first, then the others that are known.
+    keys: list[KeySeen]
+    #: How many keys there are to page through, and whether there may be others.
+    key_count: int
+    has_more_keys: bool
+    #: The oldest first. That is not the order in which those that wait will start, since keys take turns.
+    holders: list[TaskSeen]
+    waiters: list[TaskSeen]
+    #: What else holds its tasks up.
+    paused_functions: list[PausedFunction]
+    paused_queues: list[str]
+
+
+def detail(
+    execute: Execute, backend: str, name: str, *, value: str = "", offset: int = 0, keys: int = KEYS, tasks: int = TASKS
+) -> Detail | None:
+    """Read one limit. None: there is none of this name.
+
+    Args:
+        value: only this key, as `lines.value_of` writes it, and its tasks. It is returned even if nothing has it.
+        offset, keys: which keys to return.
+        tasks: the most holders, and the most waiters.
+    """
+    if (declared := known(execute, backend).get(name)) is None:
+        return None
+    lanes = backlog.backlogs(execute, backend, name)
+    [limit] = _limits(execute, backend, {name: declared}, lanes)
+    lines, is_partial = _by_value(name, lanes), any(lane.has_more_lines for lane in lanes)
+    values = [value] if value else _values(execute, limit, list(lines))
+    shown = {each: lines.get(each, []) for each in values[offset : offset + keys]}
+    return Detail(
+        limit,
+        _keys(execute, limit, shown, is_partial=is_partial),
+        len(values),
+        not value and bool(values) and (is_partial or len(values) >= MOST_KEYS),
+        _holders(execute, limit, value, tasks),
+        _waiters(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
+        [each for each in _paused_functions(execute, backend, lanes) if each.function in limit.functions],
+        sorted({each.lane.queue for each in lanes if each.is_queue_paused}),
+    )
+
+
+def _by_value(name: str, lanes: Sequence[Backlog]) -> dict[str, list[Line]]:
+    """The lines of each key of a limit, the oldest first."""
+    found: dict[str, list[Line]] = {}
+    for line in sorted((line for lane in lanes for line in lane.lines), key=lambda line: line.run_at):
+        if (value := dict(map(split, keys_of(line.text))).get(name)) is not None:
+            found.setdefault(value, []).append(line)
+    return found
+
+
+_VALUES = f"""/* dhara:stats_limit_keys */
+SELECT value, min(rank) FROM ({_MARKED}) AS marked WHERE name = ANY (%(names)s::text[])
+GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MOST_KEYS}
+"""
+
+
+def _values(execute: Execute, limit: LimitSeen, waiting: list[str]) -> list[str]:
+    if not limit.rule.per:
+        return []
+    rows: Any = execute(_VALUES, {"backend": limit.backend, "names": array([limit.name])})
+    closed = [value for value, rank in rows if rank <= _THROTTLED]
+    return [value for value in dict.fromkeys([*closed, *waiting, *dict(rows)]) if value]
+
+
+def _keys(execute: Execute, limit: LimitSeen, lines: dict[str, list[Line]], *, is_partial: bool) -> list[KeySeen]:
+    if not (keys := {key_of(limit.name, value): value for value in lines}):
+        return []
+    rooms = Rooms(execute, limit.backend, {limit.name: limit.rule}, keys)
+    changes = _changes(execute, limit.backend, list(keys))
+    depths = backlog.depths(execute, limit.backend, [line for own in lines.values() for line in own])
+    waiting = {value: total([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
+    return [KeySeen(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()]
+
+
+_HOLDING = f"""/* dhara:stats_slots */
+SELECT id, function, queue, split_part(key, E'\\t', 2) AS value, coalesce(attempted_at, run_at) AS since, worker_id
+FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MOST_ROWS}) AS task) AS use
+CROSS JOIN LATERAL (
+    SELECT function, queue, attempted_at, run_at, worker_id FROM dhara_task WHERE id = use.id OFFSET 0) AS task
+WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(most)s
+"""
+
+
+def _holders(execute: Execute, limit: LimitSeen, value: str, most: int) -> list[TaskSeen]:
+    given = {"backend": limit.backend, "key": key_of(limit.name, value), "most": most}
+    return [TaskSeen(*row) for row in execute(_HOLDING, given)]
+
+
+def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most: int) -> list[TaskSeen]:
+    values = {line: value for value, own in lines.items() for line in own}
+    found = backlog.oldest(execute, backend, values, most)
+    return [TaskSeen(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found]
