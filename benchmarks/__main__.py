@@ -11,25 +11,23 @@ from typing import NoReturn
 from benchmarks import arguments, plots, results, server, table
 from benchmarks.progress import Progress
 from benchmarks.run import Run, Section, count_steps
-from benchmarks.workloads.workload import Scale
 from example_project.localdb.errors import LocalDatabaseError
 
 
 def main(words: Sequence[str] | None = None) -> int:
     """Run what the command line says; return the exit code."""
     given = arguments.parse(words)
-    scale = Scale(given.quick, given.long)
     signal.signal(signal.SIGTERM, _interrupted)
-    progress = Progress(count_steps(given.workloads, given.contenders, given.rounds, scale))
+    progress = Progress(count_steps(given.workloads, given.contenders, given.rounds, given.scale))
     sections: list[Section] = []
     try:
         with server.running() as running:
             if running.others():
                 progress.say("benchmarks: another run is going on, on the same server: neither measures anything")
-            run = Run(running, given.contenders, given.rounds, scale, progress)
+            run = Run(running, given.contenders, given.rounds, given.scale, progress)
             for section in run.sections(given.workloads):
                 sections.append(section)
-                _tell(section, progress, given.json)
+                _tell(section, progress, given)
     except KeyboardInterrupt:
         progress.say("benchmarks: interrupted; what had ended is kept")
         return 130
@@ -42,13 +40,12 @@ def main(words: Sequence[str] | None = None) -> int:
     return 1 if any(section["failed"] for section in sections) else 0
 
 
-def _tell(section: Section, progress: Progress, is_json: bool) -> None:
+def _tell(section: Section, progress: Progress, given: arguments.Arguments) -> None:
     progress.close()
     for line in table.lines(section):
-        print(line, file=sys.stderr if is_json else sys.stdout, flush=True)
-    if section["quick"]:
-        return
-    results.keep(section, plots.draw(section, progress.say))
+        print(line, file=sys.stderr if given.json else sys.stdout, flush=True)
+    if given.keep:
+        results.keep(section, plots.draw(section, progress.say))
 
 
 def _interrupted(*_: object) -> NoReturn:

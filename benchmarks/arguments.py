@@ -4,27 +4,29 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NoReturn, TypeVar
 
+from benchmarks import pairs
 from benchmarks.contender import Contender
+from benchmarks.environments import commit_of
 from benchmarks.ours import BARE, OURS
 from benchmarks.peers import PEERS
 from benchmarks.workloads import WORKLOADS
-from benchmarks.workloads.workload import Workload
+from benchmarks.workloads.workload import Scale, Workload
 
 _Thing = TypeVar("_Thing")
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """What to do. `contenders` begins with ours and the limit."""
+    """What to do. `contenders` begins with ours."""
 
     workloads: list[Workload]
     contenders: list[Contender]
     rounds: int
-    quick: bool
-    long: bool
+    scale: Scale
+    keep: bool
     json: bool
 
 
@@ -37,15 +39,16 @@ def parse(words: Sequence[str] | None = None) -> Arguments:
     parser = _parser()
     given = parser.parse_args(words)
     try:
-        workloads = _chosen("workload", given.workloads, WORKLOADS)
-        peers = _peers(given.peers)
+        commit = "" if given.against is None else commit_of(given.against)
+        scale = Scale(given.quick, given.long, commit, tuple(given.only))
+        workloads = _workloads(given.workloads, scale)
+        others = [_earlier(commit)] if commit else [BARE, *_peers("all" if given.peers is None else given.peers)]
     except ValueError as error:
         parser.error(str(error))
     if given.rounds < 1:
         parser.error(f"--rounds must be at least 1, not {given.rounds}")
-    return Arguments(
-        workloads, [OURS, BARE, *peers], 1 if given.quick else given.rounds, given.quick, given.long, given.json
-    )
+    keep = not given.quick and (not given.only if given.keep is None else given.keep)
+    return Arguments(workloads, [OURS, *others], 1 if given.quick else given.rounds, scale, keep, given.json)
 
 
 class _Parser(argparse.ArgumentParser):
@@ -62,12 +65,33 @@ def _parser() -> argparse.ArgumentParser:
     known = ", ".join(WORKLOADS)
     parser.add_argument("workloads", nargs="+", metavar="WORKLOAD", help=f"all, or some of {known}")
     peers = ",".join(peer.name for peer in PEERS)
-    parser.add_argument("--peers", default="all", metavar="NAMES", help=f"all, none, or some of {peers}; default: all")
+    beside = parser.add_mutually_exclusive_group()
+    beside.add_argument("--peers", metavar="NAMES", help=f"all, none, or some of {peers}; default: all")
+    beside.add_argument("--against", metavar="COMMIT", help="beside django_dhara of that commit, in place of the peers")
+    parser.add_argument(
+        "--only", nargs="+", action="extend", default=[], metavar="TEXT", help="the parts with it in their names"
+    )
+    parser.add_argument("--keep", action=argparse.BooleanOptionalAction, help="record it; default: yes, without --only")
     parser.add_argument("--rounds", type=int, default=3, help="how often each is measured; default: 3")
     parser.add_argument("--quick", action="store_true", help="one round of a tenth: does it work? Nothing is kept")
     parser.add_argument("--long", action="store_true", help="W8 for 15 minutes at 300 tasks/s, too")
     parser.add_argument("--json", action="store_true", help="one object on stdout, all else on stderr")
     return parser
+
+
+def _workloads(names: Sequence[str], scale: Scale) -> list[Workload]:
+    known = {name: each for name, each in WORKLOADS.items() if each.paired or not scale.against}
+    workloads = _chosen("workload for --against" if scale.against else "workload", names, known)
+    parts = [part for each in workloads for part in each.parts(scale) if part]
+    for text in scale.only:
+        if not any(text in part for part in parts):
+            raise ValueError(f"no part has {text!r} in its name; there are: {'; '.join(parts) or 'none'}")
+    return [each for each in workloads if any(map(scale.includes, each.parts(scale)))]
+
+
+def _earlier(commit: str) -> Contender:
+    settings = "the package of that commit on its own migrations; the same driver and settings"
+    return replace(OURS, name=pairs.row_at(OURS.name, commit), commit=commit, settings=settings)
 
 
 def _peers(names: str) -> list[Contender]:

@@ -36,6 +36,7 @@ class Contender:
             slow queue does not take an hour.
         done: The tasks that ended in success, counted as ``remaining`` is.
             Empty: the queue does not keep it.
+        commit: Of ours: the commit whose ``django_dhara`` it runs. Empty: this tree.
     """
 
     name: str
@@ -47,3 +48,4 @@ class Contender:
     needs_redis: bool = False
     slow: float = 1.0
     done: Count = ""
+    commit: str = ""

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from benchmarks.contender import Contender
@@ -29,7 +30,8 @@ def prepare(contender: Contender) -> tuple[list[str], dict[str, str]]:
     """
     variables = {name: value for name, value in os.environ.items() if not name.startswith(_FOREIGN)}
     if contender.ecosystem == "ours":
-        variables["PYTHONPATH"] = str(ROOT)
+        earlier = [str(_unpacked(contender.commit))] if contender.commit else []
+        variables["PYTHONPATH"] = os.pathsep.join([*earlier, str(ROOT)])
         return _command(contender, sys.executable), variables
     folder = _folder(contender)
     if not (folder / "complete").exists():
@@ -41,14 +43,40 @@ def prepare(contender: Contender) -> tuple[list[str], dict[str, str]]:
     return _command(contender, str(folder / "bin" / "python")), variables
 
 
+def commit_of(revision: str) -> str:
+    """The short id of a commit of this repository.
+
+    Raises:
+        ValueError: there is none of that name.
+    """
+    command = ["git", "rev-parse", "--verify", "--short", "--end-of-options", f"{revision}^{{commit}}"]
+    with suppress(OSError, subprocess.CalledProcessError):
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+    raise ValueError(f"git knows no commit {revision!r} here; `git log --oneline` lists them")
+
+
+def _unpacked(commit: str) -> Path:
+    """A folder with the package of that commit and nothing else: the driver is the same for all commits."""
+    folder = _cache() / f"commit-{commit}"
+    if not (folder / "complete").exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        _run(["git", "archive", f"--output={folder / 'package.tar'}", commit, "django_dhara"], ROOT)
+        _run(["tar", "-xf", "package.tar"], folder)
+        (folder / "complete").touch()
+    return folder
+
+
+def _cache() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "django_dhara-benchmarks"
+
+
 def _command(contender: Contender, python: str) -> list[str]:
     return [python if word == "{python}" else word for word in contender.driver]
 
 
 def _folder(contender: Contender) -> Path:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     named = "\n".join([*contender.requirements, *([sys.version] if contender.ecosystem == "python" else [])])
-    return cache / "django_dhara-benchmarks" / f"{contender.name}-{hashlib.sha256(named.encode()).hexdigest()[:10]}"
+    return _cache() / f"{contender.name}-{hashlib.sha256(named.encode()).hexdigest()[:10]}"
 
 
 def _make(contender: Contender, folder: Path) -> None:

@@ -28,7 +28,7 @@ def keep(section: Mapping[str, Any], plots: list[str], folder: Path = FOLDER) ->
     """
     sections = load(folder)
     sections[section["workload"]] = {**section, "plots": plots}
-    ordered = dict(sorted(sections.items(), key=lambda item: int(item[0][1:])))
+    ordered = dict(sorted(sections.items(), key=lambda item: (int(item[0].split()[0][1:]), item[0])))
     (folder / "results.json").write_text(json.dumps(ordered, indent=1) + "\n", encoding="utf-8")
     (folder / "RESULTS.md").write_text(render(ordered), encoding="utf-8")
 

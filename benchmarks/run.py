@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from psycopg import Error as DatabaseError
 
-from benchmarks import machine, targets
+from benchmarks import machine, pairs, targets
 from benchmarks.contender import Contender
 from benchmarks.environments import NotInstalled
 from benchmarks.measure import medians
@@ -42,6 +42,7 @@ class Section(TypedDict):
     failed: dict[str, str]
     targets: list[dict[str, Any]]
     series: dict[str, dict[str, list[Any]]]
+    pairs: NotRequired[list[dict[str, Any]]]
 
 
 class Run:
@@ -73,8 +74,8 @@ class Run:
         series: dict[str, dict[str, list[Any]]] = {}
         for number in range(self._rounds):
             for part, contender in steps(workload, self._contenders, self._scale, number):
-                row = workload.row(contender, part)
-                self._progress.step(f"{workload.name} round {number + 1}: {row} {part if part != row else ''}")
+                row = _row(workload, contender, part)
+                self._progress.step(f"{workload.name} round {number + 1}: {row} {part if part not in row else ''}")
                 if row not in failed:
                     try:
                         outcome = self._measure(workload, contender, part)
@@ -84,7 +85,8 @@ class Run:
                         _keep(rounds.setdefault(row, []), number, outcome)
                         series.setdefault(row, {}).update(outcome.series)
                 self._progress.step_done()
-        return self._described(workload, rounds, failed, series)
+        section = self._described(workload, rounds, failed, series)
+        return _paired(section, workload, self._scale.against) if self._scale.against else section
 
     def _measure(self, workload: Workload, contender: Contender, part: str) -> Outcome:
         name = contender.name
@@ -110,8 +112,7 @@ class Run:
     ) -> Section:
         figures = {row: _folded(workload, each) for row, each in rounds.items()}
         ours = figures.get(OURS.name, {})
-        taking = {contender for part in workload.parts(self._scale) for contender in self._contenders
-                  if workload.takes(contender, part)}  # fmt: skip
+        taking = {contender for _, contender in steps(workload, self._contenders, self._scale, 0)}
         return {
             "workload": workload.name,
             "title": workload.title,
@@ -141,17 +142,41 @@ class Run:
 def steps(
     workload: Workload, contenders: Sequence[Contender], scale: Scale, number: int
 ) -> Iterator[tuple[str, Contender]]:
-    """What is measured in round `number`, from 0: all contenders one after the other, part by part."""
-    for part in workload.parts(scale):
+    """What is measured in round `number`, from 0: all contenders one after the other, part by part.
+
+    The two of a pair change places each round, so that neither gains from being the first.
+    """
+    in_turn = contenders[::-1] if scale.against and number % 2 else contenders
+    for part in filter(scale.includes, workload.parts(scale)):
         if number == 0 or not workload.is_once(part):
-            for contender in contenders:
-                if workload.takes(contender, part):
+            for contender in in_turn:
+                if workload.takes(OURS if contender.commit else contender, part):
                     yield part, contender
 
 
 def count_steps(workloads: Sequence[Workload], contenders: Sequence[Contender], rounds: int, scale: Scale) -> int:
     """How many measurements a run is made of."""
     return sum(1 for each in workloads for n in range(rounds) for _ in steps(each, contenders, scale, n))
+
+
+def _row(workload: Workload, contender: Contender, part: str) -> str:
+    if contender.commit:
+        return pairs.row_at(workload.row(OURS, part), contender.commit)
+    return workload.row(contender, part)
+
+
+def _paired(section: Section, workload: Workload, commit: str) -> Section:
+    """The section under a name of its own, so that the comparison with the peers stays."""
+    rounds = {name: row["rounds"] for name, row in section["rows"].items()}
+    return section | {
+        "workload": f"{workload.name} against {commit}",
+        "measures": f"{workload.measures} {workload.when_paired}".strip(),
+        "prediction": pairs.PREDICTION,
+        "predicted": {},
+        "targets": [],
+        "series": {},
+        "pairs": list(pairs.compare(rounds, commit, workload.paired)),
+    }
 
 
 def _keep(rounds: list[dict[str, float]], number: int, outcome: Outcome) -> None:

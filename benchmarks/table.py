@@ -18,14 +18,33 @@ def lines(section: Mapping[str, Any]) -> Iterator[str]:
     for row, reason in section["failed"].items():
         yield f"  {row} FAILED: {reason}"[:WIDTH]
     yield ""
-    yield from _aligned([["target", "measured", "must", "", "aim", ""], *verdicts(section)])
+    yield from _aligned(_judged(section))
     yield ""
 
 
 def markdown(section: Mapping[str, Any]) -> Iterator[str]:
     """The two tables of a section for RESULTS.md."""
     yield from _piped([heads(section), *rows(section)])
-    yield from _piped([["target", "measured", "must", "", "aim", ""], *verdicts(section)])
+    yield from _piped(_judged(section))
+
+
+def _judged(section: Mapping[str, Any]) -> list[list[str]]:
+    if "pairs" in section:
+        return [["this tree by the earlier one", "ratio", "95 % interval", "rounds", "must", ""], *_pairs(section)]
+    return [["target", "measured", "must", "", "aim", ""], *verdicts(section)]
+
+
+def _pairs(section: Mapping[str, Any]) -> Iterator[list[str]]:
+    titles = {metric["name"]: metric["title"] for metric in section["metrics"]}
+    for each in section["pairs"]:
+        yield [
+            f"{each['row']}: {titles[each['metric']]}",
+            f"{each['ratio']:.3f}",
+            " to ".join(f"{end:.3f}" for end in each["interval"]),
+            f"{min(each['ratios']):.3f} to {max(each['ratios']):.3f}",
+            f"{each['sign']} {each['must']:g}",
+            _word(each, "must"),
+        ]
 
 
 def heads(section: Mapping[str, Any]) -> list[str]:

@@ -74,15 +74,19 @@ class Lane:
         finally:
             self.server.drop(database)
 
-    def further_template(self, name: str, statements: Sequence[str]) -> str:
-        """A further template: this contender's with `statements` run in it, when first asked for."""
+    def further_template(self, name: str, statements: Sequence[str | tuple[object, ...]], workload: str = "") -> str:
+        """A further template, made when first asked for: this contender's after SQL and commands of its driver."""
         template = self._name(name)
         if template in self.server.made:
             return template
         self.server.create(template, self.template)
-        with psycopg.connect(**self._parameters(template), autocommit=True) as connection:
-            for statement in statements:
-                connection.execute(statement)
+        with ExitStack() as half_made:
+            half_made.callback(self.server.drop, template)
+            with ExitStack() as stack:
+                trial = Trial(self, template, workload, stack)
+                for statement in statements:
+                    trial.query(statement) if isinstance(statement, str) else trial.run(*statement)
+            half_made.pop_all()
         self.server.freeze(template)
         return template
 

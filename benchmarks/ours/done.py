@@ -7,6 +7,18 @@ from typing import Any
 
 #: After so long a task that was completed is seen by everybody: statements of a worker take less.
 _OVERLAP = "interval '2 s'"
+_RATE = """
+    WITH done AS (SELECT finished_at AS at FROM dhara_task WHERE state = 'COMPLETED' AND {where}),
+    span AS (SELECT min(at), max(at) FROM (SELECT at FROM done ORDER BY at OFFSET {start} LIMIT {rest}) AS counted)
+    SELECT count(*) / extract(epoch FROM max - min)::float8 FROM done, span WHERE at > min AND at <= max
+    GROUP BY min, max
+"""
+
+
+def exact_rate(ask: Callable[[str], Sequence[tuple[Any, ...]]], count: int, where: str = "true") -> float:
+    """Tasks a second between 5 and 100 % of the first `count` completed, by their rows. Samples are some % coarser."""
+    [(speed,)] = ask(_RATE.format(where=where, start=count // 20, rest=count - count // 20))
+    return float(speed)
 
 
 class Done:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from pkgutil import resolve_name
 from typing import Any, Self
 from uuid import uuid4
 
@@ -24,7 +25,7 @@ django.setup()
 import psycopg
 from django.core.management import call_command, execute_from_command_line
 
-from benchmarks.ours import bare, posts, tasks
+from benchmarks.ours import tasks
 from benchmarks.ours.done import Done
 from benchmarks.peers.shared import harness
 from django_dhara import enqueue_many
@@ -36,6 +37,8 @@ _MEAL = 2_000
 _CLAIM = 100
 #: Claims before those that count: a worker's statements are prepared once for its life.
 _UNMEASURED = 10
+#: Commands by their modules. These are imported when needed, since `--against` runs this file on earlier commits.
+_ELSEWHERE = {"serve": "posts", "post": "posts"}
 
 
 class Producer:
@@ -75,6 +78,8 @@ def worker(slots: int) -> None:
 
 def claims(count: str) -> None:
     """Time the claim where the table is as it is; settling in between is not timed."""
+    from benchmarks.ours import bare
+
     seconds = []
     with bare.connect() as connection:
         loop = bare.Loop(connection, uuid4(), _CLAIM)
@@ -108,8 +113,10 @@ def pace(seconds: str, rate: str) -> None:
 
 
 if __name__ == "__main__":
-    own = {"claims": claims, "feed": feed, "pace": pace, "serve": posts.serve, "post": posts.post}
+    own = {"claims": claims, "feed": feed, "pace": pace}
     if sys.argv[1] in own:
         own[sys.argv[1]](*sys.argv[2:])
+    elif sys.argv[1] in _ELSEWHERE:
+        resolve_name(f"benchmarks.ours.{_ELSEWHERE[sys.argv[1]]}:{sys.argv[1]}")(*sys.argv[2:])
     else:
         harness.main(setup, Producer, worker)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from benchmarks.contender import Contender
 from benchmarks.measure import rate
+from benchmarks.ours.done import exact_rate
 from benchmarks.targets import Target
 from benchmarks.trial import Counters, Lane, Told
 from benchmarks.workloads.workload import (
@@ -51,6 +52,8 @@ class W1(Workload):
         Target(US, "commits", 0.02, 0.01, at_most=True, says="commits per task"),
         Target(US, "wal", 900, 700, at_most=True, says="WAL bytes per task"),
     )
+    paired = ("rate", "rate_2")
+    when_paired = "In a pair, the backlog is copied from a template and the rate is read from the tasks' rows."
     _TASKS, _SLOTS = 60_000, 20
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
@@ -61,12 +64,16 @@ class W1(Workload):
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
         count, processes = scale.count(self._TASKS, lane.contender), int(part[0])
-        with lane.trial(self.name) as trial:
-            trial.run("fill", "noop", count)
+        template = lane.further_template("backlog", [("fill", "noop", count)]) if scale.against else ""
+        with lane.trial(self.name, template) as trial:
+            if not template:
+                trial.run("fill", "noop", count)
             before = trial.counters()
             with trial.workers(processes, self._SLOTS) as workers:
                 speed = rate(trial.drain(workers, told), 0.05, 1.0)
             after = trial.counters()
+            if scale.against:
+                speed = exact_rate(trial.query, count)
         if processes == 2:
             return Outcome({"rate_2": speed})
         costs = [(b - a) / count for a, b in zip(before, after, strict=True)]

@@ -23,6 +23,7 @@ class W2(Workload):
         Target(US, "rate", 0.9, 0.95, of=(LIMIT,), says="enqueues/s beside a bare INSERT of the same row"),
         Target(US, "p99", 1.0, at_most=True, of=(CELERY,), says="p99 beside Celery's delay"),
     )
+    paired = ("rate", "p50")
     _CALLS = 3_000
 
     def takes(self, contender: Contender, part: str) -> bool:

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from benchmarks.contender import Contender
 from benchmarks.measure import percentile, rate
-from benchmarks.ours.done import Done
+from benchmarks.ours.done import Done, exact_rate
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told, Trial
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
@@ -55,6 +55,8 @@ class W7(Workload):
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (Metric("rate", "tasks/s"), Metric("p50", "claim p50 ms", 2), Metric("p99", "claim p99 ms", 2))
     primary = "rate"
+    paired = ("rate",)
+    when_paired = "In a pair, single claims are not timed and the rate is read from the tasks' rows."
     _SLOTS, _CLAIMS = 20, 200
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
@@ -70,17 +72,24 @@ class W7(Workload):
         shape, state = part.rsplit(", ", 1)
         template = lane.further_template(f"{list(_SHAPES).index(shape)}", statements(shape, scale))
         drained = scale.count(_DRAINED)
+        claims = {} if scale.against else self._claims(lane, template, state, drained)
+        told(0.4)
+        with lane.trial(self.name, template) as trial:
+            _bring_to(trial, state)
+            [(began,)] = trial.query("SELECT quote_literal(now())")
+            done = Done(trial.query, began)
+            with trial.workers(1, self._SLOTS) as workers:
+                speed = rate(trial.drain(workers, told, lambda: max(drained - done.count(), 0)), 0.05, 1.0)
+            if scale.against:
+                speed = exact_rate(trial.query, drained, f"finished_at >= {began}")
+        return Outcome({"rate": speed} | claims)
+
+    def _claims(self, lane: Lane, template: str, state: str, drained: int) -> dict[str, float]:
         with lane.trial(self.name, template) as trial:
             _bring_to(trial, state)
             trial.run("claims", int(self._CLAIMS * drained / _DRAINED))
             claims = [seconds * 1000 for (seconds,) in trial.query("SELECT seconds FROM bench_call")]
-        told(0.4)
-        with lane.trial(self.name, template) as trial:
-            _bring_to(trial, state)
-            done = Done(trial.query, "now()")
-            with trial.workers(1, self._SLOTS) as workers:
-                samples = trial.drain(workers, told, lambda: max(drained - done.count(), 0))
-        return Outcome({"rate": rate(samples, 0.05, 1.0), "p50": percentile(claims, 50), "p99": percentile(claims, 99)})
+        return {"p50": percentile(claims, 50), "p99": percentile(claims, 99)}
 
     targets = (
         *(

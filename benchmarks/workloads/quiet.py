@@ -27,10 +27,12 @@ class W4(Workload):
         Target(US, "p50", 1.2, 0.8, at_most=True, of=(CELERY,), says="p50 beside Celery + Redis"),
         Target(US, "p99", 1.2, 0.8, at_most=True, of=(CELERY,), says="p99 beside Celery + Redis"),
     )
-    _TASKS, _PER_SECOND = 300, 20
+    paired = ("p50",)
+    when_paired = "In a pair, a round has 60 tasks."
+    _TASKS, _FEW, _PER_SECOND = 300, 60, 20
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
-        count = scale.count(self._TASKS) if not scale.quick else 60
+        count = self._FEW if scale.quick or scale.against else self._TASKS
         with lane.trial(self.name) as trial, trial.workers(1, _SLOTS) as workers:
             trial.await_ready(workers, no_progress)
             wait_until(time.monotonic() + _SETTLE_SECONDS)

@@ -41,6 +41,13 @@ class Scale:
 
     quick: bool = False
     long: bool = False
+    #: The commit that this tree is paired with. A pair needs many rounds, so workloads keep each of them short.
+    against: str = ""
+    #: Only the parts that have one of these texts in their names; empty: all.
+    only: tuple[str, ...] = ()
+
+    def includes(self, part: str) -> bool:
+        return not self.only or any(text in part for text in self.only)
 
     def count(self, full: int, contender: Contender | None = None) -> int:
         """How many tasks: of `full`, the contender's share, and few if it has to be quick."""
@@ -75,6 +82,9 @@ class Workload(ABC):
     published: ClassVar[Mapping[str, Mapping[str, float]]] = {}
     #: The figure by which rows are compared with ours.
     primary: ClassVar[str]
+    #: The figures that `--against` compares, and a sentence on what it does differently.
+    paired: ClassVar[tuple[str, ...]] = ()
+    when_paired: ClassVar[str] = ""
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         """What it consists of."""
