@@ -1,6 +1,8 @@
 """What all tests share."""
 
+import gc
 import os
+import sys
 from contextlib import contextmanager
 from zlib import crc32
 
@@ -13,6 +15,10 @@ from django_dhara import registry
 from django_dhara.database import sql
 from django_dhara.telemetry import log_lines
 from tests.sessions import Caller, Session
+
+# Container images often forbid bytecode files. Each of the hundreds of processes would then compile the package again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 #: Fixtures that start processes: workers, commands, servers.
 STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab"}
@@ -35,6 +41,11 @@ def take_part(config, items):
     is_mine = {item: crc32(item.nodeid.encode()) % parts == part - 1 for item in items}
     config.hook.pytest_deselected(items=[item for item in items if not is_mine[item]])
     items[:] = [item for item in items if is_mine[item]]
+
+
+def pytest_collection_finish():
+    """What exists by now stays, so the garbage collector need not look at it again and again."""
+    gc.freeze()
 
 
 def pytest_xdist_auto_num_workers(config):
@@ -92,19 +103,31 @@ def a_role_that_sees_only_itself(db):
     return block
 
 
-@pytest.fixture
-def _empty_only_our_tables(monkeypatch):
+USED_TABLES = """
+SELECT string_agg(quote_ident(relname), ', ') FROM pg_class
+WHERE oid = ANY (ARRAY(SELECT to_regclass(unnest(%s::text[])))) AND (pg_relation_size(oid) > 0 OR reltuples >= 0)
+"""
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _only_used_tables_are_emptied():
+    """After a test that commits, Django would truncate all tables and make all permissions anew."""
+    names = {model._meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
+
     def empty():
-        models = (model for label in ("dhara", "app") for model in apps.get_app_config(label).get_models())
         with connection.cursor() as cursor:
-            cursor.execute(f"TRUNCATE {', '.join(model._meta.db_table for model in models)}")
+            [used] = cursor.execute(USED_TABLES, [list(names)]).fetchone()
+            if used:
+                cursor.execute(f"TRUNCATE {used} CASCADE")
 
-    monkeypatch.setattr(TransactionTestCase, "_fixture_teardown", staticmethod(empty))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TransactionTestCase, "_fixture_teardown", staticmethod(empty))
+        yield
 
 
 @pytest.fixture
-def commits(_empty_only_our_tables, transactional_db):
-    """`transactional_db` for tests that write to our tables only: it need not make all permissions anew each time."""
+def commits(transactional_db):
+    """The test's transactions are real ones."""
 
 
 @pytest.fixture

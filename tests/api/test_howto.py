@@ -31,7 +31,6 @@ def agrees(told, answered):
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
-@pytest.mark.usefixtures("_empty_only_our_tables")
 def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_path, monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})  # the example of an event would leave tasks behind
     # The page's module is that of a shop which is not ours.

@@ -44,7 +44,6 @@ def described(address, secret):
     return document
 
 
-@pytest.mark.usefixtures("_empty_only_our_tables")
 @pytest.mark.timeout(SECONDS + 240)
 @pytest.mark.parametrize("scopes", [tokens.SCOPES, ("read",)], ids=["all scopes", "read only"])
 def test_schemathesis_finds_nothing(live_server, tmp_path, settings, scopes):

@@ -55,7 +55,7 @@ def operator(transactional_db):
 
 
 @pytest.fixture
-def browse(chromium, _strict_policy, live_server, operator):
+def browse(chromium, _strict_policy, live_server, operator, client):
     """Opens a page that is logged in; afterwards no page may have had an error or met the content policy."""
     problems = []
 
@@ -67,11 +67,9 @@ def browse(chromium, _strict_policy, live_server, operator):
         page.route("**/favicon.ico", lambda route: route.fulfill(status=204))
         page.on("console", lambda message: problems.append(message.text) if message.type == "error" else None)
         page.on("pageerror", lambda error: problems.append(str(error)))
-        answer = page.goto("/admin/login/?next=/admin/")
-        assert answer.headers["content-security-policy"] == POLICY
-        page.fill("#id_username", "operator")
-        page.fill("#id_password", "let me in")
-        page.click("input[type=submit]")
+        client.force_login(operator)
+        context.add_cookies([{"name": "sessionid", "value": client.session.session_key, "url": live_server.url}])
+        assert page.goto("/admin/").headers["content-security-policy"] == POLICY
         yield page
         context.close()
 
@@ -82,9 +80,11 @@ def browse(chromium, _strict_policy, live_server, operator):
 
 
 @pytest.fixture
-def picture(tmp_path):
-    """Writes a screenshot into the folder SCREENSHOTS, or into the test's own; of the whole page, or of the window."""
-    folder = Path(os.environ.get("SCREENSHOTS", tmp_path))
+def picture():
+    """Writes a screenshot into the folder SCREENSHOTS, if that is set; of the whole page, or of the window."""
+    if "SCREENSHOTS" not in os.environ:
+        return lambda page, name, whole=True: None
+    folder = Path(os.environ["SCREENSHOTS"])
     folder.mkdir(parents=True, exist_ok=True)
 
     def take(page, name, whole=True):

@@ -5,6 +5,7 @@ was forked is a process like any other: with a session, an environment and an ou
 """
 
 import atexit
+import gc
 import io
 import json
 import os
@@ -203,6 +204,7 @@ if __name__ == "__main__":
     _set_up() if is_usual else _import()
     from django.core.management import execute_from_command_line
 
+    gc.freeze()  # a collection in a fork would copy all these pages
     sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
     if is_usual:
         _read_databases()
