@@ -247,6 +247,37 @@ def test_the_links_of_a_set_that_nobody_waits_for_are_swept_away():
     assert not Link.objects.exists()
 
 
+def test_nothing_that_an_open_transaction_waits_for_is_deleted(sessions):
+    [other] = sessions(1)
+    members = enqueue_many([echo.bind()] * 12)
+    end(claim(1))
+    earlier = echo.using(after=members).enqueue()
+    cancel(earlier), do("delete", earlier)
+    with transaction.atomic():
+        last = echo.using(after=members).enqueue()
+        assert lifecycle.prune(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
+        sweep.sweep_all(other.execute)
+    assert last.waits_for() == "1 of 12 done"
+
+
+def test_a_dead_step_is_kept_while_its_parts_run():
+    step = echo.enqueue()
+    echo.using(after=step, when="ended").enqueue()
+    [run] = claim()
+    task_backends["default"].add_parts(run.id, run.lease, [echo.bind()])
+    end([run], "discard")
+    assert prune() == 0
+
+
+def test_a_callback_gets_the_dead_task_although_it_was_copied():
+    paid = charge.enqueue()
+    alert = report.using(when="dead", priority=9).enqueue(paid)
+    run_one()
+    do("copy", paid)
+    run_one()
+    assert alert.wait()[0] == "DEAD"
+
+
 def test_a_flow_is_canceled_revived_and_deleted_as_a_whole():
     other = echo.using(queue_name="other").enqueue()
     first = echo.enqueue(1)

@@ -202,7 +202,9 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
 
 
 def test_with_fifo_no_task_passes_an_older_one_of_its_key():
+    book.enqueue("a", 0)
     first = book.enqueue("a", 1)
+    end(taken(), "discard")
     end(taken(), "fail")
     enqueue_many([refund.bind("a", 2), book.bind("a", 3), refund.bind("a", 4), book.bind("b", 1)])
     assert [each.args for each in run_all()] == [["b", 1]]
@@ -244,6 +246,17 @@ def test_the_newest_rule_holds_as_long_as_one_of_its_workers_lives():
     assert number() == 9
     start(5), start(2)
     assert number() == 2
+
+
+def test_an_outage_does_not_bring_an_older_rule_back():
+    newer = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
+    rules.declare(here, "default", {"pdf": rules.Declared(rules.Rule(1), [])}, [newer.id])
+    enqueue_many([render.bind()] * 2)
+    taker = Taker(Wanted("default"), 1)
+    assert len(taken(taker=taker)) == 1
+    Worker.objects.update(heartbeat_at=ago(600))
+    taker.keep_rules(30)
+    assert taken(taker=taker) == []
 
 
 # ---------------------------------------------------------------------------------------------------------------- rates

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from django_dhara.compat import InvalidTask, TaskResult
 
@@ -16,12 +16,12 @@ WHEN = ("succeeded", "dead", "ended")
 MOST_DIRECT = 10
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class TaskSet:
-    """Many tasks under one id."""
+    """Many tasks under one id, which they get when the first task waits for them."""
 
-    members: tuple[str, ...] = field(compare=False, repr=False)
-    id: str = field(default_factory=lambda: str(uuid4()))
+    members: tuple[str, ...] = field(repr=False)
+    id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

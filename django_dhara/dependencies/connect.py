@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.db import transaction
 
@@ -20,12 +20,13 @@ from django_dhara.operate.follow_up import follow_up
 if TYPE_CHECKING:
     from django_dhara.enqueue import Row
 
-_LINKED = """/* dhara:linked_sets */
-SELECT id::text FROM unnest(%(id)s::uuid[]) AS id WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = id OFFSET 0)
-"""
+#: Until the commit nobody sees the new links. So both statements lock what could be deleted meanwhile. Tasks
+#: that have not ended are not locked: claims would pass over them.
+_IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
 _MISSING = """/* dhara:missing */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
-WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id OFFSET 0) LIMIT 1
+WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id AND finished_at IS NULL OFFSET 0)
+  AND NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id FOR KEY SHARE) LIMIT 1
 """
 
 
@@ -36,9 +37,13 @@ def connect(database: str, rows: Sequence[Row]) -> None:
         TaskResultDoesNotExist: (Django's) an upstream is not in this database.
     """
     execute = sql.on(database)
-    sets = _new_sets(execute, {each for row in rows if row.after for each in row.after.sets})
-    new = [link for row in rows for link in _links_of(row)]
-    new += [NewLink(each.id, member, "PART") for each in sets for member in each.members]
+    new: list[NewLink] = []
+    sets = {each: each.id for row in rows if row.after for each in row.after.sets}
+    for each, id_ in sets.items():
+        if not id_ or not execute(_IS_LINKED, {"id": id_}):
+            sets[each] = each.id = str(uuid4())  # the sweep may be deleting what is left under its old id
+            new += [NewLink(sets[each], member, "PART") for member in each.members]
+    new += [link for row in rows for link in _links_of(row, sets)]
     for chunk in links.chunks(list(dict.fromkeys(link.upstream for link in new if not link.is_set))):
         for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
             raise TaskResultDoesNotExist(
@@ -50,17 +55,12 @@ def connect(database: str, rows: Sequence[Row]) -> None:
     _look_at_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
 
 
-def _new_sets(execute: sql.Execute, sets: set[TaskSet]) -> list[TaskSet]:
-    linked = {id_ for (id_,) in execute(_LINKED, {"id": sql.array([each.id for each in sets])})} if sets else set()
-    return [each for each in sets if each.id not in linked]
-
-
-def _links_of(row: Row) -> Iterator[NewLink]:
+def _links_of(row: Row, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
     """Inputs come first: of two links to the same task the first is kept."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
         yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
-        yield from (NewLink(row.id, each.id, "AFTER", is_set=True) for each in row.after.sets)
+        yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets)
 
 
 #: Claims pass over the locked row, so no later run can complete the task before its parts are committed.

@@ -131,11 +131,13 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True) -> M
 
 
 #: Must this finished task stay? A completed one would count as canceled while a link to it is not marked.
+#: Nor may a failure go before it is marked, or a step before its parts have ended.
 #: And a task that may still run needs the results among its arguments, but it does not keep a failure that holds it up.
 IS_NEEDED = f"""EXISTS (
     SELECT FROM dhara_link AS link
     WHERE link.upstream_id = dhara_task.id AND (
         (dhara_task.state = 'COMPLETED' AND link.status <> {COMPLETED})
+        OR link.status = {OPEN} OR {has_link("dhara_task.id", "PART", OPEN)}
         OR (link.argument IS NOT NULL AND (
             SELECT owner.state NOT IN ('COMPLETED', 'CANCELED')
                    AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded')
@@ -151,10 +153,11 @@ UNLINK = f""", unlinked AS (
         FOR UPDATE SKIP LOCKED))
 )"""
 #: CTEs for the statement with the CTE `copied`. A copy takes the place of its original, and waits for the same tasks.
-#: Either end of a link, or both, may have been copied.
+#: Tasks that were released already keep the original. Either end of a link, or both, may have been copied.
 RELINK = f""", redirected AS (
     UPDATE dhara_link AS link SET upstream_id = copied.id, status = {OPEN}
-    FROM copied WHERE link.upstream_id = copied.parent_id AND link.kind <> 'WATCH'
+    FROM copied WHERE link.upstream_id = copied.parent_id AND (
+        link.kind = 'PART' OR (SELECT awaits IS NOT NULL FROM dhara_task WHERE id = link.owner_id))
 ),
 inherited AS (
     INSERT INTO dhara_link (owner_id, upstream_id, kind, is_set, argument, status)

@@ -64,6 +64,7 @@ class Taker:
         self._is_behind = False
         self._turns: dict[Lane, Turns] = {}
         self._rules: Mapping[str, rules.Rule] = {}
+        self._keeps_rules_until = 0.0
         #: When the last look began, and the seconds of the statements since then that took no task.
         self._looked_at = self._cost = 0.0
         self._wakes_at = 0.0
@@ -89,6 +90,10 @@ class Taker:
             self.wake()
         return self.is_needed and (not self._wakes_at or self.due_at(left_out) < monotonic() + seconds)
 
+    def keep_rules(self, seconds: float) -> None:
+        """Keep the rules that are known for a while. After an outage their workers seem dead until they are back."""
+        self._keeps_rules_until = monotonic() + seconds if self._rules else 0.0
+
     def wake(self) -> None:
         """Look again soon."""
         self._wakes_at = 0.0
@@ -106,7 +111,8 @@ class Taker:
         """Read which lanes there are, and the rules."""
         began = monotonic()
         found = {lane: shut for lane, shut in lanes(execute, self._wanted.backend).items() if self._serves(lane)}
-        self._rules = rules.in_force(execute, self._wanted.backend) if found else {}
+        kept = self._rules if began < self._keeps_rules_until else {}
+        self._rules = {**(rules.in_force(execute, self._wanted.backend) if found else {}), **kept}
         self._turns = {
             lane: self._turns.get(lane) or Turns(self._wanted.backend, lane) for lane in found if not found[lane]
         }

@@ -132,11 +132,12 @@ class KeepHeldTasks(migrations.RunSQL):
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         model, alias = from_state.apps.get_model(app_label, "task"), schema_editor.connection.alias
-        if self.allow_migrate_model(alias, model) and (
-            count := model.objects.using(alias).filter(state="HELD").count()
-        ):
+        needs_them = models.Q(state="HELD") | models.Q(line__isnull=False) | models.Q(payload__has_key="inputs")
+        tasks = model.objects.using(alias).filter(needs_them, finished_at=None)
+        if self.allow_migrate_model(alias, model) and (count := tasks.count()):
             raise CommandError(
-                f"{count} tasks are HELD, which older tables cannot store. Let them run, or cancel them."
+                f"{count} tasks are HELD, or have limits or results as arguments. Older tables cannot store that: "
+                "let them end, or cancel them."
             )
 
 

@@ -88,6 +88,7 @@ class Intake:
     def forget(self) -> None:
         """It may be another server now."""
         self.scope.forget()
+        self.taker.keep_rules(self._options.lease_seconds)
         self._paused_until = 0.0
         self.wake()
 
