@@ -138,14 +138,18 @@ def names_list() -> str:
     return "\n\n".join(_entry(name, thing) for name, thing in _public())
 
 
+METHODS = {"Flow": ("counts", "cancel", "revive", "delete"), "Rate": ("take", "atake", "throttle")}
+
+
 def _public() -> Iterator[tuple[str, Any]]:
     """The public names; a module is followed by its functions."""
     for name in django_dhara.__all__:
         thing = getattr(django_dhara, name)
         yield name, thing
         if inspect.ismodule(thing):
-            own = {each: getattr(thing, each) for each in thing.__all__}
-            yield from ((f"{name}.{each}", one) for each, one in own.items() if one.__module__ == thing.__name__)
+            own = [each for each in thing.__all__ if getattr(thing, each) is not getattr(django_dhara, each, None)]
+            yield from ((f"{name}.{each}", getattr(thing, each)) for each in own)
+        yield from ((f"{name}.{each}", getattr(thing, each)) for each in METHODS.get(name, ()))
 
 
 def task_fields() -> str:
@@ -157,7 +161,10 @@ def task_fields() -> str:
 
 def result_attributes() -> str:
     """Our attributes of a result, from the `#:` comments in results.py."""
-    return "\n".join(f"- `{name}`: {reason}" for name, reason in reasons(results.TaskResult).items())
+    texts = reasons(results.TaskResult)
+    texts |= {name: _text(getattr(results.TaskResult, name)) for name in ("flow", "waits_for")}
+    texts["wait(timeout)`, `await await_result(timeout)"] = "see [Wait for a result](../flows.md#wait-for-a-result)."
+    return "\n".join(f"- `{name}`: {text}" for name, text in texts.items()).replace("waits_for", "waits_for()")
 
 
 def context_attributes() -> str:

@@ -46,7 +46,7 @@ def test_a_method_of_celerys_task_is_an_error_that_names_ours(name, remedy):
 
 
 def test_so_is_an_attribute_of_its_results_and_contexts(dhara_manual):
-    with pytest.raises(AttributeError, match=r"no attribute 'get'\. .*refresh\(\)"):
+    with pytest.raises(AttributeError, match=r"no attribute 'get'\. Use wait\("):
         add.enqueue(1, 2).get(timeout=3)
     with pytest.raises(AttributeError, match=r"no attribute 'retry'\. Raise django_dhara.Retry"):
         object.__new__(Context).retry(countdown=3)

@@ -195,7 +195,7 @@ def test_names_that_examples_import_exist():
             assert [name for name in names.split(", ") if not hasattr(home, name)] == [], page
 
 
-# ------------------------------------------------------------------------------- the examples of schedules and events
+# ------------------------------------------------------------------------------------------------------- the examples
 
 
 @pytest.fixture
@@ -203,6 +203,7 @@ def run_page(db, monkeypatch):
     """Runs the examples of a page, each in the module that its first line names; what they define is gone after it."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     monkeypatch.setattr(registry, "followers", {})
+    monkeypatch.setattr(registry, "limited", {})
     monkeypatch.setattr(topics, "_subscribers", {})
 
     def module(name, **content):
@@ -233,6 +234,7 @@ def named(name):
     def function(number):
         if number < 0:
             raise ValueError(number)
+        return number
 
     function.__name__ = function.__qualname__ = name
     function.__module__ = "shop.tasks"
@@ -288,3 +290,24 @@ def test_the_examples_of_events_run(run_page, monkeypatch, capsys):
         "tell_support",
     ]
     assert capsys.readouterr().out == f"replayed order.placed 7\n{failed.id} [-1] builtins.ValueError\n"
+
+
+def test_the_examples_of_limits_run(run_page):
+    answers = [SimpleNamespace(status_code=code, headers={"Retry-After": "30"}) for code in (200, 429, 200)]
+    page = run_page("limits.md", crm={"push": lambda contact_id: answers.pop()})
+    assert page.sync.limits[2].name == "shop.tasks.sync@60s:account_id"
+    push = page.push_contact.enqueue(1)
+    page.push_all.enqueue([2]), page.sync.enqueue(1, 2), page.render_invoice.enqueue(1)
+    assert [result.state for result in run_all()] == ["COMPLETED"] * 3
+    assert push.waits_for().endswith("(Their maintenance)")
+    page.limits.resume("crm")
+    assert ([result.state for result in run_all()], answers) == (["COMPLETED"], [])
+
+
+def test_the_examples_of_flows_run(run_page):
+    names = ("charge_card", "print_label", "ship", "tell_support", "close_import", "import_row")
+    page = run_page("flows.md", tasks={name: named(name) for name in names}, feed={"page": {1: [5, 6]}.get})
+    last = [page.fulfil(1), page.import_file(2, [1, -1]), page.reship(3), page.shipped, page.import_page.enqueue(1)]
+    run_all()
+    assert [result.wait() for result in last] == [1, 2, 3, 7, None]
+    assert [result.flow.counts()["COMPLETED"] for result in last] == [3, 2, 2, 2, 4]

@@ -56,7 +56,7 @@ def test_every_case_has_a_test_or_a_reason():
     for case, elsewhere, here, last in rows():
         assert elsewhere, case
         assert here, case
-        assert re.match(r"(`tests/\S+`(<br>)?)+$", last) or re.search(r"\b(waits for|cannot)\b", last), case
+        assert re.match(r"(`tests/\S+`(<br>)?)+$", last) or re.search(r"\bcannot\b", last), case
 
 
 def test_every_test_that_is_named_exists():

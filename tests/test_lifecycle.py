@@ -33,7 +33,8 @@ from tests.rows import (
     fresh,
 )
 from tests.sessions import at_once
-from tests.verbs import DOES_SOMETHING, VERBS, rescue, settle
+from tests.verbs import ALL_VERBS as VERBS
+from tests.verbs import DOES_SOMETHING, rescue, settle
 
 
 @pytest.fixture
@@ -59,14 +60,18 @@ def ids(claims):
 
 def columns_for(arrow):
     """What a row needs for this arrow to be the one that is taken."""
+    if arrow.verb == "release":
+        return {"awaits": "dead" if arrow.target == State.CANCELED else "ended"}
+    if arrow.verb == "expire":
+        return {"expires_at": ago(1)}
+    columns = {"line": "key\n"} if State.HELD in arrow else {}
     if arrow.source == State.RUNNING:
-        columns = {"lease_until": ago(1)} if arrow.verb == "rescue" else {}
+        columns |= {"lease_until": ago(1)} if arrow.verb == "rescue" else {}
         if arrow.target == State.CANCELED:
             columns |= {"cancel_requested_at": Now()}
         if arrow.target == State.DEAD:
             columns |= {"max_attempts": 1, "interrupted": MAX_INTERRUPTED - 1}
-        return columns
-    return {}
+    return columns
 
 
 @pytest.mark.fast
@@ -93,9 +98,11 @@ def test_no_other_verb_changes_anything(run, state, verb):
 def test_there_is_no_arrow_that_the_table_does_not_show(run):
     seen = set()
     spent = {"max_attempts": 1, "lost": MAX_LOST - 1, "interrupted": MAX_INTERRUPTED - 1}
-    for state, verb, cancel, budget in product(State, VERBS, (None, Now()), ({}, spent)):
+    cancel, waits = {"cancel_requested_at": Now()}, [{"awaits": "dead"}, {"awaits": "ended"}]
+    rows = [*product(State, [{}, spent, cancel, cancel | spent, {"line": "key\n"}, {"expires_at": ago(1)}])]
+    for (state, columns), verb in product([*rows, *product([State.HELD, State.CANCELED], waits)], VERBS):
         overdue = {"lease_until": ago(1)} if state == State.RUNNING else {}
-        task = a_task(state, cancel_requested_at=cancel, **overdue, **budget)
+        task = a_task(state, **overdue, **columns)
         VERBS[verb](run, task)
         seen |= {(state, verb, after) for after in Task.objects.exclude(state=state).values_list("state", flat=True)}
         Task.objects.all().delete()
@@ -417,9 +424,9 @@ def test_a_bulk_action_changes_what_it_can_and_counts_the_rest(run):
     made = {state: [a_task(state) for _ in range(2)] for state in State}
     every = [task.id for tasks in made.values() for task in tasks] + [uuid4()]
     scheduled = a_task(run_at=ahead(500))
-    assert counts(lifecycle.run_now_all(run, [*every, scheduled.id])) == ({"hastened": 1}, 10, 0, 1)
-    assert counts(lifecycle.revive_all(run, every)) == ({"revived": 4}, 6, 0, 1)
-    assert counts(lifecycle.cancel_all(run, every)) == ({"canceled": 6, "requested": 2}, 2, 0, 1)
+    assert counts(lifecycle.run_now_all(run, [*every, scheduled.id])) == ({"hastened": 1}, 12, 0, 1)
+    assert counts(lifecycle.revive_all(run, every)) == ({"revived": 4}, 8, 0, 1)
+    assert counts(lifecycle.cancel_all(run, every)) == ({"canceled": 8, "requested": 2}, 2, 0, 1)
 
 
 def test_a_bulk_action_counts_rows_that_somebody_has_locked_as_busy(sessions):

@@ -27,13 +27,13 @@ from django_dhara.errors import IdempotencyConflict
 from django_dhara.lifecycle import Ending, Report, Wanted
 from django_dhara.models import Task as Row
 from django_dhara.operate import operations
-from django_dhara.states import ARROWS, FINAL, State
+from django_dhara.states import FINAL, State
 from tests import model
 from tests.app.tasks import add
 from tests.collisions import STARTS
 from tests.effort import examples, times
 from tests.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, read
-from tests.verbs import PURE, told
+from tests.verbs import PLAIN_ARROWS, PURE, told
 
 STEPS = times(3000)
 #: Steps in one story, and unfinished tasks in it: so few that the same ones meet again and again.
@@ -59,7 +59,7 @@ def test_the_model_takes_the_arrows_of_the_table_and_no_others():
         _, after = PURE[verb](before, 0.0, Row(state=before.state, lease=before.lease, idempotency_key="k"))
         if after is not None and after.state != before.state:
             seen.add((before.state, verb, after.state))
-    assert seen == set(ARROWS)
+    assert seen == PLAIN_ARROWS
 
 
 # ------------------------------------------------------------------------------------------- the queue beside the model
@@ -393,7 +393,7 @@ def test_the_queue_does_what_the_model_does(stories):
     stories(STEPS)
     print(f"{Stories.steps} steps")
     changes = {(source, target) for source, _, target in Stories.taken}
-    assert changes == {(arrow.source, arrow.target) for arrow in ARROWS}, "a change that no story makes is not tested"
+    assert changes == {(arrow.source, arrow.target) for arrow in PLAIN_ARROWS}, "no story makes some change"
     assert Stories.steps > STEPS * 0.7  # Hypothesis gives some stories up
 
 

@@ -10,9 +10,10 @@ from itertools import product
 
 from django_dhara import enqueue as enqueue_module
 from django_dhara import lifecycle
-from django_dhara.lifecycle import Report, Wanted
+from django_dhara.lifecycle import Report, Wanted, release, take
 from django_dhara.lifecycle import insert as insert_module
-from django_dhara.states import ARROWS, FINAL, State
+from django_dhara.limiting.taker import Taker
+from django_dhara.states import ARROWS, FINAL, QUEUED, CalledOff, State
 from tests import model
 from tests.app.tasks import add
 from tests.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, an_ending
@@ -94,6 +95,26 @@ VERBS = {
 }
 
 
+def _take(execute, task):
+    taker = Taker(Wanted(task.backend), 1)
+    taker.look(execute)
+    return taker.take(execute, take.Terms(OTHER_WORKER, 60), 1)
+
+
+#: With the verbs of limits and flows, which have a model of their own.
+ALL_VERBS = {
+    **VERBS,
+    "take": _take,
+    "hold": lambda execute, task: take.hold_again(execute, task.backend, limit=1),
+    "release": lambda execute, task: release.release(execute, [task.id]),
+    "expire": lambda execute, task: release.expire(execute, task.backend, limit=1),
+    "call off": lambda execute, task: lifecycle.settle(
+        execute, WORKER, [an_ending(task, outcome=CalledOff("no need"))], max_interrupted=MAX_INTERRUPTED
+    ),
+}
+PLAIN_ARROWS = {arrow for arrow in ARROWS if arrow.verb in VERBS and State.HELD not in arrow}
+
+
 def _settle(verb, task, now, row):
     return model.settle(task, now, verb, row.lease, delay=getattr(OUTCOMES[verb], "delay", 0.0))
 
@@ -145,7 +166,7 @@ NO_ARROW = {
     (State.RUNNING, "cancel"),
     (State.RUNNING, "renew"),
     (State.RUNNING, "report"),
-    *((State.PENDING, verb) for verb in ("run now", *PLACES)),
+    *product(QUEUED, ("run now", *PLACES)),
     *product((State.COMPLETED, State.DEAD, State.CANCELED), ("delete", "prune")),
 }
 
