@@ -23,7 +23,7 @@ from django.core.management import call_command
 
 from benchmarks.peers.shared import harness
 from django_dhara import lifecycle
-from  import uuid7
+from django_dhara.enqueue_rows import uuid7
 from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
 from django_dhara.states import Completed
 
