@@ -42,6 +42,7 @@ FAULTS = {
     "clerk": "100 or more outcomes written at once, by the settle thread",
     "refused atomic": "`atomic=True` tasks DEAD above READ COMMITTED, as dhara.E009 says",
     "cancels": "cancel that took effect",
+    "released": "task released after those that it waited for",
     "racers": "enqueue whose idempotency key was taken",
 }
 TIMES = {

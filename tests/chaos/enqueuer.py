@@ -296,6 +296,47 @@ class Enqueuer:
 
         self._operation("bulk").run(body)
 
+    def _flow(self):
+        """Sets, steps with parts and tasks that die; then layers of tasks, each after some of what came before it."""
+        from tests.chaos.app import tasks
+
+        bulk = self._load.bulk
+
+        def body(op):
+            sets = [self._stage(op, [self._drawn() for _ in range(bulk)]) for _ in range(3)]
+            sets.append(self._stage(op, [self._after(sets[:1], "succeeded") for _ in range(12)]))
+            steps = self._stage(op, [(tasks.grows, self._name()), (tasks.work, self._name(), 0.8)])
+            [dead] = self._stage(op, [(tasks.dies, self._name())])
+            known = [*sets, *([each] for each in [*steps, *sets[1][:5]])]
+            for _ in range(4):
+                layer = [self._waiter(known, dead) for _ in range(bulk // 5)]
+                known += [[each] for each in self._stage(op, layer)]
+
+        self._operation("flow").run(body)
+
+    def _waiter(self, known, dead):
+        """None waits for the success of the task that dies: it would be held for good."""
+        when = self._draw.choices(["succeeded", "ended", "dead"], [6, 3, 1])[0]
+        after = self._draw.sample(known, self._draw.randint(1, 3))
+        if when != "succeeded" and self._draw.random() < 0.6:
+            after.append([dead])
+        return self._after(after, when)
+
+    def _after(self, groups, when):
+        function, uid, *args = self._drawn()
+        self._summary.write("waits", uid=uid, when=when, after=[each.id for group in groups for each in group])
+        return function.using(after=groups, when=when), uid, *args
+
+    def _stage(self, op, calls):
+        from django_dhara.operate.operations import enqueue_many
+
+        for _, uid, *_ in calls:
+            self._summary.write("try", op=op.op, mode="flow", uid=uid, key=None)
+        results = enqueue_many(function.bind(*args) for function, *args in calls)
+        for (_, uid, *_), result in zip(calls, results, strict=True):
+            op.add(uid, result)
+        return results
+
     def _race(self):
         """Many callers for one key at once, in this process and in the others."""
         slot = int(monotonic() / SLOT_SECONDS) + 1

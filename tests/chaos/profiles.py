@@ -274,6 +274,19 @@ PROFILES = {
             env={"DHARA_MAX_PREFETCH": 0},
         ),
         Profile(
+            "W",
+            "flows: graphs, sets, parts and callbacks; workers killed and frozen, sessions ended, the server crashing",
+            Load({"flow": 1}, {"instant": 98, "brief": 2}, rate=1, bulk=100),
+            (
+                Lane({"kill worker": 3, "freeze": 1}, 9.0),
+                Lane({"crash": 1, "end sessions": 3, "end some sessions": 6}, 5.0),
+            ),
+            workers=((), ()),
+            floors={"F1": 0.5, "F4": 0.5, "F5": 2, "released": 1000},
+            enqueuers=1,
+            recovers=False,
+        ),
+        Profile(
             "L",
             "listeners: their sessions ended again and again; six workers that hardly poll, each with few tasks",
             Load({"plain": 1}, {"instant": 1}, rate=1.5, queues=6),

@@ -22,7 +22,9 @@ from tests.workers.harness import Process, Proxy, until
 DRAIN_SECONDS = 120.0
 
 _LEFT = """
-SELECT count(*) FROM dhara_task WHERE state = 'RUNNING' OR (state = 'PENDING' AND run_at < now() + interval '1 min')
+SELECT count(*) FROM dhara_task
+WHERE state = 'RUNNING' OR (state = 'HELD' AND awaits IS NOT NULL)
+   OR (state = 'PENDING' AND run_at < now() + interval '1 min')
 """
 
 

@@ -25,6 +25,9 @@ FOUND_BY = {
     "lease by worker clock": ("F", {"I5", "I8"}),
     "any order": ("O", {"I12"}),
     "renewals from the pool": ("A", {"I8"}),
+    "parts are not awaited": ("W", {"I21"}),
+    "no sweep": ("W", {"I22"}),
+    "release in any state": ("W", {"I23"}),
 }
 
 
@@ -172,7 +175,36 @@ def _select_then_insert():
     enqueue._insert_fresh = looks_first
 
 
+def _parts_are_not_awaited():
+    from django_dhara.dependencies import links
+
+    assert "AND NOT has_open THEN" in links._MARK
+    links._MARK = links._MARK.replace("AND NOT has_open THEN", "THEN")
+
+
+def _no_sweep():
+    from django_dhara.dependencies import sweep
+
+    sweep.begin_turn = lambda execute, seconds: None
+
+
+def _release_in_any_state():
+    """A callback that has run is released again when another of its upstreams ends."""
+    from django_dhara.lifecycle import release
+    from django_dhara.models import AWAITING
+
+    for old, new in (
+        (AWAITING, "state IN ('HELD', 'COMPLETED')"),
+        ("SELECT id, awaits FROM", "SELECT id, coalesce(awaits, 'ended') AS awaits FROM"),
+    ):
+        assert old in release._RELEASE, old
+        release._RELEASE = release._RELEASE.replace(old, new)
+
+
 _PLANTS = {
+    "parts are not awaited": _parts_are_not_awaited,
+    "no sweep": _no_sweep,
+    "release in any state": _release_in_any_state,
     "settle by state": _settle_by_state,
     "attempt counted late": _attempt_counted_late,
     "settle once": _settle_once,

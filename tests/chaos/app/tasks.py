@@ -5,13 +5,27 @@ from threading import Event
 
 from django.utils import translation
 
-from django_dhara import Snooze
+from django_dhara import Discard, Snooze
 from django_dhara.tasks import task
+from tests.chaos.app import recording
 from tests.chaos.app.abuse import abuses, kills
 from tests.chaos.app.models import Effect
 from tests.chaos.app.recording import recorded
 
-__all__ = ["abuses", "awork", "effect", "flaky", "keyed", "kills", "long_effect", "snoozing", "speaks", "work"]
+__all__ = [
+    "abuses",
+    "awork",
+    "dies",
+    "effect",
+    "flaky",
+    "grows",
+    "keyed",
+    "kills",
+    "long_effect",
+    "snoozing",
+    "speaks",
+    "work",
+]
 
 
 def pause(seconds):
@@ -77,3 +91,20 @@ def keyed(context, uid):
     """Enqueued with a key: `uid` is the key, since all racers must give the same arguments."""
     with recorded(context, uid):
         pass
+
+
+@task(takes_context=True)
+def dies(context, uid):
+    with recorded(context, uid):
+        raise Discard("on purpose")
+
+
+@task(takes_context=True, max_attempts=50)
+def grows(context, uid):
+    """Adds parts that outlast it. They have keys, so each run adds the same."""
+    with recorded(context, uid):
+        parts = [f"{uid} part {number}" for number in range(3)]
+        for part in parts:
+            recording.ledger.write("try", op=part, mode="part", uid=part, key=part)
+        added = context.add(work.using(idempotency_key=part).bind(part, 0.1) for part in parts)
+        recording.ledger.write("parts", id=context.task_result.id, parts=[each.id for each in added])

@@ -154,6 +154,12 @@ class Evidence:
         return {row.id: row for row in self.rows}
 
     @cached_property
+    def waits(self):
+        """By the id of a task that comes after others: the event that says after which, and when."""
+        asked = {event["uid"]: event for event in self.of("waits")}
+        return {row.id: asked[row.uid] for row in self.rows if row.uid in asked}
+
+    @cached_property
     def changes_of(self):
         return _grouped(self.changes, lambda change: change.id)
 

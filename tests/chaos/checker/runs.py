@@ -11,6 +11,7 @@ EDGES = {
     "settle": {("RUNNING", "COMPLETED"), ("RUNNING", "PENDING"), ("RUNNING", "DEAD"), ("RUNNING", "CANCELED")},
     "rescue": {("RUNNING", "PENDING"), ("RUNNING", "DEAD"), ("RUNNING", "CANCELED")},
     "cancel": {("PENDING", "CANCELED"), ("RUNNING", "RUNNING")},
+    "release": {("HELD", "PENDING"), ("HELD", "CANCELED")},
     "revive": {("DEAD", "PENDING"), ("CANCELED", "PENDING")},
 }
 
@@ -54,7 +55,7 @@ def stale_settles(e):
 def wrong_edges(e):
     """I6: every change of state is an arrow, made with the newest lease, and follows from the one before."""
     for id_, changes in e.changes_of.items():
-        state, lease = "PENDING", 0
+        state, lease = "HELD" if id_ in e.waits else "PENDING", 0
         for change in changes:
             if (change.was, change.old_lease) != (state, lease):
                 yield Violation("I6", f"task {id_} went from {state} to {change.was} unseen", (change,))

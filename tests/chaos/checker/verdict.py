@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.chaos.checker import bounds, enqueues, operators, order, outages, poison, recovery, runs
+from tests.chaos.checker import bounds, enqueues, flows, operators, order, outages, poison, recovery, runs
 from tests.chaos.checker.evidence import Violation
 
 
@@ -43,6 +43,7 @@ def check(evidence, floors=None):
         *enqueues.RULES,
         *runs.RULES,
         *operators.RULES,
+        *flows.RULES,
         *order.RULES,
         *recovery.PLAIN_RULES,
         *bounds.RULES,
@@ -67,6 +68,7 @@ def hits(e):
     found["F2"] += len(_refused(e))
     found["refused atomic"] = sum(row.state == "DEAD" and row.function.endswith(".long_effect") for row in e.rows)
     found["sessions"] = sum(event.get("sessions", 0) for event in e.of("witness"))
+    found["released"] = sum(c.verb == "release" and c.state == "PENDING" for c in e.changes)
     found["cancels"] = sum(event["answer"] in ("canceled", "requested") for event in e.of("cancel"))
     found["racers"] = len({ack["op"] for ack in e.of("ack") if any(duplicate for _, _, duplicate in ack["made"])})
     return found
