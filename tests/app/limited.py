@@ -1,12 +1,9 @@
 """Tasks with limits. No worker imports this module before it gets one of them."""
 
-import os
-import time
-
 from django_dhara import Limit, Rate, Snooze, Unique, task
 from tests.app.tasks import hold, mark
 
-PDF = Limit(int(os.environ.get("TEST_PDF_SLOTS", "2")), name="pdf")
+PDF = Limit(2, name="pdf")
 LEDGER = Limit(1, per="account", name="ledger", fifo=True)
 API = Rate(10, seconds=1, burst=3, per="account", name="api")
 
@@ -55,12 +52,3 @@ def be_refused(context, account):
 @task(unique=Unique("product"), limits=Limit(1, per="product"))
 def reindex(product):
     return product
-
-
-@task(limits=[PDF, Limit(1, per="customer")], max_attempts=100)
-def record(customer, path):
-    """Writes down when it ran, without the database."""
-    began = time.monotonic()
-    time.sleep(0.02)
-    with open(path, "a") as file:  # noqa: PTH123
-        file.write(f"{os.getpid()} {customer} {began} {time.monotonic()}\n")
