@@ -54,7 +54,11 @@ def waits_for(database: str, id_: UUID) -> str | None:
 
 
 def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:
-    [[total, done, dead, function]] = execute(_UPSTREAMS, {"id": id_})
+    return of_counts(*execute(_UPSTREAMS, {"id": id_})[0])
+
+
+def of_counts(total: int, done: int, dead: int, function: str) -> str:
+    """How far the upstreams of a task are. `function` is that of a dead one."""
     if total < MOST_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}
     else:

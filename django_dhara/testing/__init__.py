@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from django_dhara.testing.backends import InlineBackend, ManualBackend
     from django_dhara.testing.drain import arun_all, run_all, run_one
     from django_dhara.testing.events import assert_not_published, assert_published, published
+    from django_dhara.testing.limits import assert_limited, assert_throttles
     from django_dhara.testing.schedules import assert_scheduled, fire, fire_all
 
 __all__ = [
@@ -32,10 +33,12 @@ __all__ = [
     "ManualBackend",
     "arun_all",
     "assert_enqueued",
+    "assert_limited",
     "assert_not_enqueued",
     "assert_not_published",
     "assert_published",
     "assert_scheduled",
+    "assert_throttles",
     "enqueued",
     "fire",
     "fire_all",
@@ -49,6 +52,7 @@ _HOMES = {
     "backends": ("InlineBackend", "ManualBackend"),
     "drain": ("arun_all", "run_all", "run_one"),
     "events": ("assert_not_published", "assert_published", "published"),
+    "limits": ("assert_limited", "assert_throttles"),
     "schedules": ("assert_scheduled", "fire", "fire_all"),
 }
 

@@ -9,8 +9,10 @@ from typing import Any
 from django_dhara import registry
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, task_backends
-from django_dhara.encoding import payload
+from django_dhara.conf import Options
+from django_dhara.dependencies import inputs
 from django_dhara.results import TaskResult
+from django_dhara.tasks import Call
 from django_dhara.testing.backends import MemoryBackend
 
 #: The most tasks that a failure message lists.
@@ -116,7 +118,7 @@ def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], 
         return False
     if not args and not kwargs:
         return True
-    wanted = payload.encode(args, kwargs, max_bytes=50_000_000)
+    wanted = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
     expected = _bound(result.task, wanted.args, wanted.kwargs)
     return expected == _bound(result.task, result.args, result.kwargs)
 

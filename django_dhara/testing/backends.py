@@ -4,46 +4,63 @@
 
 Both accept the options of the real backend and use its Task class, so modules with `@task(max_attempts=5)` can be
 imported. They need no database. `publish()` enqueues the subscribers, and `@on(task, "dead")` follows the end of a
-task. Cancel, revive, pause, resume and `schedules.set()` change rows, so they need the real backend.
+task. Tasks wait for others, and expire. Cancel, revive, pause, resume, `limits.set()` and `schedules.set()` change
+rows, so they need the real backend.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 from django.utils import timezone
+from django.utils.translation import gettext as _
 
 from django_dhara import registry
 from django_dhara.backend import QueueBackend
-from django_dhara.compat import task_enqueued
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding import payload
 from django_dhara.enqueue import as_duplicate, check, within_bulk
 from django_dhara.enqueue_unique import duplicate
-from django_dhara.errors import IdempotencyConflict
-from django_dhara.signals import announce, task_committed
-from django_dhara.states import State
+from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
+from django_dhara.humanize import span
+from django_dhara.signals import announce, task_canceled, task_committed
+from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.tasks import Call, backend_of
+from django_dhara.testing import graph
 from django_dhara.testing.memory import Entry, Memory, start
 
 if TYPE_CHECKING:
     from django_dhara.enqueue import Row
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Task
-    from django_dhara.testing.drain import Drain
 
 #: The calls by alias, and the topic and arguments of each event. Django creates a backend for each thread and context,
 #: and all of them share these.
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
+
+
+@dataclass(slots=True)
+class _Block:
+    """What an `atomic()` block has enqueued and returned so far, and how to take that back."""
+
+    entries: list[Entry] = field(default_factory=list)
+    results: list[TaskResult] = field(default_factory=list)
+    undo: ExitStack = field(default_factory=ExitStack)
+
+
+_block: ContextVar[_Block | None] = ContextVar("block", default=None)
 
 
 @receiver(setting_changed)
@@ -102,24 +119,82 @@ class MemoryBackend(QueueBackend):
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             backend = follower.get_backend()
             if isinstance(backend, MemoryBackend):
-                row = check(backend, Call(follower, (None,)))  # in place of the result
+                row = check(backend, Call(follower, (str(ended.id),)))  # in place of the result
                 stored = {"args": [], "kwargs": {}, "ended": str(ended.id)}
                 row.encoded = payload.Encoded([], {}, json.dumps(stored))
                 backend.keep([row])
 
     def keep(self, rows: list[Row]) -> list[TaskResult]:
         """Keep checked calls in order."""
-        entries, before = self.memory.entries, len(self.memory.entries)
-        try:
-            kept = [self._keep(row) for row in rows]
-        except IdempotencyConflict as error:
-            del entries[before:]
-            raise within_bulk(error, rows) from None
-        for entry in entries[before:]:
+        with self.atomic() as block:
+            try:
+                kept = [self._keep(row, block) for row in rows]
+            except IdempotencyConflict as error:
+                raise within_bulk(error, rows) from None
+            block.results = [entry.result if is_new else _duplicate(row, entry) for row, entry, is_new in kept]
+        return block.results
+
+    @contextmanager
+    def atomic(self) -> Iterator[_Block]:
+        """Nothing is announced or run before the end of the outermost block, and nothing stays after an exception."""
+        outer, block = _block.get(), _Block()
+        with block.undo:
+            token = _block.set(block)
+            try:
+                yield block
+            finally:
+                _block.reset(token)
+            undo = block.undo.pop_all()
+        if outer is None:
+            self._commit(block)
+        else:
+            outer.entries += block.entries
+            outer.results += block.results
+            outer.undo.push(undo)
+
+    def _commit(self, block: _Block) -> None:
+        for entry in block.entries:
             announce(task_enqueued, type(self), task_result=entry.result)
             announce(task_committed, type(self), task_result=entry.result)
-        self._enqueued(entries[before:])
-        return [entry.result if is_new else _duplicate(row, entry) for row, entry, is_new in kept]
+        proceed(block.entries)
+
+    def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> list[TaskResult]:
+        from django_dhara.dependencies.connect import CYCLE
+
+        entry = self.memory.find(step)
+        if entry.state is not State.RUNNING or entry.claim.lease != lease:
+            raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
+        with self.atomic():
+            added = self.enqueue_many(calls)
+            parts = _upstreams([result.id for result in added])
+            if graph.wait_for(parts, entry):
+                raise InvalidTask(CYCLE)
+            entry.parts += parts
+        return added
+
+    def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
+        entry = self.memory.find(task)
+        return {str(each.id): each.result for each in entry.after if str(each.id) in entry.inputs}
+
+    def count_flow(self, member: UUID) -> dict[str, int]:
+        return graph.count_flow(_everything().find(member), _everything().entries)
+
+    def waits_for(self, task: UUID) -> str | None:
+        from django_dhara.dependencies.explain import of_counts
+
+        entry = self.memory.find(task)
+        if entry.state is not State.HELD:
+            return None
+        if entry.awaits:
+            upstreams = graph.upstreams(entry)
+            dead = [each.claim.function for each in upstreams if each.state is State.DEAD]
+            done = sum(each.state is State.COMPLETED for each in upstreams)
+            return of_counts(len(upstreams), done, len(dead), min(dead, default=""))
+        seconds = (entry.run_at - timezone.now()).total_seconds()
+        return _("due in %(time)s") % {"time": span(seconds)} if seconds > 0 else _("its turn, or a free worker")
+
+    def watch(self, task: str, seconds: float) -> _Watch:
+        return _Watch(self.memory.find(task))
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return a call by its id, also one of another backend in memory.
@@ -127,9 +202,9 @@ class MemoryBackend(QueueBackend):
         Raises:
             TaskResultDoesNotExist: (Django's) there is no such call.
         """
-        return Memory(list(chain.from_iterable(_entries.values()))).find(result_id).result
+        return _everything().find(result_id).result
 
-    def _keep(self, row: Row) -> tuple[Row, Entry, bool]:
+    def _keep(self, row: Row, block: _Block) -> tuple[Row, Entry, bool]:
         """Return the entry for a call, and whether it is new."""
         known = self.memory.keyed(row.function, row.key) if row.key is not None else None
         if known is not None:
@@ -137,18 +212,22 @@ class MemoryBackend(QueueBackend):
             return row, known, False
         if row.unique is not None and (twin := self.memory.twin(row.twin_key, row.unique)) is not None:
             if row.unique.replace and not twin.claim.lease:
+                block.undo.callback(_replace, twin, copy(twin), None)
                 _replace(twin, _new_entry(self.alias, row), row.unique.max_wait)
             return row, twin, False
         entry = _new_entry(self.alias, row)
         self.memory.entries.append(entry)
+        block.entries.append(entry)
+        block.undo.callback(self.memory.entries.remove, entry)
         return row, entry, True
-
-    def _enqueued(self, entries: list[Entry]) -> None:
-        """Hook for subclasses, called with new entries."""
 
 
 class ManualBackend(MemoryBackend):
     """Keeps calls until the test runs them with `backend.run_all()`."""
+
+    def follow(self, ended: Entry) -> None:
+        super().follow(ended)
+        proceed()
 
     def run_all(self, **named: Any) -> list[TaskResult]:
         """Run all ready tasks. Takes the arguments of `django_dhara.testing.run_all`."""
@@ -168,14 +247,65 @@ class InlineBackend(MemoryBackend):
 
     It does not wait: `run_after` is ignored, and a task that fails or snoozes runs again immediately, until it succeeds
     or has no attempts left. Exceptions are stored in the result, not raised.
+
+    A task after others runs as soon as they allow it. Limits hold nothing back.
     """
 
-    def _enqueued(self, entries: list[Entry]) -> None:
-        from django_dhara.testing.drain import Drain
+    def _commit(self, block: _Block) -> None:
+        super()._commit(block)
+        for result in block.results:
+            result.refresh()
 
-        drain = Drain(self, self.memory, horizon=timedelta(0))
-        for entry in entries:
-            _run_to_its_end(entry, drain)
+
+@dataclass(slots=True)
+class _Watch:
+    """For `result.wait()`. No worker would end the task meanwhile, so it does not wait."""
+
+    entry: Entry
+    is_in_transaction = False
+
+    def wait(self) -> None:
+        if self.entry.state not in FINAL:
+            raise WaitTimeout(
+                f"Task {self.entry.id} is {self.entry.state}, and no worker runs tasks in memory. "
+                "Call run_all() first, or see what waits_for() says."
+            )
+
+    async def await_(self) -> None:
+        self.wait()
+
+
+def proceed(new: Iterable[Entry] = ()) -> None:
+    """End the waits that are over. Run the new and the released tasks of each `InlineBackend`."""
+    entries = [*new, *_released()]
+    for entry in entries:  # it grows, so that a long chain needs no recursion
+        if entry.is_released and isinstance(backend := task_backends[entry.backend], InlineBackend):
+            _run_to_its_end(entry, backend)
+            entries.extend(_released())
+
+
+def _released() -> list[Entry]:
+    decided = graph.decide(_everything().entries)
+    for entry in [entry for entry in decided if entry.reason]:
+        backend = cast("MemoryBackend", task_backends[entry.backend])
+        if entry.reason != NOT_NEEDED:
+            announce(task_canceled, type(backend), task_result=entry.result)
+        backend.follow(entry)
+    return [entry for entry in decided if entry.is_released]
+
+
+def _everything() -> Memory:
+    return Memory(list(chain.from_iterable(_entries.values())))
+
+
+def _upstreams(ids: Sequence[str]) -> list[Entry]:
+    known = {entry.id: entry for entry in _everything().entries} if ids else {}
+    try:
+        return [known[UUID(id_)] for id_ in ids]
+    except KeyError as error:
+        raise TaskResultDoesNotExist(
+            f"Task {error.args[0]} cannot be waited for: no backend has it in memory. Nothing was enqueued."
+        ) from None
 
 
 def _duplicate(row: Row, entry: Entry) -> TaskResult:
@@ -184,18 +314,19 @@ def _duplicate(row: Row, entry: Entry) -> TaskResult:
 
 def _replace(twin: Entry, new: Entry, max_wait: float | None) -> None:
     """Give a task that waits the arguments and the time of a new call."""
-    twin.args, twin.kwargs, twin.run_at = new.args, new.kwargs, new.run_at
-    twin.claim = replace(twin.claim, payload=new.claim.payload, metadata=new.claim.metadata)
+    twin.args, twin.kwargs, twin.run_at, twin.expires_at = new.args, new.kwargs, new.run_at, new.expires_at
+    twin.claim = replace(twin.claim, payload=new.claim.payload, metadata=new.claim.metadata, line=new.claim.line)
     if max_wait is not None:
         twin.run_at = min(twin.run_at, twin.claim.enqueued_at + timedelta(seconds=max_wait))
 
 
-def _run_to_its_end(entry: Entry, drain: Drain) -> None:
-    from django_dhara.testing.drain import MAX_RUNS
+def _run_to_its_end(entry: Entry, backend: InlineBackend) -> None:
+    from django_dhara.testing.drain import MAX_RUNS, Drain
 
-    for _ in range(MAX_RUNS):
+    drain = Drain(backend, backend.memory, horizon=timedelta(0))
+    for _run in range(MAX_RUNS):
         drain.run(start(entry, drain.worker))
-        if entry.state is not State.PENDING:
+        if entry.state in FINAL:
             return
     raise RuntimeError(f"{entry.claim.function} has run {MAX_RUNS} times. Does it always snooze?")
 
@@ -212,4 +343,8 @@ def _new_entry(alias: str, row: Row) -> Entry:
     values |= {"idempotency_key": row.key, "metadata": row.metadata, "enqueued_at": now, "cancel_requested": False}
     run_at: datetime = row.task.run_after or now + timedelta(seconds=row.delay_seconds or 0)
     claim = Claim(**{**values, "run_at": run_at})
-    return Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)
+    entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)
+    entry.state, entry.awaits, entry.inputs = row.state, row.awaits, row.inputs
+    entry.after = _upstreams([*row.inputs, *(row.after.ids() if row.after else ())])
+    entry.expires_at = now + row.expires if isinstance(row.expires, timedelta) else row.expires
+    return entry

@@ -14,8 +14,9 @@ from django.utils import timezone
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
+from django_dhara.limiting.lines import keys_of
 from django_dhara.signals import current_task
-from django_dhara.states import FINAL, Completed, Discarded, Failed, Outcome, State, TimedOut
+from django_dhara.states import FINAL, QUEUED, CalledOff, Completed, Discarded, Failed, Outcome, State, TimedOut
 from django_dhara.tasks import MAX_DELAY
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from django_dhara.unique import Unique
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Entry:
     """An enqueued call, with the values that its row would have."""
 
@@ -45,6 +46,26 @@ class Entry:
     progress: str | None = None
     #: For each failed run: path of the exception class, traceback, worker.
     history: list[tuple[str, str, str]] = field(default_factory=list)
+    awaits: str | None = None
+    expires_at: datetime | None = None
+    reason: str | None = None
+    #: The tasks that it waits for, the ids of those whose results it gets, and what it has added with `context.add()`.
+    after: list[Entry] = field(default_factory=list, repr=False)
+    inputs: tuple[str, ...] = ()
+    parts: list[Entry] = field(default_factory=list, repr=False)
+
+    @property
+    def waits_as(self) -> State:
+        return State.HELD if self.awaits or self.claim.line else State.PENDING
+
+    @property
+    def is_released(self) -> bool:
+        """Does it wait only for its time and its turn?"""
+        return self.state in QUEUED and not self.awaits
+
+    @property
+    def fifo_key(self) -> str | None:
+        return keys_of(self.claim.line)[0] if self.claim.line and cast("Task", self.task).limits[0].fifo else None
 
     @property
     def id(self) -> UUID:
@@ -59,6 +80,9 @@ class Entry:
         """The TaskResult with the current state."""
         claim, is_present = self.claim, self.state in (State.RUNNING, State.COMPLETED)
         value = json.loads(self.outcome.result) if isinstance(self.outcome, Completed) else None
+        errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
+        if self.state is State.CANCELED:
+            results.end_canceled(errors)
         return results.make(
             results.enqueued_task(self.task, run_after=self.run_at),
             id=str(claim.id),
@@ -70,7 +94,8 @@ class Entry:
             args=self.args,
             kwargs=self.kwargs,
             backend=self.backend,
-            errors=[TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history],
+            errors=errors,
+            reason=self.reason,
             worker_ids=[worker for *_, worker in self.history] + [str(self.worker)] * is_present,
             return_value=value,
             progress=json.loads(self.progress) if self.progress else None,
@@ -112,9 +137,15 @@ class Memory:
         return None
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
+        from django_dhara.testing.backends import proceed
+
+        proceed()  # tasks may have expired
         now = timezone.now()
-        ready = [entry for entry in self._pending(unknown) if entry.run_at <= now]
-        ready.sort(key=lambda entry: (-entry.claim.priority, entry.run_at))  # stable, so equal ones keep their order
+        oldest = {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
+        due = [entry for entry in self._pending(unknown) if entry.run_at <= now]
+        ready = [entry for entry in due if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
+        # The sort is stable, so equal ones keep their order.
+        ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
         return start(ready[0], worker) if ready else None
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
@@ -163,12 +194,15 @@ class Memory:
 
     def shift(self, back: timedelta) -> None:
         for entry in self.entries:
-            entry.run_at -= back if entry.state is State.PENDING else timedelta(0)
+            entry.run_at -= back if entry.state in QUEUED else timedelta(0)
+            entry.expires_at = entry.expires_at and entry.expires_at - back
 
     def unshift(self, forth: timedelta) -> None:
         now = timezone.now()
         for entry in self.entries:
-            entry.run_at += forth if entry.state is State.PENDING and entry.run_at > now else timedelta(0)
+            entry.run_at += forth if entry.state in QUEUED and entry.run_at > now else timedelta(0)
+            if entry.expires_at and entry.expires_at > now:
+                entry.expires_at += forth
 
     def result(self, id_: UUID) -> TaskResult:
         return self.find(id_).result
@@ -176,12 +210,12 @@ class Memory:
     def _pending(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:
             is_wanted = self._queues is None or entry.claim.queue in self._queues
-            if entry.state is State.PENDING and is_wanted and entry.claim.function not in unknown:
+            if entry.is_released and is_wanted and entry.claim.function not in unknown:
                 yield entry
 
 
 def start(entry: Entry, worker: UUID) -> Claim:
-    """pending -> running"""
+    """pending, held -> running"""
     now = timezone.now()
     claim = entry.claim
     entry.state, entry.worker = State.RUNNING, worker
@@ -196,7 +230,7 @@ def start(entry: Entry, worker: UUID) -> Claim:
 
 
 def _end(entry: Entry, outcome: Outcome) -> None:
-    """running -> completed, dead or pending, like `lifecycle.settle`."""
+    """running -> completed, dead, canceled, pending or held, like `lifecycle.settle`."""
     error, delay = getattr(outcome, "error", None), getattr(outcome, "delay", 0.0)
     entry.outcome = outcome
     if isinstance(outcome, Failed | TimedOut | Discarded):
@@ -210,7 +244,9 @@ def _end(entry: Entry, outcome: Outcome) -> None:
             entry.state = State.DEAD
         case Failed() | TimedOut() if is_spent:
             entry.state = State.DEAD
+        case CalledOff():
+            entry.state, entry.reason = State.CANCELED, outcome.reason
         case _:
-            entry.state = State.PENDING
+            entry.state = entry.waits_as
             entry.run_at = timezone.now() + min(timedelta(seconds=delay), MAX_DELAY)
     entry.finished_at = timezone.now() if entry.state in FINAL else None

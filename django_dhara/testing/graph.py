@@ -1,0 +1,76 @@
+"""Tasks after other tasks, in memory. It decides like `lifecycle/release.py`, from the states of the entries."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from django.utils import timezone
+
+from django_dhara.states import EXPIRED, FINAL, NOT_NEEDED, QUEUED, State
+
+if TYPE_CHECKING:
+    from django_dhara.testing.memory import Entry
+
+
+def decide(entries: list[Entry]) -> list[Entry]:
+    """Release or cancel the tasks whose wait is over, and cancel those that have expired. Returns all of them."""
+    decided: list[Entry] = []
+    while more := [entry for entry in entries if entry.state in QUEUED and _decide(entry)]:
+        decided += more
+    return decided
+
+
+def _decide(entry: Entry) -> bool:
+    if entry.expires_at and entry.expires_at <= timezone.now() and not entry.claim.lease:
+        starts, reason = False, EXPIRED
+    else:
+        starts, reason = _verdict(entry) if entry.awaits else (False, "")
+    if starts:
+        entry.awaits = None
+        entry.state, entry.run_at = entry.waits_as, max(entry.run_at, timezone.now())
+    elif reason:
+        entry.state, entry.reason, entry.finished_at = State.CANCELED, reason, timezone.now()
+    return starts or bool(reason)
+
+
+def _verdict(entry: Entry) -> tuple[bool, str]:
+    """Whether the task may start, and else why it never will, if that is so."""
+    by_state = {each.state: each for each in reversed(upstreams(entry))}
+    have_ended = all(state in FINAL for state in by_state)
+    if entry.awaits == "ended":
+        return have_ended, ""
+    if entry.awaits == "dead":
+        return State.DEAD in by_state, NOT_NEEDED if have_ended else ""
+    if cause := by_state.get(State.CANCELED):
+        return False, f"It waited for {cause.claim.function} {cause.id}, which was canceled."
+    return set(by_state) <= {State.COMPLETED}, ""
+
+
+def upstreams(entry: Entry) -> list[Entry]:
+    """The tasks that it waits for, with their parts."""
+    return _reached(entry.after, lambda each: each.parts)
+
+
+def wait_for(parts: list[Entry], step: Entry) -> bool:
+    """Does one of the parts wait for the step, directly or through others?"""
+    return step in _reached(parts, lambda each: [*each.after, *each.parts])
+
+
+def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
+    """The number of tasks in each state that occurs in a flow."""
+    owners = defaultdict(list)
+    for entry in entries:
+        for upstream in (*entry.after, *entry.parts):
+            owners[upstream].append(entry)
+    members = _reached([member], lambda each: [*each.after, *each.parts, *owners[each]])
+    return Counter(each.state.value for each in members)
+
+
+def _reached(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
+    found: dict[Entry, None] = {}
+    while first:
+        found |= dict.fromkeys(first)
+        first = list({other: None for each in first for other in neighbours(each) if other not in found})
+    return list(found)

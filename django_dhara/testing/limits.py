@@ -1,0 +1,98 @@
+"""Assertions about limits and rates. They work with all backends."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+from unittest import mock
+
+from django_dhara import registry
+from django_dhara.enqueue import check
+from django_dhara.limiting import tokens
+from django_dhara.limiting.lines import keys_of, split, value_of
+from django_dhara.limiting.rules import rule_of
+from django_dhara.limits import AnyLimit
+from django_dhara.results import TaskResult
+from django_dhara.tasks import Call, backend_of
+
+
+def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None, /, *, key: object = None) -> None:
+    """Assert that a call is under a limit or a rate.
+
+    Args:
+        call: from `task.bind(...)`, or the result of `enqueue`.
+        limit: its name, or a limit with the same number and options; by default any.
+        key: the value of its `per` for this call; by default any.
+
+    Raises:
+        AssertionError: the message lists the limits of the call.
+    """
+    __tracebackhide__ = True
+    given: object = call
+    if not isinstance(given, (Call, TaskResult)):
+        raise TypeError(f"assert_limited takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
+    task = registry.resolve(call.task.module_path)
+    keys = keys_of(check(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
+    if not any(_matches(each, limit, key) for each in keys):
+        found = ", ".join(map(_shown, keys)) or "none"
+        raise AssertionError(f"This call of {task.module_path} should be under {_named(limit, key)}. It has: {found}.")
+
+
+@contextmanager
+def assert_throttles(
+    limit: AnyLimit | str | None = None, /, *, key: object = None, seconds: float | timedelta | None = None
+) -> Iterator[None]:
+    """Assert that something in the `with` block calls `context.throttle()`, or `throttle()` of a limit.
+
+    Args:
+        limit, key: as in `assert_limited`.
+        seconds: for how long; by default any time.
+
+    Raises:
+        AssertionError: the message lists what was throttled.
+    """
+    __tracebackhide__ = True
+    throttle = tokens.throttle
+    seen: list[tuple[str, float]] = []
+
+    def record(alias: str, keys: Sequence[str], delay: Any) -> None:
+        throttle(alias, keys, delay)
+        seen.extend((each, _seconds(delay)) for each in keys)
+
+    with mock.patch.object(tokens, "throttle", record):
+        yield
+    wanted = None if seconds is None else _seconds(seconds)
+    if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
+        time = "" if wanted is None else f" for {wanted:g} s"
+        found = ", ".join(f"{_shown(each)} for {delay:g} s" for each, delay in seen) or "nothing"
+        raise AssertionError(f"The block should have throttled {_named(limit, key)}{time}. It has throttled {found}.")
+
+
+def _matches(found: str, limit: AnyLimit | str | None, key: object) -> bool:
+    name, value = split(found)
+    if key is not None and value != value_of(key):
+        return False
+    if not isinstance(limit, AnyLimit):
+        return limit in (None, name)
+    if declared := _declared(name):
+        return limit.name in ("", name) and rule_of(limit) == rule_of(declared)
+    return limit.name == name
+
+
+def _declared(name: str) -> AnyLimit | None:
+    return next((limit for task in registry.limited.values() for limit in task.limits if limit.name == name), None)
+
+
+def _shown(key: str) -> str:
+    name, value = split(key)
+    return _named(_declared(name) or name, value or None)
+
+
+def _named(limit: AnyLimit | str | None, key: object) -> str:
+    return ("a limit" if limit is None else repr(limit)) + ("" if key is None else f" with the key {key!r}")
+
+
+def _seconds(delay: float | timedelta) -> float:
+    return delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
