@@ -437,7 +437,7 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         ("run_now", {"hastened": 1, "refused": 2}, "1 due now, 2 did not wait for a later time."),
         ("snooze", {"snoozed": 3}, "3 snoozed."),
         ("change_queue", {"moved": 1}, "1 moved."),
-        ("delete_finished", {"deleted": 2, "refused": 1}, "2 deleted, 1 had not finished."),
+        ("delete_finished", {"deleted": 2, "refused": 1}, "2 deleted, 1 had not finished, or other tasks need it."),
     ],
 )  # fmt: skip
 def test_a_summary_is_honest(verb, counts, expected):

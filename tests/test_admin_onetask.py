@@ -257,7 +257,11 @@ def test_every_arrow_has_its_words():
 @pytest.mark.parametrize(
     ("state", "columns", "targets"),
     [
-        (State.PENDING, {}, ["Running", "Canceled"]),
+        (State.PENDING, {}, ["Running", "Canceled", "Held"]),
+        (State.HELD, {"line": "pdf\n"}, ["Running", "Canceled"]),
+        (State.HELD, {"awaits": "succeeded"}, ["Pending", "Canceled"]),
+        (State.RUNNING, {"line": "pdf\n"}, ["Completed", "Held", "Dead", "Canceled"]),
+        (State.CANCELED, {"awaits": "succeeded"}, ["Held"]),
         (State.RUNNING, {}, ["Completed", "Pending", "Dead", "Canceled"]),
         (State.RUNNING, {"cancel_requested_at": Now()}, ["Completed", "Canceled"]),
         (State.COMPLETED, {}, []),

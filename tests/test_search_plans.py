@@ -14,18 +14,19 @@ pytestmark = pytest.mark.thorough
 
 _FILL = """
 INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, enqueued_at, finished_at,
-                        error_class, idempotency_key, worker_id, lease_until)
+                        error_class, idempotency_key, worker_id, lease_until, line, awaits)
 SELECT (lpad(to_hex((extract(epoch FROM at) * 1000)::bigint), 12, '0') || '7' || lpad(to_hex(n %% 4096), 3, '0')
         || '8' || substr(md5(n::text), 1, 15))::uuid,
        'default', 'shop.f' || n %% 20, 'queue ' || n %% 5, n %% 3, jsonb_build_object('args', '[]'::jsonb, 'kwargs',
-       jsonb_build_object('order_id', n)), state, 1, at, at, CASE WHEN state NOT IN ('PENDING', 'RUNNING') THEN at END,
+       jsonb_build_object('order_id', n)), state, 1, at, at, CASE WHEN state IN ('DEAD', 'COMPLETED') THEN at END,
        CASE WHEN state = 'DEAD' THEN 'shop.Boom' END, CASE WHEN n %% 50 = 0 THEN 'key ' || n END,
        CASE WHEN state = 'RUNNING' THEN '00000000-0000-0000-0000-000000000001'::uuid END,
-       CASE WHEN state = 'RUNNING' THEN now() + interval '1 hour' END
+       CASE WHEN state = 'RUNNING' THEN now() + interval '1 hour' END,
+       CASE WHEN n %% 200 = 3 THEN E'pdf\\n' END, CASE WHEN n %% 200 = 103 THEN 'ended' END
 FROM (
     SELECT n, now() - make_interval(secs => %(number)s - n) AS at,
            CASE WHEN n %% 1000 = 0 THEN 'RUNNING' WHEN n %% 100 = 1 THEN 'DEAD' WHEN n %% 100 = 2 THEN 'PENDING'
-                ELSE 'COMPLETED' END AS state
+                WHEN n %% 100 = 3 THEN 'HELD' ELSE 'COMPLETED' END AS state
     FROM generate_series(1, %(number)s) AS n) AS made
 """
 
@@ -38,6 +39,9 @@ PLANS = [
     'state:pending queue:"queue 2"',
     "state:running worker:box7",
     "is:ready",
+    'state:held queue:"queue 3"',
+    "is:awaiting",
+    "is:retrying",
     "queue:nothing",
     "after:1h before:30m -state:completed",
     "key:no-such-key",

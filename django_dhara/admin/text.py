@@ -17,6 +17,7 @@ from django_dhara.states import State
 #: A sign for each state, so that color is not the only difference.
 SIGNS = {
     State.PENDING: "○",
+    State.HELD: "◇",
     State.RUNNING: "▸",
     State.COMPLETED: "✓",
     State.DEAD: "✕",

@@ -15,11 +15,13 @@ from django.db.models import Case, F, Func, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
 
+from django_dhara.database import sql
+from django_dhara.lifecycle.held import can_hold
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.moments import moment
-from django_dhara.states import State
+from django_dhara.states import QUEUED, State
 
 #: The most workers that match one name.
 MOST_WORKERS = 1000
@@ -30,11 +32,13 @@ ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETE
 _KINDS = {
     "ready": Q(state=State.PENDING, run_at__lte=Now()),
     "scheduled": Q(state=State.PENDING, run_at__gt=Now()),
-    "retrying": Q(state=State.PENDING, failures__gt=0),
+    "retrying": Q(state__in=QUEUED, failures__gt=0),
     "suspect": Q(state=State.PENDING, lost__gt=0),
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
+#: These need a column that older tables lack. No task is HELD there.
+HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
 _TIMES = {
     "after": "enqueued_at__gte",
@@ -64,6 +68,8 @@ def _condition(term: Term, alias: str, now: datetime) -> Q:
 def _asked(field: str, value: language.Value, alias: str, now: datetime) -> Q:
     if field in _TIMES:
         return Q((_TIMES[field], moment(value.text, now)))
+    if field == "is" and value.text in HELD_KINDS:
+        return Q(state=State.HELD) & (HELD_KINDS[value.text] if can_hold(sql.on(alias)) else Q())
     if field == "worker":
         known = Q(worker_id__in=workers(value, alias))
         return known | _id_begins("worker_id", value.text) if is_id(value.text) else known
@@ -166,4 +172,4 @@ def workers(value: language.Value, alias: str) -> Iterable[UUID]:
     )
 
 
-__all__ = ["ATTEMPTS", "conditions", "id_range", "is_word_an_id", "workers"]
+__all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "id_range", "is_word_an_id", "workers"]

@@ -33,7 +33,7 @@ PAYLOAD = "payload."
 _ANY_PAYLOAD = "payload.…"
 
 #: Values of `is:`.
-KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping")
+KINDS = ("ready", "scheduled", "retrying", "suspect", "late", "stopping", "awaiting", "in_line")
 STATES = tuple(state.lower() for state in State.values)
 
 #: Names for states in other queues and in Django.
@@ -42,6 +42,7 @@ _SYNONYMS = {
     "state:completed": ("successful", "succeeded", "success", "finished", "done"),
     "state:running": ("executing", "active", "started", "processing"),
     "state:pending": ("queued", "enqueued", "waiting", "available"),
+    "state:held": ("blocked", "deferred"),
     "is:retrying": ("retryable", "retry"),
     "is:late": ("stuck", "orphaned"),
 }
@@ -254,7 +255,7 @@ FIELDS: Mapping[str, Field] = {
     "state": Field(
         _check_choice("state", STATES),
         "state:dead,canceled",
-        gettext_lazy("pending, running, completed, dead or canceled"),
+        gettext_lazy("pending, held, running, completed, dead or canceled"),
     ),
     "function": Field(
         _check_text,
@@ -273,7 +274,10 @@ FIELDS: Mapping[str, Field] = {
     "is": Field(
         _check_choice("is", KINDS),
         "is:scheduled",
-        gettext_lazy("ready, scheduled, retrying, suspect (a worker died with it), late (its lease ran out), stopping"),
+        gettext_lazy(
+            "ready, scheduled, retrying, suspect (a worker died with it), late (its lease ran out), stopping, "
+            "awaiting (other tasks), in_line (under a limit)"
+        ),
     ),
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
     "id": Field(_check_id, "id:018f", gettext_lazy("its first four digits or more")),

@@ -13,12 +13,13 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_dhara.database.sql import TooSlow, time_limit
+from django_dhara.database.sql import TooSlow, on, time_limit
+from django_dhara.lifecycle.held import can_hold
 from django_dhara.models import Task, TaskQuerySet
-from django_dhara.search.conditions import id_range, is_word_an_id, workers
+from django_dhara.search.conditions import HELD_KINDS, id_range, is_word_an_id, workers
 from django_dhara.search.language import TEXT, Search
 from django_dhara.search.moments import moment
-from django_dhara.states import FINAL, State
+from django_dhara.states import FINAL, QUEUED, State
 
 #: The most rows of an index that are gathered.
 GATHER = 50_000
@@ -52,6 +53,8 @@ def source(search: Search, alias: str, now: datetime, *, by_id: bool = False) ->
         by_id: sort by id, whatever the search is.
     """
     tasks = Task.objects.using(alias)
+    if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and can_hold(on(alias)):
+        tasks = tasks.defer(None)  # conditions see only the columns that the source selects
     return (
         _by_key(search, tasks, alias)
         or _by_parent(search, tasks)
@@ -109,12 +112,23 @@ def _by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *,
     states = _states(search)
     if states == {State.RUNNING}:
         return _if_few((_running(search, tasks, alias),))
-    if states == {State.PENDING}:
-        return _if_few(_pending(search, tasks))
+    if states and states <= set(QUEUED):
+        pending = _pending(search, tasks) if State.PENDING in states else ()
+        held = _held(search, tasks) if State.HELD in states and can_hold(on(alias)) else ()
+        return _if_few((*pending, *held)) if pending or held else None
     if len(states) == 1 and states < set(FINAL):
         ended = _ended(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
         return _if_few((ended.order_by("finished_at"),)) if by_id else Source((ended,), "finished_at", of_states=True)
     return None
+
+
+#: The states of the values of `is:` that are not just PENDING.
+_STATES_OF: dict[str, tuple[State, ...]] = {
+    "late": (State.RUNNING,),
+    "stopping": (State.RUNNING,),
+    "retrying": QUEUED,
+    **dict.fromkeys(HELD_KINDS, (State.HELD,)),
+}
 
 
 def _states(search: Search) -> set[State]:
@@ -123,7 +137,7 @@ def _states(search: Search) -> set[State]:
     for term in search.of("state"):
         states &= {State(text.upper()) for text in term.texts}
     for term in search.of("is"):
-        states &= {State.RUNNING if text in ("late", "stopping") else State.PENDING for text in term.texts}
+        states &= {state for text in term.texts for state in _STATES_OF.get(text, (State.PENDING,))}
     return states
 
 
@@ -149,14 +163,28 @@ def _running(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
 
 def _pending(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
     """Use the index of ready and scheduled tasks, and the index of suspects."""
-    pending = tasks.pending()
-    for term in search.of("queue"):
-        if all(value.exact or "*" not in value.text for value in term.values):
-            pending = pending.filter(queue__in=term.texts)
+    pending = _in_queues(search, tasks.pending())
     return (
         pending.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
         pending.suspects().order_by("backend", "-priority", "run_at", "id"),
     )
+
+
+def _held(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
+    """Use the index of lines, and that of tasks that wait for others. These have never run, so none is retrying."""
+    parts = [
+        ({"in_line", "retrying"}, tasks.in_line().order_by("backend", "queue", "function", "priority", "line")),
+        ({"awaiting"}, tasks.awaiting().order_by("id")),
+    ]
+    asked = [set(term.texts) for term in search.of("is")]
+    return tuple(_in_queues(search, part) for kinds, part in parts if all(kinds & each for each in asked))
+
+
+def _in_queues(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
+    for term in search.of("queue"):
+        if all(value.exact or "*" not in value.text for value in term.values):
+            tasks = tasks.filter(queue__in=term.texts)
+    return tasks
 
 
 def _ended(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:

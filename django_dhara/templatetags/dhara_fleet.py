@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django import template
 from django.http import HttpRequest
 
-from django_dhara.states import State
+from django_dhara.states import QUEUED
 
 if TYPE_CHECKING:
     from django_dhara.search import Search
@@ -28,7 +28,7 @@ def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
     from django_dhara.models import Queue
     from django_dhara.operate import fleet
 
-    waits = _may_be(asked, "state", State.PENDING.value)
+    waits = any(_may_be(asked, "state", state.value) for state in QUEUED)
     found = fleet.paused_queues(databases.chosen(request)) if waits else []
     shown = [one for one in found if _may_be(asked, "queue", one.queue)]
     authors = audit.authors(Queue, [(key(one.backend, one.queue), one.since) for one in shown[:NAMED]]) if shown else {}

@@ -150,6 +150,7 @@ def _cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterat
         retries = sum(queue.retries for queue in overview.waiting or ())
         text = ngettext("%s is a retry", "%s are retries", retries) % grouped(retries) if retries else ""
         yield Card(_("Scheduled"), capped(standing.scheduled, COUNT_LIMIT), text, links.tasks(**{"is": "scheduled"}))
+        yield from _held(standing, links)
         died = past.total.counts["dead"] if past else 0
         text = ngettext("%(number)s death in %(range)s", "%(number)s deaths in %(range)s", died)
         detail = text % {"number": grouped(died), "range": stats.in_words(overview.range)}
@@ -166,11 +167,18 @@ def _ready(overview: Overview, number: str, links: Links) -> Card:
     return Card(_("Ready"), number, detail, links.ready(), "harm" if waited >= 60 else "")
 
 
+def _held(standing: stats.Standing, links: Links) -> Iterator[Card]:
+    kinds = ((_("%s after other tasks"), standing.awaiting), (_("%s in line"), standing.in_line))
+    if detail := ", ".join(text % capped(count, COUNT_LIMIT) for text, count in kinds if count):
+        number = capped(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
+        yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
+
+
 def _what_waits(overview: Overview) -> str:
     """The detail if no open queue has ready tasks."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
-    return "" if overview.waiting is None else _("nothing waits")
+    return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing waits")
 
 
 def _not_alive(workers: Sequence[WorkerSeen]) -> str:

@@ -60,7 +60,11 @@ def _by_queue(overview: Overview, past: History, links: Links) -> Table:
     rows = [
         _queue_row(queue, tallies.get(queue) or Tally(), waiting.get(queue, []), overview, links) for queue in names
     ]
-    heads = (_("Queue"), _("Ready"), _("Oldest"), *_heads())
+    heads = [_("Queue"), _("Ready"), _("Oldest"), *_heads()]
+    if any(each.held for each in overview.waiting or ()):
+        heads.insert(3, _("Held"))
+        for queue, row in zip(names, rows, strict=True):
+            row.insert(3, _held(waiting.get(queue, []), links.tasks(state="held", queue=queue)))
     return _table("queues", _("By queue"), heads, rows)
 
 
@@ -78,6 +82,12 @@ def _queue_row(queue: str, tally: Tally, waiting: Sequence[Waiting], overview: O
         Cell(age(since, overview.now) if since else "–", "dhara-figure"),
         *map(_spare_but_failures, _figures(tally, overview.past, links.tasks(queue=queue, errors="yes"))),
     ]
+
+
+def _held(waiting: Sequence[Waiting], address: str) -> Cell:
+    held = sum(each.held for each in waiting)
+    count = grouped(held) + "+" * any(each.is_held_capped for each in waiting)
+    return Cell(linked(address, count) if held else count, "dhara-figure")
 
 
 def _spare_but_failures(cell: Cell) -> Cell:

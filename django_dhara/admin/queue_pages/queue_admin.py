@@ -287,7 +287,7 @@ class Shown:
         if row.servers:
             count = len(row.servers)
             yield ngettext("%s live worker serves it.", "%s live workers serve it.", count) % count
-        elif row.is_unserved:
+        elif row.is_unserved and (row.ready or row.held.suspects):
             yield _("Tasks are ready, but no live worker serves this queue.")
         else:
             yield _("No live worker serves this queue.")
@@ -326,6 +326,11 @@ class Shown:
     @property
     def scheduled(self) -> SafeString | str:
         return self._count(self.row.scheduled, is_capped=self._is_capped, **_SCHEDULED)
+
+    @property
+    def held(self) -> SafeString | str:
+        waiting = self.row.waiting
+        return self._count(waiting.held, is_capped=waiting.is_held_capped, state=State.HELD) if waiting else "0"
 
     @property
     def running(self) -> SafeString | str:

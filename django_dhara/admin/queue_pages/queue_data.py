@@ -82,8 +82,9 @@ class QueueRow:
 
     @property
     def is_unserved(self) -> bool:
-        """Are tasks ready that no live worker serves?"""
-        return bool(self.ready or self.held.suspects) and not self.servers and not self.paused_at
+        """Are tasks ready or in line that no live worker serves?"""
+        in_line = self.waiting and self.waiting.in_line
+        return bool(self.ready or self.held.suspects or in_line) and not self.servers and not self.paused_at
 
     def is_behind(self, now: datetime) -> bool:
         """Has a task been ready for too long, although workers serve the queue?"""
@@ -116,6 +117,10 @@ class QueueData:
     @property
     def unserved(self) -> list[QueueRow]:
         return [row for row in self.rows if row.is_unserved]
+
+    @property
+    def has_held(self) -> bool:
+        return any(row.waiting and row.waiting.held for row in self.rows)
 
     def find(self, name: Name) -> QueueRow | None:
         return next((row for row in self.rows if (row.backend, row.queue) == name), None)

@@ -30,7 +30,7 @@ from django_dhara.admin.task_list.operations import VERBS, Outcome, Verb, Wish
 from django_dhara.admin.text import badge, no_task, visible
 from django_dhara.models import Task
 from django_dhara.operate import fleet, operations
-from django_dhara.states import State
+from django_dhara.states import FINAL, State
 
 #: The most characters of a reason.
 REASON = 300
@@ -76,7 +76,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "ids": posted,
             "states": [(badge(state), counts[state]) for state in State.values if state in counts],
         }
-        wish, errors = _wish(request, verb)
+        wish, errors = wish_of(request, verb)
         if wish is None:
             return self._confirmation(request, verb, context, errors)
         self._perform(request, wish, alias, sorted(states), missing=len(posted) - len(states))
@@ -98,7 +98,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "everything": True,
             "search": visible(asked),
         }
-        wish, errors = _wish(request, verb)
+        wish, errors = wish_of(request, verb)
         if wish is None:
             return self._confirmation(request, verb, context, errors)
         change = bulk_changes.begin(request, alias, wish, asked)
@@ -130,7 +130,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         task = self.get_object(request, str(task_id))
         if task is None:
             return self.gone(request, no_task(task_id))
-        wish, errors = _wish(request, asked, confirmed=not asked.argument and asked is not wishes.DELETE)
+        wish, errors = wish_of(request, asked, confirmed=not asked.argument and asked is not wishes.DELETE)
         page = self.page_of(task.pk)
         if wish is None:
             context = {
@@ -141,7 +141,11 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             }
             return self._confirmation(request, asked, context, errors)
         done = self._perform(request, wish, task.database, [task.pk])
-        return HttpResponseRedirect(self._after(wish, task.pk, done))
+        if asked is wishes.DELETE and done.refused and task.state in FINAL:
+            message = _("Other tasks still need this task. Delete it when they have completed, or cancel them first.")
+            self.message_user(request, message, messages.WARNING)
+        back = _back(request) if asked is wishes.RETRY else ""
+        return HttpResponseRedirect(back or self._after(wish, task.pk, done))
 
     def _after(self, wish: Wish, id_: UUID, done: Outcome) -> str:
         """The next page: that of the copy, or the list if the task was deleted."""
@@ -179,7 +183,7 @@ def _back(request: HttpRequest) -> str:
     return given if is_ours else ""
 
 
-def _wish(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tuple[Wish | None, list[str]]:
+def wish_of(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tuple[Wish | None, list[str]]:
     """The confirmed change, or None and the reasons why it is not possible."""
     if not (confirmed or "confirmed" in request.POST):
         return None, []

@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara import search
-from django_dhara.access import redaction
+from django_dhara.access import redaction, waiting
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList
 from django_dhara.admin.task_list import bulk_changes, filters, hints
@@ -28,7 +28,7 @@ from django_dhara.admin.task_list.actions import TaskActionsAdmin
 from django_dhara.admin.task_page import task_data
 from django_dhara.admin.text import age, allowed, badge, counted, exact, first_line, grouped, moment, name, visible
 from django_dhara.models import Attempt
-from django_dhara.states import FINAL, State
+from django_dhara.states import FINAL, QUEUED, State
 
 #: Tasks on a page, and the most characters of an error and of a queue.
 SIZE, ERROR, QUEUE = 100, 160, 32
@@ -87,7 +87,8 @@ class TaskChangeList(BoundedChangeList):
                 self.page = search.page(self.alias, self.asked, cursor=request.GET.get("cursor", ""), size=SIZE)
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
-        found = {task.pk: task for task in self.queryset.filter(pk__in=self.page.ids).order_by()}
+        rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
+        found = {task.pk: task for task in waiting.read(rows, *task_data.HEAVY)}
         self.result_list = [found[id_] for id_ in self.page.ids if id_ in found]
         self.result_count = len(self.result_list)
         self.full_result_count, self.show_full_result_count, self.show_admin_actions = None, False, False
@@ -254,7 +255,9 @@ def _state(task: Any) -> SafeString:
 
 def _when(task: Any) -> SafeString | str:
     """When the task will run, how long it has been running, or when it ended."""
-    if task.state == State.PENDING:
+    if task.state == State.HELD and task.awaits:
+        return format_html('<span class="dhara-quiet">{}</span>', _("after other tasks"))
+    if task.state in QUEUED:
         word = _("due") if task.run_at <= task.now else _("runs")
         return format_html('<span class="dhara-quiet">{}</span> {}', word, moment(task.run_at, task.now))
     if task.state == State.RUNNING:

@@ -68,7 +68,7 @@ CANCEL = Verb(
         ),
     },
     refused=ngettext_lazy("%(count)s had already finished", "%(count)s had already finished", "count"),
-    explanation=_("Pending tasks never start. Running ones are asked to stop, and never start again."),
+    explanation=_("Pending and held tasks never start. Running ones are asked to stop, and never start again."),
 )
 RETRY = Verb(
     name="retry",
@@ -134,7 +134,7 @@ CHANGE_PRIORITY = Verb(
     refused=ngettext_lazy(
         "%(count)s was not pending, or had it already", "%(count)s were not pending, or had it already", "count"
     ),
-    explanation=_("Pending tasks get another priority. Higher ones run sooner."),
+    explanation=_("Pending and held tasks get another priority. Higher ones run sooner."),
     argument="priority",
     label_of_one=_("Change priority…"),
 )
@@ -151,7 +151,7 @@ CHANGE_QUEUE = Verb(
         "%(count)s were not pending, were there already, or have no such queue",
         "count",
     ),
-    explanation=_("Pending tasks move to another queue, if their backend in TASKS has it."),
+    explanation=_("Pending and held tasks move to another queue, if their backend in TASKS has it."),
     argument="queue",
     label_of_one=_("Change queue…"),
 )
@@ -166,7 +166,7 @@ SNOOZE = Verb(
     refused=ngettext_lazy(
         "%(count)s was not pending, or waits for longer", "%(count)s were not pending, or wait for longer", "count"
     ),
-    explanation=_("Pending tasks wait at least this long. Tasks that wait longer already do not change."),
+    explanation=_("Pending and held tasks wait at least this long. Tasks that wait longer already do not change."),
     argument="seconds",
     label_of_one=_("Snooze…"),
 )
@@ -178,7 +178,11 @@ DELETE = Verb(
     answers={
         "deleted": (ngettext_lazy("%(count)s deleted", "%(count)s deleted", "count"), "Deleted."),
     },
-    refused=ngettext_lazy("%(count)s had not finished", "%(count)s had not finished", "count"),
+    refused=ngettext_lazy(
+        "%(count)s had not finished, or other tasks need it",
+        "%(count)s had not finished, or other tasks need them",
+        "count",
+    ),
     explanation=_(
         "Completed, dead and canceled tasks and their attempts are deleted permanently. Their idempotency keys can be "
         "used again."
@@ -195,6 +199,7 @@ class Outcome(NamedTuple):
     complete: bool
     #: For copies: the id of the new task, by the id of the original.
     copies: Mapping[UUID, UUID]
+    refused: int = 0
 
 
 class Wish(NamedTuple):
@@ -226,7 +231,7 @@ def perform(wish: Wish, alias: str, ids: Sequence[UUID], *, missing: int = 0) ->
             _add(total, tally)
             log(wish, alias, tally, gone)
     said = summary(wish.verb, {answer: len(each) for answer, each in total.changed.items()} | _rest(total))
-    return Outcome(said, not (total.refused or total.busy or total.missing), total.copies)
+    return Outcome(said, not (total.refused or total.busy or total.missing), total.copies, total.refused)
 
 
 def _rest(tally: Tally) -> dict[str, int]:

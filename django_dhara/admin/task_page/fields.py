@@ -10,6 +10,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_dhara.access import waiting
 from django_dhara.admin import databases, links
 from django_dhara.admin.task_page import live, timeline, tracebacks, transitions
 from django_dhara.admin.task_page.task_data import ATTEMPTS, CHILDREN, SHOWN, TaskData
@@ -117,12 +118,15 @@ def _facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
     yield _("Run at"), moment(task.run_at, now)
     for label, when in (
         (_("Enqueued"), task.enqueued_at),
+        (_("Start by"), task.expires_at),
         (_("First started"), task.started_at),
         (_("Last started"), task.attempted_at),
         (_("Finished"), task.finished_at),
     ):
         if when:
             yield label, moment(when, now)
+    for limit, key in waiting.keys(task):
+        yield _("Limit"), format_html("{} <code>{}</code>", name(limit), name(key)) if key else name(limit)
     yield from _rare_facts(scene)
 
 

@@ -16,12 +16,14 @@ from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, grouped, visible
 from django_dhara.models import Command, Task
 from django_dhara.operate import operations
-from django_dhara.states import State
+from django_dhara.states import QUEUED, State
 
 #: Seconds between refreshes for a task that is running or due, and for the answer of its worker.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: Seconds between refreshes for a task that is not due.
 SCHEDULED_SECONDS = 30.0
+#: The same for a held task, whose upstreams may take long to count.
+HELD_SECONDS = 5.0
 #: Seconds after which the page says that the worker does not answer.
 PATIENCE_SECONDS = 3.0
 #: The most characters of a progress that are read for the bar.
@@ -82,6 +84,8 @@ def _is_number(value: Any) -> bool:
 
 def seconds(task: Any) -> float | None:
     """Seconds until the page refreshes. None: the task has ended."""
+    if task.state == State.HELD:
+        return HELD_SECONDS
     if task.state == State.PENDING:
         wait: float = (task.run_at - task.now).total_seconds()
         return min(max(wait, PROGRESS_SECONDS), SCHEDULED_SECONDS)
@@ -90,8 +94,8 @@ def seconds(task: Any) -> float | None:
 
 def mark(task: Any) -> str:
     """A value that changes when the whole page must be loaded again, not only the part that `glance` reads."""
-    waits = task.state == State.PENDING and task.run_at > task.now
-    return f"{task.state} {task.lease} {waits} {task.cancel_requested_at is not None}"
+    waits = task.state in QUEUED and task.run_at > task.now
+    return f"{task.state} {task.lease} {waits} {task.awaits} {task.cancel_requested_at is not None}"
 
 
 def glance(queryset: Any) -> Any:

@@ -13,6 +13,7 @@ from django.urls import reverse
 
 from django_dhara.admin import entries
 from django_dhara.admin.dead_letters.pages import DeadLettersAdmin
+from django_dhara.admin.flow_page.views import FlowAdmin
 from django_dhara.admin.task_list.change_list import TaskListAdmin
 from django_dhara.admin.task_list.operations import (
     CANCEL,
@@ -29,11 +30,11 @@ from django_dhara.admin.task_page import fields, task_data
 from django_dhara.admin.task_page.views import TaskPageAdmin
 from django_dhara.admin.text import no_task, visible
 from django_dhara.models import Task
-from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
 
 @admin.register(Task)
-class TaskAdmin(TaskPageAdmin, DeadLettersAdmin, TaskListAdmin):
+class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
 
     class Media:
@@ -63,7 +64,7 @@ class TaskAdmin(TaskPageAdmin, DeadLettersAdmin, TaskListAdmin):
         return row
 
     def _page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
-        full = task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk).first()
+        full = task_data.one(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
         if full is None:
             raise Http404
         full.database = task.database
@@ -78,6 +79,7 @@ class TaskAdmin(TaskPageAdmin, DeadLettersAdmin, TaskListAdmin):
             "app_label": self.opts.app_label,
             "has_view_permission": True,
             "buttons": [*self._buttons(request, full)],
+            "flow": self._reverse("flow", task.pk),
             "history": self._reverse("history", task.pk),
             **fields.context(task_data.read(task.database, full, self.admin_site.name)),
             **self.live_context(request, full),
@@ -109,7 +111,7 @@ _LOOKS = {RETRY.name: "default", RUN_NOW.name: "default", CANCEL.name: "", DELET
 
 def _useful(task: Any) -> Iterator[tuple[Verb, bool]]:
     """All verbs, and whether each applies to the task in its current state."""
-    waits, runs, has_failed = task.state == State.PENDING, task.state == State.RUNNING, task.state in REVIVABLE
+    waits, runs, has_failed = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
     yield RETRY, has_failed
     yield RUN_NOW, waits and task.run_at > task.now
     yield CANCEL, waits or (runs and not task.cancel_requested_at)

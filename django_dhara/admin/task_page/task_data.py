@@ -14,14 +14,15 @@ from django.db.models import Func, IntegerField, TextField
 from django.db.models.functions import Cast, Left, Length, Now, Right
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import redaction
+from django_dhara.access import redaction, waiting
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import key
 from django_dhara.admin.task_page import json_tree, origins
 from django_dhara.admin.text import grouped, pretty
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
-from django_dhara.states import State
+from django_dhara.search import flow
+from django_dhara.states import QUEUED
 
 #: Columns that can be large. Lists do not read them, and pages read only their beginning, as text.
 HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -81,6 +82,8 @@ class TaskData:
     entries: Sequence[LogEntry] | None
     children: Sequence[tuple[UUID, str, str]]
     parent: Task | None
+    #: Is it part of a flow?
+    is_linked: bool = False
     #: The schedule or the event that has started it.
     origin: origins.Origin | None = None
     paused_at: datetime | None
@@ -88,6 +91,8 @@ class TaskData:
     paused_by: str = ""
     #: Does a live worker serve its queue?
     served: bool
+    #: What it waits for, if it is held.
+    waits_for: str | None = None
     documents: Sequence[Document]
     #: Is its backend in TASKS of this project?
     backend_known: bool
@@ -105,6 +110,11 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     )
 
 
+def one(queryset: TaskQuerySet) -> Any:
+    """The task of a queryset, with all columns but the large ones. None: it is gone."""
+    return next(iter(waiting.read(queryset, *HEAVY)), None)
+
+
 def read(alias: str, task: Any, site: str) -> TaskData:
     """The data for the page of `task`, a row of `with_documents()`."""
     attempts = list(_attempts(alias, task.id))
@@ -120,6 +130,7 @@ def read(alias: str, task: Any, site: str) -> TaskData:
         parent=Task.objects.using(alias).filter(id=task.parent_id).only("id", "function", "state").first()
         if task.parent_id
         else None,
+        is_linked=flow.is_linked(alias, task.id),
         origin=origins.of(alias, task, site),
         **_obstacles(alias, task),
         documents=[*documents(task)],
@@ -146,13 +157,14 @@ def glance(alias: str, task: Any, site: str) -> TaskData:
 
 
 def _obstacles(alias: str, task: Any) -> dict[str, Any]:
-    """The reasons why a pending task waits."""
-    if task.state != State.PENDING:
+    """The reasons why a pending or held task waits."""
+    if task.state not in QUEUED:
         return {"paused_at": None, "served": True}
     paused_at = _paused_at(alias, task)
     return {
         "paused_at": paused_at,
         "paused_by": _paused_by(task, paused_at) if paused_at else "",
+        "waits_for": waiting.waits_for(alias, task),
         "served": fleet.is_served(alias, task.queue, task.backend),
     }
 

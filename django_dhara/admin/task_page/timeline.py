@@ -13,13 +13,15 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_dhara.access import waiting
 from django_dhara.admin import audit, links
+from django_dhara.admin.overview_page.page import in_html
 from django_dhara.admin.queue_pages.queue_data import key
 from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import age, allowed, first_line, moment, name, span, visible, worker_name
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import State
+from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -40,12 +42,16 @@ def standing(scene: TaskData) -> Iterator[SafeString | str]:
         case State.PENDING:
             yield _pending(scene)
             yield from _obstacles(scene)
+        case State.HELD:
+            yield from _held(scene)
+            yield from _obstacles(scene)
         case State.RUNNING:
             yield from _running(scene)
         case State.DEAD:
             yield from _dead(scene)
         case State.COMPLETED | State.CANCELED:
             yield _ended(scene)
+            yield from _reason(scene)
     if not scene.backend_known:
         text = _("TASKS of this project has no backend {}. It was removed, or belongs to another project.")
         yield format_html(text, name(scene.task.backend))
@@ -67,12 +73,34 @@ def _pending(scene: TaskData) -> SafeString:
     return format_html(_("Scheduled: runs {}."), when)
 
 
+def _held(scene: TaskData) -> Iterator[SafeString | str]:
+    task, used = scene.task, scene.task.failures + scene.task.lost
+    text = {
+        "succeeded": _("Waits for other tasks to succeed: {}."),
+        "ended": _("Waits for other tasks to end: {}."),
+        "dead": _("Starts only if a task before it is dead: {}."),
+    }.get(task.awaits, _("Waits in line: {}."))
+    yield format_html(text, in_html(scene.waits_for or _("the details take too long to read")))
+    if used:
+        yield format_html(_("Its next run is attempt {} of {}."), used + 1, allowed(task))
+
+
+def _reason(scene: TaskData) -> Iterator[SafeString | str]:
+    known = {
+        EXPIRED: _("It expired before it could start."),
+        NOT_NEEDED: _("None of the tasks that it waited for is dead."),
+        waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),
+    }
+    if reason := waiting.reason(scene.task):
+        yield known.get(reason) or name(reason)
+
+
 def _obstacles(scene: TaskData) -> Iterator[SafeString | str]:
     if scene.paused_at:
         yield _paused(scene, scene.paused_at)
     elif not scene.served:
         message = _("No live worker serves this queue.")
-        due = scene.task.run_at <= scene.now
+        due = scene.task.run_at <= scene.now and not scene.task.awaits
         yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if due else message
     if scene.task.lost:
         yield _("It was running when a worker died. A worker runs only one such task at a time.")
@@ -142,7 +170,8 @@ def _event(scene: TaskData, when: datetime, kind: str, title: Any, detail: Any =
 def _enqueued(scene: TaskData) -> Iterator[Event]:
     task = scene.task
     detail: SafeString | str = ""
-    if not scene.attempts and task.started_at is None and task.run_at > task.enqueued_at:
+    is_released = scene.is_linked and task.run_at <= scene.now  # the end of a wait moves `run_at`
+    if not (scene.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % span((task.run_at - task.enqueued_at).total_seconds())
     yield _event(scene, task.enqueued_at, "pending", _("Enqueued"), detail)
 
@@ -197,5 +226,7 @@ def _last(scene: TaskData) -> Iterator[Event]:
     task = scene.task
     if task.finished_at:
         yield _event(scene, task.finished_at, task.state.lower(), State(task.state).label)
-    elif task.state == State.PENDING and task.run_at > scene.now:
+    elif task.state in QUEUED and task.run_at > scene.now:
         yield _event(scene, task.run_at, "next", _("Due"))
+    if task.state in QUEUED and task.expires_at and not task.started_at:
+        yield _event(scene, task.expires_at, "next", _("Expires"))

@@ -8,7 +8,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.admin.text import badge
-from django_dhara.states import ARROWS, Arrow, State
+from django_dhara.states import ARROWS, QUEUED, Arrow, State
 
 _FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
 _STOPS, _LOST = _("its worker stops before it has ended"), _("its worker is lost")
@@ -37,7 +37,15 @@ WORDS = {
     ("rescue", State.DEAD): _("its worker is lost, and this has happened too often"),
     ("rescue", State.CANCELED): _LOST,
     ("revive", State.PENDING): _("somebody retries it"),
+    ("expire", State.CANCELED): _("it has not started when it expires"),
+    ("hold", State.HELD): _("its function is paused, or gets a limit"),
+    ("take", State.RUNNING): _("it is its turn, and a worker claims it"),
+    ("release", State.PENDING): _("its wait for other tasks is over"),
+    ("release", State.CANCELED): _("what it waits for can no longer happen"),
+    ("call off", State.CANCELED): _("the function raises Cancel"),
 }
+# A task with limits waits as HELD where others are PENDING.
+WORDS |= {(verb, target): WORDS[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in WORDS}
 _UNLESS_IT_SUCCEEDS = _("somebody cancels it, and it does not succeed before it stops")
 #: Verbs that lead to DEAD if no attempt is left.
 _COUNTED = ("fail", "time out", "rescue")
@@ -47,11 +55,26 @@ def ways(task: Any) -> list[tuple[SafeString, list[Any]]]:
     """The possible next states as labels, each with its causes."""
     found: dict[State, list[Any]] = {}
     for arrow in ARROWS:
-        if arrow.source == task.state and _is_possible(arrow, task):
+        if arrow.source == task.state and _fits_waiting(arrow, task) and _is_possible(arrow, task):
             found.setdefault(arrow.target, []).append(WORDS[arrow.verb, arrow.target])
     if task.state == State.RUNNING and not task.cancel_requested_at:
-        found[State.CANCELED] = [_UNLESS_IT_SUCCEEDS]
+        found[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, WORDS["call off", State.CANCELED]]
     return [(badge(state), reasons) for state, reasons in found.items()]
+
+
+def _fits_waiting(arrow: Arrow, task: Any) -> bool:
+    """Does a transition fit the limits, the upstreams and the expiry of this row?"""
+    match arrow.verb:
+        case "expire":
+            return bool(task.expires_at and not task.started_at)
+        case "release":
+            return bool(task.awaits) and (arrow.target == State.CANCELED or task.line is None)
+        case "take":
+            return task.line is not None
+        case "hold":
+            return True
+    waits_as = State.PENDING if task.line is None and not task.awaits else State.HELD
+    return arrow.target not in QUEUED or arrow.target == waits_as
 
 
 def _is_possible(arrow: Arrow, task: Any) -> bool:
@@ -63,5 +86,5 @@ def _is_possible(arrow: Arrow, task: Any) -> bool:
     if arrow.verb == "rescue" and task.max_attempts > 1:
         return arrow.target != State.CANCELED  # a setting of the workers limits the number of lost runs
     if arrow.verb in _COUNTED:
-        return arrow.target == (State.DEAD if task.failures + 1 >= task.max_attempts else State.PENDING)
+        return arrow.target in ((State.DEAD,) if task.failures + 1 >= task.max_attempts else QUEUED)
     return arrow.target != State.CANCELED

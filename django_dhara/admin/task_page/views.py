@@ -74,7 +74,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """The part of the page that changes while the task is running."""
         task = self._seen(request, task_id)
-        row = live.glance(Task.objects.using(task.database).filter(pk=task.pk).defer(*task_data.HEAVY)).first()
+        row = task_data.one(live.glance(Task.objects.using(task.database).filter(pk=task.pk)))
         if row is None:
             raise Http404
         row.database = task.database

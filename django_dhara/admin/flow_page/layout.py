@@ -1,0 +1,90 @@
+"""Where the boxes and arrows of a flow are, in pixels. It runs from top to bottom."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import NamedTuple
+
+from django_dhara.admin.flow_page.steps import Step
+
+#: The size of a box, as in the template; the space beside and below it; and that around the picture.
+WIDTH, HEIGHT, GAP, DROP, MARGIN = 212, 60, 20, 40, 6
+#: The length of an arrow's head.
+HEAD = 7
+
+
+class Layout(NamedTuple):
+    """A picture."""
+
+    width: int
+    height: int
+    #: The top left corner of each step, in the order of reading.
+    corners: dict[Step, tuple[int, int]]
+    #: SVG paths, and whether each leads to a part.
+    arrows: list[tuple[str, bool]]
+
+
+@dataclass(eq=False, slots=True)
+class _Place:
+    """A box, or a gap through which the arrows of one box pass a row. `x` is its middle."""
+
+    width: int
+    above: list[_Place] = field(default_factory=list, repr=False)
+    x: int = 0
+
+
+_Places = dict[tuple[Step, int], _Place]
+
+
+def lay_out(steps: list[Step]) -> Layout:
+    """Place the steps, so that no arrow passes behind a box."""
+    pairs = [(earlier, step) for step in steps for earlier in sorted(step.after, key=steps.index)]
+    places = {(step, step.row): _Place(WIDTH) for step in steps}
+    for earlier, step in pairs:
+        for row in range(earlier.row + 1, step.row):
+            places.setdefault((earlier, row), _Place(0, [places[earlier, row - 1]]))
+        places[step, step.row].above.append(places[earlier, step.row - 1])
+    rows: dict[int, list[_Place]] = defaultdict(list)
+    for (_, row), place in places.items():
+        rows[row].append(place)
+    width = max(map(_width, rows.values()), default=0)
+    for row in sorted(rows):
+        _spread(rows[row], width)
+    in_order = sorted(steps, key=lambda step: (step.row, places[step, step.row].x))
+    corners = {step: (places[step, step.row].x - WIDTH // 2, _top(step.row)) for step in in_order}
+    arrows = [(_path(earlier, step, places), step.after[earlier]) for earlier, step in pairs]
+    return Layout(width + 2 * MARGIN, _top(len(rows)) - DROP + MARGIN, corners, arrows)
+
+
+def _width(row: list[_Place]) -> int:
+    return sum(place.width + GAP for place in row) - GAP
+
+
+def _top(row: int) -> int:
+    return MARGIN + row * (HEIGHT + DROP)
+
+
+def _spread(row: list[_Place], width: int) -> None:
+    """Put each place as near below those that lead to it as its neighbors and the picture's width allow."""
+    wanted = {place: fmean([each.x for each in place.above] or [MARGIN + width / 2]) for place in row}
+    row.sort(key=wanted.__getitem__)
+    left = MARGIN
+    for position, place in enumerate(row):
+        rest = row[position:]
+        siblings = [each for each in rest if wanted[each] == wanted[place]]
+        left = min(max(left, round(wanted[place] - _width(siblings) / 2)), MARGIN + width - _width(rest))
+        place.x = left + place.width // 2
+        left += place.width + GAP
+
+
+def _path(earlier: Step, later: Step, places: _Places) -> str:
+    x = places[earlier, earlier.row].x
+    path = f"M{x} {_top(earlier.row) + HEIGHT}"
+    for row in range(earlier.row + 1, later.row + 1):
+        to, top = places[later if row == later.row else earlier, row].x, _top(row)
+        path += f"C{x} {top - HEAD} {to} {top - DROP} {to} {top - HEAD}"
+        path += f"V{top + HEIGHT}" if row < later.row else ""
+        x = to
+    return path

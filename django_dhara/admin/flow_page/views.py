@@ -1,0 +1,171 @@
+"""The page of a task's flow, and its buttons."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.contrib import messages
+from django.contrib.admin.models import CHANGE, DELETION, LogEntry
+from django.core.exceptions import PermissionDenied
+from django.forms.widgets import Media, Script
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_dhara.admin import databases, links
+from django_dhara.admin.flow_page import boxes, steps
+from django_dhara.admin.queue_pages.queue_data import database_of
+from django_dhara.admin.task_list.actions import TaskActionsAdmin, wish_of
+from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, Verb, Wish, summary
+from django_dhara.admin.text import name, no_task, visible
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.flows import Flow
+from django_dhara.models import Task
+from django_dhara.search import flow
+from django_dhara.states import FINAL, REVIVABLE, State
+
+#: The most dead tasks that have a button of their own.
+DEAD = 10
+#: Seconds after which a statement about a whole flow is canceled.
+PATIENCE = 10.0
+#: Seconds between refreshes of the page, and for a flow that is large or has ended.
+REFRESH, SLOW_REFRESH = 5, 30
+
+_MEDIA = Media(
+    css={"all": ("dhara/admin.css", "dhara/overview.css", "dhara/flow.css")},
+    js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),
+)
+_TOO_LARGE = gettext_lazy(
+    "This flow takes too long to read or to change here. Nothing was changed. Use Flow in a shell."
+)
+
+
+class Action(NamedTuple):
+    """A change of a whole flow."""
+
+    verb: Verb
+    perform: Callable[[Flow], int]
+    question: Any
+    logged: str
+
+
+ACTIONS = (
+    Action(
+        RETRY._replace(label_of_one=gettext_lazy("Retry flow…")),
+        Flow.revive,
+        gettext_lazy("Retry all dead and canceled tasks of this flow?"),
+        "Retried its flow",
+    ),
+    Action(
+        CANCEL._replace(label_of_one=gettext_lazy("Cancel flow…")),
+        Flow.cancel,
+        gettext_lazy("Cancel all tasks of this flow?"),
+        "Canceled its flow",
+    ),
+    Action(
+        DELETE._replace(label_of_one=gettext_lazy("Delete flow…")),
+        Flow.delete,
+        gettext_lazy("Delete all tasks of this flow?"),
+        "Deleted its flow",
+    ),
+)
+
+
+class FlowAdmin(TaskActionsAdmin):
+    """The addresses of a flow, below the page of any of its tasks."""
+
+    def get_urls(self) -> list[Any]:
+        view = self.admin_site.admin_view(self.flow_view)
+        actions = {action.verb.name: {"action": action} for action in ACTIONS}
+        buttons = [path(f"<uuid:task_id>/flow/{key}/", view, actions[key], f"dhara_task_flow_{key}") for key in actions]
+        return [path("<uuid:task_id>/flow/", view, name="dhara_task_flow"), *buttons, *super().get_urls()]
+
+    def flow_view(self, request: HttpRequest, task_id: UUID, action: Action | None = None) -> HttpResponse:
+        """The page, or one of its buttons."""
+        if not (self.may(request, action.verb) if action else self.has_view_permission(request)):
+            raise PermissionDenied
+        task = self.get_object(request, str(task_id))
+        if task is None:
+            return self.gone(request, no_task(task_id))
+        if not flow.is_linked(task.database, task.pk):
+            return self._refused(request, task, _("This task is not part of a flow."))
+        try:
+            return self._flow_button(request, task, action) if action else self._flow_page(request, task)
+        except databases.TooSlow:
+            return self._refused(request, task, str(_TOO_LARGE))
+        except TaskResultDoesNotExist:
+            return self.gone(request, no_task(task_id))
+
+    def _refused(self, request: HttpRequest, task: Any, message: str) -> HttpResponse:
+        self.message_user(request, message, messages.WARNING)
+        return HttpResponseRedirect(self.page_of(task.pk))
+
+    def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
+        site = request.current_app = self.admin_site.name
+        graph = flow.read(task.database, task.pk)
+        counts = steps.counts(graph.members.values())
+        has_ended = counts.keys() <= {*FINAL, ""}
+        useful = {"revive": any(counts[state] for state in REVIVABLE), "cancel": not has_ended, "delete": has_ended}
+        verbs = [action.verb for action in ACTIONS if useful[action.verb.change] or graph.is_partial]
+        dead = [*_dead(task.database, graph)]
+        context = {
+            **self.admin_site.each_context(request),
+            **boxes.picture(graph, str(task.pk), site),
+            "title": _("Flow"),
+            "opts": self.opts,
+            "media": _MEDIA,
+            "trail": self.trail((task.function, self.page_of(task.pk))),
+            "now": databases.now(task.database),
+            "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MOST_READ else REFRESH,
+            "states": boxes.badges(counts, is_partial=graph.is_partial),
+            "buttons": [
+                (verb, links.to(site, f"task_flow_{verb.name}", task.pk)) for verb in verbs if self.may(request, verb)
+            ],
+            "dead": dead,
+            "has_more_dead": counts[State.DEAD] > len(dead),
+            "may_retry": self.may(request, RETRY),
+            "here": request.path,
+        }
+        return TemplateResponse(request, "admin/dhara/task/flow.html", context)
+
+    def _flow_button(self, request: HttpRequest, task: Any, action: Action) -> HttpResponse:
+        page = links.to(self.admin_site.name, "task_flow", task.pk)
+        if request.method != "POST":
+            return self.not_pressed(request, page)
+        if database_of(task.backend) != task.database:
+            text = _("TASKS of this project has no backend {}. It was removed, or belongs to another project.")
+            return self._refused(request, task, text.format(task.backend))
+        wish, errors = wish_of(request, action.verb)
+        if wish is None:
+            with databases.time_limit(task.database, PATIENCE, jit="off"):
+                states = boxes.badges(Counter(Flow(task.pk, backend=task.backend).counts()))
+            context = {"title": action.question, "states": states, "back": page, "trail": self.trail((_("Flow"), page))}
+            return self._confirmation(request, action.verb, context, errors)
+        try:
+            count = _perform(action, wish, task)
+        except ValueError:
+            return self._refused(request, task, _("Nothing was deleted: this flow has not ended. Cancel it first."))
+        self.message_user(request, summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS)
+        return HttpResponseRedirect(self.list_address if action.verb.change == "delete" else page)
+
+
+def _perform(action: Action, wish: Wish, task: Any) -> int:
+    """Change a flow, with one entry in the log of `task`."""
+    with databases.time_limit(task.database, PATIENCE, jit="off"):
+        if count := action.perform(Flow(task.pk, backend=task.backend)):
+            flag = DELETION if action.verb.change == "delete" else CHANGE
+            said = f"{action.logged} (tasks: {count}). {visible(wish.reason)}".strip()
+            LogEntry.objects.log_actions(wish.user_id, [task], flag, said)
+    return count
+
+
+def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
+    """The first dead tasks: id, function and error."""
+    ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:DEAD]
+    rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
+    return ((id_, name(function), name(error or "")) for id_, function, error in rows)

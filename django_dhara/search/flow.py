@@ -1,0 +1,163 @@
+"""The tasks and links around one task, read with bounds.
+
+A small flow is read in full. In a large one, only a sample of the links of each *hub* is followed: of a set, or of a
+task with very many links. The hub's other neighbors are counted by the server.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database import sql
+from django_dhara.dependencies.links import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
+from django_dhara.lifecycle.held import can_hold
+
+#: The most tasks that are read, the links of each status that are followed from a hub, and the most that are counted.
+MOST_READ, SAMPLE, MOST_COUNTED = 3_000, 50, 250_000
+#: Seconds after which a statement is canceled.
+PATIENCE = 3.0
+
+
+class Member(NamedTuple):
+    """A task, which may stand for others like it. A deleted one has no function and no state."""
+
+    id: str
+    function: str
+    state: str
+    awaits: str | None
+    number: int = 1
+
+
+class Edge(NamedTuple):
+    """A link."""
+
+    upstream: str
+    owner: str
+    is_part: bool
+
+
+@dataclass(slots=True)
+class Graph:
+    """A flow. Ends of edges that are not among `members` are sets."""
+
+    members: dict[str, Member]
+    edges: set[Edge]
+    #: There may be tasks that are neither read nor counted.
+    is_partial: bool
+    #: Those that were only counted, each with the member of the sample that is like it, or else with itself.
+    counted: dict[str, str] = field(default_factory=dict)
+
+
+#: The links of the row `node`, failed ones first. Each ORDER BY follows an index.
+_LINKS = f"""LATERAL (
+    (SELECT owner_id AS other, true AS is_owner, kind, is_set FROM dhara_link
+     WHERE upstream_id = node.id AND kind <> 'WATCH' ORDER BY owner_id LIMIT %(fan)s)
+    UNION ALL
+    SELECT own.* FROM unnest(ARRAY[{DEAD}, {CANCELED}, {OPEN}, {COMPLETED}]) AS wanted(is_it) CROSS JOIN LATERAL (
+        SELECT upstream_id, false, kind, is_set FROM dhara_link
+        WHERE status = is_it AND owner_id = node.id ORDER BY upstream_id LIMIT %(fan)s) AS own) AS link"""
+_WALK = f"WITH RECURSIVE node(id) AS (SELECT %(id)s::uuid UNION SELECT other FROM node CROSS JOIN {_LINKS})"
+_TASK = "LATERAL (SELECT function, state, awaits, queue FROM dhara_task WHERE id = node.id OFFSET 0) AS task"
+
+_NEAREST = f"""/* dhara:flow_nearest */ {_WALK}
+SELECT id::text, coalesce(function, ''), coalesce(state, ''), awaits
+FROM (SELECT id FROM node LIMIT %(most)s) AS node LEFT JOIN {_TASK} ON true
+"""
+_EDGES = f"""/* dhara:flow_edges */
+SELECT node.id::text, other::text, is_owner, kind = 'PART', is_set
+FROM unnest(%(ids)s::uuid[]) AS node(id) CROSS JOIN {_LINKS} LIMIT %(most)s
+"""
+#: A task between two hubs is counted once.
+_OTHERS = f"""/* dhara:flow_others */
+WITH near AS MATERIALIZED (
+    SELECT other AS id, node.id AS hub, is_owner, kind = 'PART' AS is_part
+    FROM unnest(%(hubs)s::uuid[]) AS node(id) CROSS JOIN {_LINKS} LIMIT %(fan)s
+)
+SELECT hub::text, is_owner, is_part, (SELECT count(*) FROM near) >= %(fan)s,
+       (array_agg(id))[1]::text, function, state, awaits, count(*)
+FROM (SELECT DISTINCT ON (id) * FROM near WHERE id NOT IN (SELECT unnest(%(ids)s::uuid[])) ORDER BY id, hub) AS node
+CROSS JOIN {_TASK} GROUP BY hub, is_owner, is_part, function, state, awaits
+"""
+
+
+def read(alias: str, task: UUID) -> Graph:
+    """The flow of a task; of a very large one, the part that is nearest to it.
+
+    Raises:
+        TooSlow: even that takes longer than `PATIENCE`.
+    """
+    execute = sql.on(alias)
+    with sql.time_limit(alias, PATIENCE, jit="off"):
+        for fan in (MOST_READ, SAMPLE):
+            rows = execute(_NEAREST, {"id": task, "fan": fan, "most": MOST_READ})
+            if len(rows) < MOST_READ:
+                break
+        found, most = {row[0]: Member(*row) for row in rows}, 10 * MOST_READ
+        links = execute(_EDGES, {"ids": sql.array(list(found)), "fan": fan, "most": most})
+    edges = {_edge(*link[:4]) for link in links if link[1] in found}
+    sets = {_edge(*link[:4]).upstream for link in links if link[4]}
+    sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # also those that nobody waits for any more
+    members = {id_: member for id_, member in found.items() if id_ not in sets}
+    graph = Graph(members, edges, is_partial=len(rows) >= MOST_READ or len(links) >= most)
+    if hubs := {id_ for id_, count in Counter(link[0] for link in links).items() if count >= fan}:
+        _count_others(alias, graph, hubs)
+    return graph
+
+
+def _edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
+    return Edge(node, other, is_part) if is_owner else Edge(other, node, is_part)
+
+
+def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
+    given = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MOST_COUNTED}
+    try:
+        with sql.time_limit(alias, PATIENCE, jit="off"):
+            rows = sql.on(alias)(_OTHERS, given)
+    except sql.TooSlow:
+        graph.is_partial = True
+        return
+    samples = _samples(graph, hubs)
+    # If a task of the sample leads further, those that are only counted probably do so as well.
+    leading_on = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
+    for hub, is_owner, is_part, is_capped, *values in rows:
+        member = Member(*values)
+        alike = samples.get((hub, is_owner, is_part, member.function), [member.id])
+        graph.members[member.id], graph.counted[member.id] = member, min(alike)
+        graph.edges.add(_edge(hub, member.id, is_owner, is_part))
+        graph.is_partial |= is_capped or not leading_on.isdisjoint(alike)
+
+
+def _samples(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
+    """The neighbors of hubs, by hub, side, kind of link and function."""
+    found: dict[tuple[str, bool, bool, str], list[str]] = {}
+    for upstream, owner, is_part in graph.edges:
+        for hub, other in ((upstream, owner), (owner, upstream)):
+            if hub in hubs and other in graph.members:
+                found.setdefault((hub, other == owner, is_part, graph.members[other].function), []).append(other)
+    return found
+
+
+_IS_LINKED = f"""/* dhara:flow_linked */
+SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATCH' ORDER BY owner_id LIMIT 1)
+    OR (SELECT true FROM dhara_link WHERE {ANY_STATUS} AND owner_id = %(id)s ORDER BY status, upstream_id LIMIT 1)
+"""
+
+
+def is_linked(alias: str, task: UUID) -> bool:
+    """Whether a task waits for others, or is waited for. On older tables none is."""
+    execute = sql.on(alias)
+    return can_hold(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
+
+
+_OUTSIDE = f"""/* dhara:flow_outside */ {_WALK}
+SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[]) LIMIT 1
+"""
+
+
+def is_within(alias: str, task: UUID, queues: Sequence[str]) -> bool:
+    """Whether all tasks of a flow are in these queues. It may read the whole flow, so give it a time limit."""
+    return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})
