@@ -27,12 +27,15 @@ from django_dhara.models import Token
 
 #: The permissions that a user needs to give a scope to a token.
 _OF_SCOPE = {
-    "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event"),
+    "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event", "view_limit"),
     "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
     "operate": (
         "view_task",
         "cancel_task",
         "revive_task",
+        "delete_task",
+        "change_limit",
+        "pause_limit",
         "pause_queue",
         "pause_schedule",
         "run_schedule",

@@ -7,10 +7,13 @@ body.py        reads a body of strict JSON, up to a maximum size
 problems.py    turns every error into a problem document (RFC 9457)
 schemas.py     requests and answers
 planned.py     those of schedules and events
+limited.py     those of limits
 tasks.py       tasks: enqueue, list, show, cancel, retry
 calls.py       turns a request into a call of a registered function
 finding.py     turns the filters of a request into a search
 changes.py     cancel or retry all tasks that match
+flows.py       the flow of a task: count, cancel, retry, delete
+limits.py      limits: list, show, set a number, pause
 schedules.py   schedules: list, show, set, pause, run now, remove
 events.py      topics and events: list, publish
 fleet.py       queues, workers, counts

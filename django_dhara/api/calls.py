@@ -7,15 +7,17 @@ import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from uuid import UUID
 
 from django_dhara import enqueue_many, project, registry
-from django_dhara.api import shown
+from django_dhara.api import scope, shown
 from django_dhara.api.access import SEE, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.compat import DjangoTask, InvalidTask, TaskResultDoesNotExist
 from django_dhara.database import sql
+from django_dhara.dependencies.links import chunks
 from django_dhara.encoding import payload
 from django_dhara.enqueue import check
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
@@ -23,6 +25,7 @@ from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, Task, backend_of
 
+_GONE = "A task of `after` has just been deleted."
 _EXPLICIT = {"args", "kwargs"}
 #: The path of the value, with which messages of `payload.encode` begin.
 _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
@@ -42,13 +45,19 @@ def call_of(item: NewTask, caller: Caller) -> Call:
         ("run_at", "run_after", item.run_at),
         ("max_attempts", "max_attempts", item.max_attempts),
         ("idempotency_key", "idempotency_key", item.idempotency_key),
+        ("after", "after", item.after),
+        ("when", "when", item.when),
+        ("expires", "expires", item.expires),
     ):
         if value is not None:
             task = _with(task, field, option, value)
     if not caller.has(task.queue_name):
         raise Problem("forbidden", f"This token is not valid for the queue {task.queue_name!r}.", field="queue")
     args, kwargs = _arguments(item.payload)
-    return Call(task, args, kwargs)
+    call = Call(task, args, kwargs)
+    if item.after is not None or item.when or any(callable(limit.per) for limit in task.limits):
+        _check(call, item)
+    return call
 
 
 def _function(path: str) -> Task:
@@ -92,11 +101,14 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
         Problem
     """
     call = call_of(item, caller)
+    _check_after(item, _upstreams([item], call, caller))
     try:
         with _limited(call.task, is_keyed=item.idempotency_key is not None):
             return enqueue_many([call])[0]
     except (ArgumentsError, PayloadError) as error:
         raise unfit(error, item.payload) from None
+    except TaskResultDoesNotExist:
+        raise Problem("invalid", _GONE, field="after") from None
     except IdempotencyConflict as error:
         raise _conflict(error, call, caller) from None
 
@@ -111,10 +123,12 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     if len(items) > most:
         raise Problem("too-large", f"A bulk may have at most {most:,} tasks, not {len(items):,}.", field="tasks")
     calls = [_at(position, call_of, item, caller) for position, item in enumerate(items)]
+    upstreams = _upstreams(items, calls[0], caller)
     for position, call in enumerate(calls):
         if call.task.backend != calls[0].task.backend:
             detail = f"All tasks of a bulk must have the same backend: the first has {calls[0].task.backend!r}."
             raise Problem("invalid", detail, field=f"tasks[{position}].type")
+        _at(position, _check_after, items[position], upstreams)
     try:
         with _limited(calls[0].task, is_keyed=any(item.idempotency_key is not None for item in items)):
             return enqueue_many(calls)
@@ -122,6 +136,8 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
         for position, (call, item) in enumerate(zip(calls, items, strict=True)):
             _at(position, _check, call, item)
         raise
+    except TaskResultDoesNotExist:
+        raise Problem("invalid", _GONE, field="tasks") from None
     except IdempotencyConflict as error:
         position = _culprit(error, calls)
         raise _conflict(error, calls[position], caller).under(f"tasks[{position}]") from None
@@ -139,6 +155,28 @@ def _check(call: Call, item: NewTask) -> None:
         check(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
         raise unfit(error, item.payload) from None
+    except InvalidTask as error:
+        raise Problem("invalid", str(error), field="after") from None
+    except Exception as error:  # noqa: BLE001 - the `per` of a limit is the project's code
+        detail = f"The key of a limit cannot be made from these arguments ({type(error).__name__}). Check their types."
+        raise Problem("invalid", detail, field="payload") from None
+
+
+def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
+    """Those tasks of `after` that are in the database of `call`, and in the caller's queues."""
+    if not (ids := {id_ for item in items for id_ in item.after or ()}):
+        return set()
+    alias = backend_of(call.task).settings.database
+    rows = Row.objects.using(alias).on_queues(caller.queues).values_list("id", flat=True)
+    with scope.limited(alias):
+        return {id_ for chunk in chunks(list(ids)) for id_ in rows.filter(id__in=chunk)}
+
+
+def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
+    for position, id_ in enumerate(item.after or ()):
+        if id_ not in upstreams:
+            detail = f"There is no task {id_} (any more) to wait for, or you may not see it."
+            raise Problem("invalid", detail, field=f"after[{position}]")
 
 
 def _limited(task: DjangoTask, *, is_keyed: bool) -> AbstractContextManager[None]:
@@ -191,7 +229,7 @@ def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem
         f"call. Use another key, or the same payload in the same form: positional and named arguments differ."
     )
     alias = backend_of(call.task).settings.database
-    row = shown.with_texts(Row.objects.using(alias).filter(id=error.task_id)).first()
+    row = shown.with_texts(alias, error.task_id)
     both: dict[str, Any] = {}
     if row is not None and caller.may(SEE) and caller.has(row.queue):
         given = json.dumps({"args": call.args, "kwargs": call.kwargs})

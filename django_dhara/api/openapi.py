@@ -29,7 +29,7 @@ _CODE = re.compile(r"`([^`<>]+)`")
 #: Models whose fields are parameters. They are not schemas of their own.
 _QUERIES = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
 #: The order in the document.
-_TAGS = ("tasks", "changes", "schedules", "events", "queues", "workers", "stats")
+_TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: Calls for a task that was enqueued.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}

@@ -19,6 +19,7 @@ from django.utils import translation
 from ninja import Query
 
 from django_dhara import cron, every, models, registry, schedules, search
+from django_dhara.access import waiting
 from django_dhara.api import calls, finding, planned, scope, shown
 from django_dhara.api.access import (
     PAUSE_SCHEDULE,
@@ -332,8 +333,8 @@ def _next(row: Any) -> list[Any]:
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
     alias = backend.settings.database
     with scope.limited(alias):
-        task = models.Task.objects.using(alias).filter(id=row.last_task_id).defer(*shown.HEAVY).first()
-    return shown.summary(task) if task is not None and caller.has(task.queue) else None
+        found = waiting.read(models.Task.objects.using(alias).filter(id=row.last_task_id), *shown.HEAVY)
+    return next((shown.summary(task, caller) for task in found if caller.has(task.queue)), None)
 
 
 def _troubles(name: str, backend: DharaBackend) -> list[str]:

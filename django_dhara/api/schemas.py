@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+import re
+from datetime import datetime, timedelta
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
+from django.urls.converters import UUIDConverter
 from django.utils import timezone
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, WithJsonSchema
 
 from django_dhara.backend import check_queue
+from django_dhara.dependencies.after import When
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.states import State
+from django_dhara.task_options import MAX_DELAY
 
 #: Tasks on one page of a list: the default, and the maximum.
 PAGE, MAX_PAGE = 50, 200
@@ -38,6 +42,20 @@ def _moment(value: object) -> datetime:
     return read
 
 
+def _deadline(value: object) -> datetime | timedelta:
+    if isinstance(value, str):
+        return _moment(value)
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= MAX_DELAY.total_seconds():
+        raise ValueError("must be a time such as 2030-01-31T08:00:00Z, or seconds above 0 and up to a hundred years")
+    return timedelta(seconds=value)
+
+
+def _id(value: object) -> UUID:
+    if not (isinstance(value, str) and re.fullmatch(UUIDConverter.regex, value.lower())):
+        raise ValueError("must be the id of a task")
+    return UUID(value)
+
+
 def _text(value: str) -> str:
     return check_text(value, "it", max_length=MAX_TYPE)
 
@@ -55,6 +73,11 @@ def _with_offset(value: datetime) -> str:
 _TIME = {"type": "string", "format": "date-time"}
 #: A time in a request.
 Moment = Annotated[datetime, BeforeValidator(_moment), WithJsonSchema(_TIME)]
+#: The same, or seconds from now.
+Deadline = Annotated[
+    datetime | timedelta, BeforeValidator(_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
+]
+TaskId = Annotated[UUID, BeforeValidator(_id)]
 #: A time in an answer.
 Told = Annotated[datetime, PlainSerializer(_with_offset, return_type=str), WithJsonSchema(_TIME)]
 #: A name in a request.
@@ -62,7 +85,7 @@ Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_
 QueueName = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_queue)]
 Type = Annotated[str, Field(min_length=1, max_length=MAX_TYPE), AfterValidator(_text)]
 Range = Literal["5m", "1h", "24h", "7d"]
-Status = Literal["PENDING", "RUNNING", "COMPLETED", "DEAD", "CANCELED"]
+Status = Literal["PENDING", "HELD", "RUNNING", "COMPLETED", "DEAD", "CANCELED"]
 
 
 class Sent(BaseModel):
@@ -91,6 +114,9 @@ class NewTask(Sent):
         description="If a task of this function has this key already, finished or not, the answer is that task, and "
         "nothing is enqueued.",
     )
+    after: list[TaskId] | None = Field(None, description="The ids of the tasks that it waits for.")
+    when: When | None = Field(None, description="It starts if all have succeeded (default) or ended, or one is dead.")
+    expires: Deadline | None = Field(None, description="A time, or seconds. Not started by then, it is CANCELED.")
 
 
 class NewTasks(Sent):
@@ -104,14 +130,14 @@ class Selection(Sent):
 
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
-    retrying: bool | None = Field(None, description="True: only PENDING tasks that have failed before. False: others.")
+    retrying: bool | None = Field(None, description="True: only waiting tasks that have failed before. False: others.")
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     backend: Text | None = Field(None, description="An alias in TASKS; by default the first.")
 
 
 class CancelSelection(Selection):
-    status: Literal["PENDING", "RUNNING"]
+    status: Literal["PENDING", "HELD", "RUNNING"]
 
 
 class RetrySelection(Selection):
@@ -132,7 +158,7 @@ class Listing(OfBackend):
     status: Status | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
-    retrying: bool | None = Field(None, description="True: only PENDING tasks that have failed before. False: others.")
+    retrying: bool | None = Field(None, description="True: only waiting tasks that have failed before. False: others.")
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
@@ -157,7 +183,7 @@ class Summary(BaseModel):
     backend: str = Field(description="The alias in TASKS with which it was enqueued.")
     attempts: int = Field(description="Runs that failed or were lost, and the current or successful one.")
     max_attempts: int
-    retrying: bool = Field(description="It is PENDING, after a failed or lost run.")
+    retrying: bool = Field(description="It is PENDING or HELD, after a failed or lost run.")
     cancel_requested: bool = Field(description="It is running, and was asked to stop.")
     idempotency_key: str | None
     error: str | None = Field(description="The class of its last error.")
@@ -166,6 +192,9 @@ class Summary(BaseModel):
     started_at: Told | None
     attempted_at: Told | None = Field(description="The start of its last run.")
     finished_at: Told | None
+    expires_at: Told | None = Field(description="It is canceled if it has not started by then.")
+    when: When | None = Field(description="What it needs of other tasks, until it is released.")
+    reason: str | None = Field(description="Why it was canceled, unless somebody asked for that. `…` if redacted.")
 
 
 class Payload(BaseModel):
@@ -199,6 +228,10 @@ class Task(Summary):
     parent_id: UUID | None = Field(description="The task that enqueued it.")
     worker_id: UUID | None = Field(description="The worker of its last run.")
     errors: list[Run] = Field(description="The last failed and lost runs, oldest first.")
+    limits: dict[str, str] = Field(description="Its key under each limit: empty without `per`, `…` if redacted.")
+    waits_for: str | None = Field(
+        description="What a HELD task waits for, in words. Null for a new task, or if it takes too long to find out."
+    )
 
 
 class Enqueued(Task):
@@ -229,6 +262,17 @@ class Canceled(BaseModel):
 class Retried(BaseModel):
     id: UUID
     answer: Literal["retried"]
+
+
+class Flow(BaseModel):
+    id: UUID = Field(description="The task by which it was found.")
+    total: int
+    counts: dict[str, int] = Field(description="The number of its tasks in each status.")
+
+
+class FlowChanged(BaseModel):
+    id: UUID
+    changed: int = Field(description="How many tasks were canceled or asked to stop, retried, or deleted.")
 
 
 class Change(BaseModel):

@@ -44,9 +44,9 @@ def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
         raise Problem("invalid", "There is no such parameter.", errors=[(plain(name), "unknown") for name in unknown])
 
 
-def limited(alias: str) -> AbstractContextManager[None]:
+def limited(alias: str, **settings: str) -> AbstractContextManager[None]:
     """Limit each statement on the database `alias` to `API_STATEMENT_SECONDS`."""
-    return sql.time_limit(alias, project.usable().api_statement_seconds)
+    return sql.time_limit(alias, project.usable().api_statement_seconds, **settings)
 
 
 def functions(caller: Caller) -> list[str]:

@@ -9,13 +9,15 @@ from typing import Any
 
 from django.db.models import TextField
 from django.db.models.functions import Cast
+from django.utils import translation
 
-from django_dhara import models
-from django_dhara.access import redaction
+from django_dhara import humanize, models
+from django_dhara.access import redaction, waiting
 from django_dhara.api import schemas
+from django_dhara.api.access import Caller
 from django_dhara.encoding.payload import MAX_DEPTH, encode_value
 from django_dhara.results import TaskResult
-from django_dhara.states import State
+from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 
 #: Columns that can be large.
 HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
@@ -24,13 +26,13 @@ _TEXTS = ("payload", "result", "progress", "metadata")
 _RUNS = 20
 
 
-def summary(row: models.Task) -> schemas.Summary:
-    return schemas.Summary(**_common(row))
+def summary(row: models.Task, caller: Caller) -> schemas.Summary:
+    return schemas.Summary(**_common(row, caller))
 
 
-def _common(row: models.Task) -> dict[str, Any]:
+def _common(row: models.Task, caller: Caller) -> dict[str, Any]:
     counts = row.failures + row.lost
-    runs, waits = row.state == State.RUNNING, row.state == State.PENDING
+    runs, waits = row.state == State.RUNNING, row.state in QUEUED
     return {
         "id": row.id,
         "type": row.function,
@@ -49,18 +51,37 @@ def _common(row: models.Task) -> dict[str, Any]:
         "started_at": row.started_at,
         "attempted_at": row.attempted_at,
         "finished_at": row.finished_at,
+        "expires_at": row.expires_at,
+        "when": row.awaits,
+        "reason": _reason(row, caller),
     }
 
 
-def with_texts(rows: models.TaskQuerySet) -> Any:
-    """Rows that `task` can show."""
-    return rows.defer(*HEAVY).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXTS})
+def _reason(row: models.Task, caller: Caller) -> str | None:
+    """Like `_waits_for`, it tells a caller with some queues nothing about tasks that may be in others."""
+    if caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
+        return "It waited for a task that was canceled or deleted."
+    return waiting.reason(row)
 
 
-def task(row: Any, alias: str) -> schemas.Task:
+def _waits_for(row: models.Task, alias: str, caller: Caller) -> str | None:
+    if caller.queues and row.state == State.HELD:
+        return "other tasks" if row.awaits else "its turn"
+    with translation.override("en"):
+        text = waiting.waits_for(alias, row)
+    return text and humanize.plain(text)
+
+
+def with_texts(alias: str, id_: Any) -> Any:
+    """A row that `task` can show. None: there is none."""
+    texts = {f"{name}_text": Cast(name, TextField()) for name in _TEXTS}
+    return next(iter(waiting.read(models.Task.objects.using(alias).filter(id=id_).annotate(**texts), *HEAVY)), None)
+
+
+def task(row: Any, alias: str, caller: Caller) -> schemas.Task:
     """A row of `with_texts` from the database `alias`."""
     return schemas.Task(
-        **_common(row),
+        **_common(row, caller),
         payload=payload(row.function, row.payload_text),
         result=read(row.result_text),
         progress=read(row.progress_text),
@@ -69,14 +90,16 @@ def task(row: Any, alias: str) -> schemas.Task:
         parent_id=row.parent_id,
         worker_id=row.worker_id,
         errors=_runs(row, alias),
+        limits=dict(waiting.keys(row)),
+        waits_for=_waits_for(row, alias, caller),
     )
 
 
-def enqueued(result: TaskResult, max_attempts: int) -> schemas.Enqueued:
-    """A task that has just been enqueued."""
+def enqueued(result: TaskResult, max_attempts: int, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
+    """A task that has just been enqueued. `stored` is its row, if that was read."""
     task: Any = result.task
     enqueued_at: Any = result.enqueued_at
-    row = models.Task(
+    row = stored or models.Task(
         id=result.id,
         backend=result.backend,
         function=task.module_path,
@@ -92,7 +115,7 @@ def enqueued(result: TaskResult, max_attempts: int) -> schemas.Enqueued:
     )
     text = json.dumps({"args": result.args, "kwargs": result.kwargs})
     return schemas.Enqueued(
-        **_common(row),
+        **_common(row, caller),
         payload=payload(row.function, text),
         result=None,
         progress=None,
@@ -101,6 +124,8 @@ def enqueued(result: TaskResult, max_attempts: int) -> schemas.Enqueued:
         parent_id=None,
         worker_id=None,
         errors=[],
+        limits=dict(waiting.keys(row)),
+        waits_for=None,
         duplicate=False,
     )
 

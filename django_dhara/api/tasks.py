@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 from uuid import UUID
 
@@ -10,6 +11,7 @@ from ninja import Query
 from ninja.responses import Status
 
 from django_dhara import databases, models
+from django_dhara.access import waiting
 from django_dhara.api import calls, finding, schemas, scope, shown
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, SEE, Caller, caller_of
 from django_dhara.api.problems import Problem
@@ -17,11 +19,15 @@ from django_dhara.api.service import endpoint
 from django_dhara.lifecycle import Tally
 from django_dhara.operate import operations
 from django_dhara.results import TaskResult
+from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
 #: What the answer about an existing task hides from callers who may enqueue but not read.
-_HIDDEN: dict[str, Any] = {"result": None, "progress": None, "metadata": None, "error": None, "errors": []}
+_HIDDEN: dict[str, Any] = {
+    **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
+    "errors": [],
+}
 
 
 @endpoint(
@@ -36,7 +42,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     caller = caller_of(request)
     result = calls.enqueue(item, caller)
     response["Location"] = f"{request.path}/{result.id}"
-    return Status(200 if result.duplicate else 201, _enqueued(result, caller))
+    return Status(200 if result.duplicate else 201, _all_enqueued([result], caller)[0])
 
 
 @endpoint(
@@ -55,23 +61,36 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
     caller = caller_of(request)
     results = list(calls.enqueue_all(bulk.tasks, caller))
     is_old = all(result.duplicate for result in results)
-    answer = schemas.EnqueuedTasks(tasks=[_enqueued(result, caller) for result in results])
+    answer = schemas.EnqueuedTasks(tasks=_all_enqueued(results, caller))
     return Status(200 if is_old else 201, answer)
 
 
-def _enqueued(result: TaskResult, caller: Caller) -> schemas.Enqueued:
+def _all_enqueued(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
+    """Only tasks that are held or expire are read again: their results do not tell everything."""
+    ids = [UUID(each.id) for each in results if each.state == State.HELD or getattr(each.task, "expires", None)]
+    stored = _by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
+    return [_enqueued(result, caller, stored.get(UUID(result.id))) for result in results]
+
+
+def _by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
+    with scope.limited(alias):
+        return {row.id: row for row in waiting.read(models.Task.objects.using(alias).filter(id__in=ids), *shown.HEAVY)}
+
+
+def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
     backend = scope.backend(result.backend)
+    hidden = {} if caller.may(SEE) else _HIDDEN
     if not result.duplicate:
         task: Any = result.task
-        return shown.enqueued(result, task.max_attempts or backend.settings.max_attempts)
+        new = shown.enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
+        return new.model_copy(update=hidden) if stored else new
     alias = backend.settings.database
     with scope.limited(alias):
-        row = shown.with_texts(models.Task.objects.using(alias).filter(id=result.id)).first()
+        row = shown.with_texts(alias, result.id)
         if row is None or not caller.has(row.queue):
             detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
             raise Problem("idempotency-conflict", detail, field="idempotency_key")
-        found = shown.task(row, alias)
-    hidden = {} if caller.may(SEE) else _HIDDEN
+        found = shown.task(row, alias, caller)
     return schemas.Enqueued(**{**dict(found), **hidden}, duplicate=True)
 
 
@@ -87,40 +106,39 @@ def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.T
     alias = backend.settings.database
     asked = finding.wanted(query, query.status, backend.alias, caller_of(request))
     page = finding.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
-    with scope.limited(alias):
-        rows = models.Task.objects.using(alias).filter(id__in=page.ids).defer(*shown.HEAVY)
-        by_id = {row.id: row for row in rows}
-    return schemas.Tasks(tasks=[shown.summary(by_id[id_]) for id_ in page.ids if id_ in by_id], next=page.next)
+    by_id = _by_id(alias, page.ids)
+    found = [shown.summary(by_id[id_], caller_of(request)) for id_ in page.ids if id_ in by_id]
+    return schemas.Tasks(tasks=found, next=page.next)
 
 
 @endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=SEE, answers={200: schemas.Task})
 def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
-    alias = _alias_of(task_id, caller_of(request))
+    alias = alias_of(task_id, caller_of(request))
     with scope.limited(alias):
-        row = shown.with_texts(models.Task.objects.using(alias).filter(id=task_id)).first()
+        row = shown.with_texts(alias, task_id)
         if row is None:
-            raise _unknown(task_id)
-        return shown.task(row, alias)
+            raise unknown(task_id)
+        return shown.task(row, alias, caller_of(request))
 
 
-def _alias_of(task_id: UUID, caller: Caller) -> str:
+def alias_of(task_id: UUID, caller: Caller) -> str:
     """The database of a task, if the caller may use its queue."""
     for alias in databases.aliases():
         with scope.limited(alias):
             queue = models.Task.objects.using(alias).filter(id=task_id).values_list("queue", flat=True).first()
         if queue is not None and caller.has(queue):
             return alias
-    raise _unknown(task_id)
+    raise unknown(task_id)
 
 
-def _unknown(task_id: UUID) -> Problem:
+def unknown(task_id: UUID) -> Problem:
     return Problem("not-found", f"There is no task {task_id} (any more), or you may not see it.")
 
 
 @endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
-    """Cancel a task, pending or running."""
+    """Cancel a task, pending, held or running. Tasks that wait for its success are canceled, too."""
     tally = _changed("cancel", task_id, caller_of(request))
     answer: Any = next(iter(tally.changed), "finished")
     return schemas.Canceled(id=task_id, answer=answer)
@@ -128,7 +146,7 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
 
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
-    """Retry a task that is DEAD or CANCELED. It becomes PENDING and gets all its attempts again."""
+    """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and gets all its attempts again."""
     tally = _changed("revive", task_id, caller_of(request))
     if not tally.changed:
         raise Problem("wrong-status", "Only a task that is DEAD or CANCELED can be retried.")
@@ -136,11 +154,11 @@ def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
 
 
 def _changed(verb: operations.Verb, task_id: UUID, caller: Caller) -> Tally:
-    alias = _alias_of(task_id, caller)
+    alias = alias_of(task_id, caller)
     with scope.limited(alias):
         tally = operations.change(verb, [task_id], database=alias, wait=True)
     if tally.missing:
-        raise _unknown(task_id)
+        raise unknown(task_id)
     _log(verb, caller, tally)
     return tally
 

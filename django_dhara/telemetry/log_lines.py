@@ -358,6 +358,7 @@ API_QUEUE_CHANGED = Event(
 API_SCHEDULE_CHANGED = Event(
     "api.schedule_changed", INFO, "%(caller)s: %(verb)s schedule %(schedule)s by the API", _api, ("backend",)
 )
+API_LIMIT_CHANGED = Event("api.limit_changed", INFO, "%(caller)s: %(verb)s %(what)s by the API", _api, ("backend",))
 API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API answers 503: %(reason)s", _api)
 API_TOKENS_UNCOUNTED = Event(
     "api.tokens_uncounted", WARNING, "Wrong tokens are not counted: the cache raised %(error_class)s", _api

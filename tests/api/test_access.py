@@ -18,10 +18,11 @@ from django.views.debug import ExceptionReporter
 from django_dhara import every, pause, schedules, search
 from django_dhara.access import tokens
 from django_dhara.api.openapi import document, operations
-from django_dhara.models import Token
+from django_dhara.models import Override, Token
 from django_dhara.operate import bulk
 from django_dhara.states import State
 from tests.api.conftest import BASE, Api, a_secret, a_session, problem, rows
+from tests.app.limited import LEDGER, render
 from tests.app.tasks import add
 from tests.rows import a_task
 
@@ -42,6 +43,18 @@ CALLS = {
     "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
     "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
     "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
+    "get_flow": ("GET", "/tasks/{pending}/flow", None, "read", ["view_task"]),
+    "cancel_flow": ("POST", "/tasks/{pending}/flow/cancel", None, "operate", ["view_task", "cancel_task"]),
+    "retry_flow": ("POST", "/tasks/{dead}/flow/retry", None, "operate", ["view_task", "revive_task"]),
+    "delete_flow": ("DELETE", "/tasks/{dead}/flow", None, "operate", ["view_task", "delete_task"]),
+    "list_limits": ("GET", "/limits", None, "read", ["view_limit"]),
+    "get_limit": ("GET", "/limits/pdf", None, "read", ["view_limit"]),
+    "set_limit": ("PUT", "/limits/pdf/number", {"number": 7}, "operate", ["change_limit"]),
+    "reset_limit": ("DELETE", "/limits/ledger/number", None, "operate", ["change_limit"]),
+    "pause_limit": ("POST", "/limits/pdf/pause", None, "operate", ["pause_limit"]),
+    "resume_limit": ("POST", "/limits/ledger/resume", None, "operate", ["pause_limit"]),
+    "pause_function": ("POST", "/functions/tests.app.tasks.add/pause", None, "operate", ["pause_limit"]),
+    "resume_function": ("POST", "/functions/tests.app.limited.render/resume", None, "operate", ["pause_limit"]),
     "list_schedules": ("GET", "/schedules", None, "read", ["view_schedule"]),
     "get_schedule": ("GET", "/schedules/report", None, "read", ["view_schedule"]),
     "set_schedule": ("PUT", "/schedules/new", {**NEW, "every": 60}, "enqueue", ["add_schedule", "change_schedule"]),
@@ -70,6 +83,9 @@ def scene(db):
     for name in ("report", "paused"):
         schedules.set(name, every(hours=1), add.bind(1))
     schedules.pause("paused")
+    ledger = Override(backend="default", name=LEDGER.name, number=2, paused_at=Now())
+    function = Override(backend="default", name=render.module_path, is_function=True, paused_at=Now())
+    Override.objects.bulk_create([ledger, function])
     pending, dead = a_task(), a_task(State.DEAD)
     change = bulk.create("default", "cancel", search.parse("state:pending"))
     return {"pending": pending.id, "dead": dead.id, "change": change.pk}

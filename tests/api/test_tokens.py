@@ -75,7 +75,7 @@ def staff(*permissions):
     return client
 
 
-READ = ("view_task", "view_queue", "view_worker", "view_schedule", "view_event")
+READ = ("view_task", "view_queue", "view_worker", "view_schedule", "view_event", "view_limit")
 ENQUEUE = ("add_task", "add_schedule", "change_schedule", "add_event")
 ALL = ("view_token", "add_token", "change_token", *READ, *ENQUEUE)
 FORM = {"name": "ci", "scopes": ["read"], "queues": "mail, b", "expires_at_0": "", "expires_at_1": ""}

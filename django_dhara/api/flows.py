@@ -1,0 +1,86 @@
+"""The flow of a task: count, cancel, retry, delete."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from uuid import UUID
+
+from django.http import HttpRequest
+
+from django_dhara.api import schemas, scope, tasks
+from django_dhara.api.access import CANCEL, DELETE, RETRY, SEE, Caller, caller_of
+from django_dhara.api.problems import Problem
+from django_dhara.api.service import endpoint
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.flows import Flow
+from django_dhara.search.flow import is_within
+from django_dhara.telemetry import log_lines
+
+_TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
+
+
+@endpoint("GET", _PATH, tag=_TAG, needs=SEE, answers={200: schemas.Flow})
+def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
+    """Count the tasks of a flow by status.
+
+    A flow is all tasks that are connected by waiting for each other. A token must be valid for all their queues.
+    """
+    with _flow(task_id, caller_of(request)) as flow:
+        counts = flow.counts()
+    return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
+
+
+@endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.FlowChanged})
+def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+    """Cancel all tasks of a flow that have not ended."""
+    return _changed(request, task_id, Flow.cancel)
+
+
+@endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.FlowChanged})
+def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+    """Retry the DEAD and CANCELED tasks of a flow."""
+    return _changed(request, task_id, Flow.revive)
+
+
+@endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, answers={200: schemas.FlowChanged}, problems=(409,))
+def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
+    """Delete all tasks of a flow that has ended."""
+    try:
+        return _changed(request, task_id, Flow.delete)
+    except ValueError as error:
+        raise Problem("wrong-status", str(error)) from None
+
+
+def _changed(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -> schemas.FlowChanged:
+    caller = caller_of(request)
+    with _flow(task_id, caller) as flow:
+        count = verb(flow)
+    if count:
+        what, answer = f"the flow of {task_id}", f"{count} changed"
+        log_lines.API_CHANGED.log(
+            caller=caller.name, verb=verb.__name__, what=what, answer=answer, task_id=str(task_id), count=count
+        )
+    return schemas.FlowChanged(id=task_id, changed=count)
+
+
+@contextmanager
+def _flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
+    """A flow in a transaction, which is rolled back if the flow has grown beyond the caller's queues meanwhile."""
+    alias = tasks.alias_of(task_id, caller)
+    # A flow needs its backend only to find the database.
+    backend = next((each.alias for each in scope.backends() if each.settings.database == alias), None)
+    if backend is None:
+        raise tasks.unknown(task_id)
+    with scope.limited(alias, jit="off"):
+        _check_queues(alias, task_id, caller)
+        try:
+            yield Flow(task_id, backend=backend)
+        except TaskResultDoesNotExist:
+            raise tasks.unknown(task_id) from None
+        _check_queues(alias, task_id, caller)
+
+
+def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
+    if caller.queues and not is_within(alias, task_id, caller.queues):
+        raise Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
