@@ -39,6 +39,8 @@ def test_templates_name_it(template):
         "schedule/",
         "schedule/add/",
         "event/",
+        "limit/",
+        "limit/pause/",
     ],
 )
 def test_pages_have_it(db, settings, page):

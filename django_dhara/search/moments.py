@@ -8,6 +8,7 @@ from datetime import UTC, datetime, time, timedelta
 from django.utils import timezone
 
 from django_dhara.models import READABLE
+from django_dhara.tasks import MAX_DELAY
 from django_dhara.timing import utc
 
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
@@ -36,6 +37,19 @@ def duration(text: str) -> float:
     if not _AGO.fullmatch(text.strip()):
         raise ValueError("no duration")
     return float(sum(int(part[:-1]) * _UNITS[part[-1]] for part in re.findall(r"\d+\w", text)))
+
+
+def end(text: str, now: datetime) -> datetime | timedelta:
+    """Parse the end of a pause: a duration from now on, or a time.
+
+    Raises:
+        ValueError: the text is neither, or the end is not in the next hundred years.
+    """
+    when = None if _AGO.fullmatch(text.strip()) else moment(text, now)
+    seconds = (when - utc(now)).total_seconds() if when else duration(text)
+    if not 1 <= seconds <= MAX_DELAY.total_seconds():
+        raise ValueError("not in the next hundred years")
+    return when or timedelta(seconds=seconds)
 
 
 def readable(text: str) -> datetime:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
+from django_dhara.humanize import grouped
 from django_dhara.limiting import taker
 from django_dhara.limiting.lines import Lane, keys_of, split
 from django_dhara.models import IN_LINE
@@ -40,6 +41,10 @@ class Depth(NamedTuple):
     is_capped: bool = False
     #: Since when the oldest has been due, of the lines that were read. None: none is due.
     since: datetime | None = None
+
+    @property
+    def shown(self) -> str:
+        return grouped(self.number) + "+" * self.is_capped
 
 
 def total(depths: Iterable[Depth]) -> Depth:

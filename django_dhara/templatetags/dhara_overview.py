@@ -11,7 +11,7 @@ register = template.Library()
 
 
 #: The order of the lists: tasks, what starts them, and who runs them.
-_ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Worker", "BulkChange", "Token")
+_ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Limit", "Worker", "BulkChange", "Token")
 
 
 @register.filter

@@ -1,0 +1,206 @@
+"""The forms that change a number, pause and resume, and their entries in the log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django import forms
+from django.contrib import messages
+from django.db import transaction
+from django.utils import timezone
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_dhara.access import redaction
+from django_dhara.admin import audit, databases
+from django_dhara.admin.queue_pages import history, queue_data
+from django_dhara.admin.text import exact, visible
+from django_dhara.encoding.payload import check_text
+from django_dhara.humanize import grouped
+from django_dhara.limiting import overrides
+from django_dhara.limiting.lines import value_of
+from django_dhara.limiting.overrides import MAX_REASON_LENGTH, Subject
+from django_dhara.limits import MAX_NUMBER
+from django_dhara.models import Limit, Override
+from django_dhara.search import moments
+
+#: The key of all log entries about functions. That of a limit has a colon.
+FUNCTIONS = "functions"
+_OF_KEY = " Key: "
+
+
+class Outcome(NamedTuple):
+    """A sentence for the user, and one for the log if something has changed."""
+
+    told: str
+    logged: str = ""
+
+
+class ChangeForm(forms.Form):
+    """A change of a limit, of one of its keys, or of a function.
+
+    Args:
+        limit: the limit as a whole. Without it, the user chooses one of `functions`.
+        per: what its keys are.
+    """
+
+    permission = "dhara.pause_limit"
+    #: For the form's page. Without them, it is only a button.
+    title: Any = ""
+    button: Any = ""
+
+    function = forms.ChoiceField(label=gettext_lazy("Function"))
+    key = forms.CharField(label=gettext_lazy("Key"), required=False)
+    #: Names a key without its value, which may be hidden.
+    override = forms.IntegerField(required=False, widget=forms.HiddenInput)
+
+    def __init__(
+        self, data: Any, *, limit: Subject | None = None, per: str = "", functions: Mapping[str, Subject] | None = None
+    ) -> None:
+        super().__init__(data)
+        self._limit, self._per, self._functions = limit, per, functions or {}
+        fields: Any = self.fields
+        fields["function"].choices = [("", "---------"), *((id_, one.name) for id_, one in self._functions.items())]
+        fields["key"].help_text = _("A value of %s. Leave it empty for the whole limit.") % visible(per)
+        if not per:
+            fields["key"].widget = forms.HiddenInput()
+        for unused in ("function",) if limit else ("key", "override"):
+            del fields[unused]
+
+    def clean(self) -> None:
+        if self.errors:
+            return
+        given = self.cleaned_data
+        limit = self._limit
+        self.subject = limit._replace(value=self._value(limit)) if limit else self._functions[given["function"]]
+
+    def _value(self, limit: Subject) -> str:
+        key, id_ = self.cleaned_data["key"], self.cleaned_data["override"]
+        if key and not self._per:
+            raise forms.ValidationError(_("This limit has no keys."))
+        if id_ is None:
+            return value_of(key) if key else ""
+        own = Override.objects.using(limit.database).filter(backend=limit.backend, name=limit.name, is_function=False)
+        if (row := own.filter(pk=id_).first()) is None:
+            raise forms.ValidationError(_("Nothing is set for this key any more."))
+        return row.value
+
+    def save(self, user: Any) -> tuple[int, str]:
+        """Make the change and log it. Returns the level and the text of a message."""
+        subject = self.subject
+        name = visible(subject.name)
+        key = _("a hidden key") if redaction.is_redacting() else visible(subject.value)
+        with transaction.atomic(using=subject.database):
+            outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
+            if outcome.logged:
+                _log(user, subject, outcome.logged)
+        return messages.SUCCESS if outcome.logged else messages.WARNING, outcome.told
+
+    def apply(self, name: str) -> Outcome:
+        """Change `subject`, which sentences call `name`."""
+        raise NotImplementedError
+
+
+class NumberForm(ChangeForm):
+    permission = "dhara.change_limit"
+    title, button = gettext_lazy("Change the number"), gettext_lazy("Save")
+
+    number = forms.IntegerField(
+        label=gettext_lazy("Number"),
+        min_value=1,
+        max_value=MAX_NUMBER,
+        help_text=gettext_lazy("It wins over the code until you take it back, also after a deployment."),
+        error_messages={"min_value": gettext_lazy("The smallest number is 1. To let nothing start, use a pause.")},
+    )
+
+    def apply(self, name: str) -> Outcome:
+        number = self.cleaned_data["number"]
+        names = {"name": name, "number": grouped(number)}
+        if overrides.set_number(self.subject, number):
+            return Outcome(_("The number of %(name)s is now %(number)s.") % names, f"Set the number to {number}.")
+        return Outcome(_("The number of %(name)s was %(number)s already.") % names)
+
+
+class ResetForm(ChangeForm):
+    permission = "dhara.change_limit"
+
+    def apply(self, name: str) -> Outcome:
+        if overrides.reset(self.subject):
+            return Outcome(_("The number of %s is taken back.") % name, "Took the number back.")
+        return Outcome(_("The number of %s was not changed.") % name)
+
+
+class PauseForm(ChangeForm):
+    title = button = gettext_lazy("Pause")
+
+    reason = forms.CharField(
+        label=gettext_lazy("Reason"),
+        required=False,
+        max_length=MAX_REASON_LENGTH,
+        help_text=gettext_lazy("It is shown with each task that waits."),
+    )
+    until = forms.CharField(
+        label=gettext_lazy("End"),
+        required=False,
+        help_text=gettext_lazy("Such as 30m, 2h, 1d or 2030-01-31 08:00. Leave it empty to resume by hand."),
+    )
+
+    def clean_reason(self) -> str:
+        reason: str = self.cleaned_data["reason"]
+        try:
+            return reason and check_text(reason, "reason", max_length=MAX_REASON_LENGTH)
+        except ValueError as error:
+            raise forms.ValidationError(visible(error)) from None
+
+    def clean_until(self) -> datetime | timedelta | None:
+        text = self.cleaned_data["until"]
+        try:
+            return moments.end(text, timezone.now()) if text else None
+        except ValueError:
+            told = _("%s is neither a duration nor a time in the next hundred years.")
+            raise forms.ValidationError(told % visible(text)) from None
+
+    def apply(self, name: str) -> Outcome:
+        reason, until = self.cleaned_data["reason"], self.cleaned_data["until"]
+        end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
+        logged = f"Paused{f' until {exact(end)}' if end else ''}{f' ({reason})' if reason else ''}."
+        if overrides.pause(self.subject, reason, until):
+            return Outcome(_("The pause of %s has begun. Running tasks continue.") % name, logged)
+        return Outcome(_("The pause of %s has the new reason and end.") % name, logged)
+
+
+class ResumeForm(ChangeForm):
+    def apply(self, name: str) -> Outcome:
+        if overrides.resume(self.subject):
+            return Outcome(_("The pause of %s has ended.") % name, "Resumed.")
+        return Outcome(_("There was no pause of %s.") % name)
+
+
+FORMS: dict[str, type[ChangeForm]] = {
+    "number": NumberForm,
+    "reset": ResetForm,
+    "pause": PauseForm,
+    "resume": ResumeForm,
+}
+
+
+def _log(user: Any, subject: Subject, message: str) -> None:
+    key = queue_data.key(subject.backend, subject.name)
+    if subject.is_function:
+        key, message = FUNCTIONS, f"{subject.name}: {message}"
+    elif subject.value:
+        message = _redacted(f"{message}{_OF_KEY}{subject.value}")
+    audit.write(user, Limit, key, subject.name, message, databases.now(subject.database))
+
+
+def entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
+    """When, who and what. Keys are hidden also in entries that are older than the redaction."""
+    for when, who, what in history.entries(Limit, key, now):
+        yield when, who, _redacted(what)
+
+
+def _redacted(message: str) -> str:
+    before, has_key, _value = message.partition(_OF_KEY)
+    return f"{before}{_OF_KEY}hidden" if has_key and redaction.is_redacting() else message

@@ -1,0 +1,281 @@
+"""The list of limits and paused functions, the page of a limit, and the pages of their forms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any, ClassVar
+from urllib.parse import urlencode
+
+from django.conf import settings
+from django.contrib import admin, messages
+from django.contrib.admin.utils import quote, unquote
+from django.core.exceptions import PermissionDenied
+from django.core.paginator import Paginator
+from django.forms.widgets import Script
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_dhara import registry
+from django_dhara.access import redaction
+from django_dhara.admin import databases, links
+from django_dhara.admin.limit_pages import changes, limit_text
+from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS, ChangeForm
+from django_dhara.admin.queue_pages import queue_data
+from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.text import moment, name, visible
+from django_dhara.database import sql
+from django_dhara.humanize import grouped
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.limiting.lines import value_of
+from django_dhara.limiting.overrides import Subject
+from django_dhara.models import Limit, Override
+from django_dhara.stats import limits
+from django_dhara.stats.limits import Detail, PausedFunction, Survey, TaskSeen
+
+#: The keys on one page, and the tasks in each of its lists.
+KEYS, TASKS = 25, 20
+
+
+@admin.register(Limit)
+class LimitAdmin(ReadOnlyAdmin):
+    """Pages about limits. A limit is a name: it has a row for each version of its rule, or none yet."""
+
+    names = (gettext_lazy("limit"), gettext_lazy("limits"))
+    list_filter = ()
+
+    class Media:
+        css: ClassVar = {"all": ("dhara/admin.css", "dhara/overview.css", "dhara/fleet.css", "dhara/limits.css")}
+        js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
+
+    def get_urls(self) -> list[Any]:
+        of_limit, of_function = map(self.admin_site.admin_view, (self.change_limit_view, self.change_function_view))
+        return [
+            path("pause/", of_function, {"verb": "pause"}, "dhara_limit_pause_function"),
+            path("resume/", of_function, {"verb": "resume"}, "dhara_limit_resume_function"),
+            *(path(f"<path:object_id>/{verb}/", of_limit, {"verb": verb}, f"dhara_limit_{verb}") for verb in FORMS),
+            *super().get_urls(),
+        ]
+
+    def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> None:
+        """No page shows a row."""
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """The list. It accepts no POST."""
+        self._check_reading(request)
+        alias, known = databases.chosen(request), databases.aliases()
+        if not can_hold(sql.on(alias)):
+            return self._response(request, "no_tables", {"title": _("Limits"), "alias": alias})
+        try:
+            with limits.reading(alias) as execute:
+                surveys, is_slow = [limits.survey(execute, backend) for backend in _backends(alias)], False
+        except databases.TooSlow:
+            surveys, is_slow = [], True
+        context = {
+            **self._list(request, alias, surveys),
+            "is_slow": is_slow,
+            "databases": [(one, _in_database("", one), one == alias) for one in known[1:] and known],
+        }
+        return self._response(request, "limit/list", {**context, **(extra_context or {})})
+
+    def _list(self, request: HttpRequest, alias: str, surveys: list[Survey]) -> dict[str, Any]:
+        now, site = databases.now(alias), self.admin_site.name
+        verbs = [verb for verb in ("pause", "resume") if self._may(request, verb)]
+        return {
+            "title": _("Limits"),
+            "cl": {"opts": self.opts},
+            "actions_on_top": True,
+            "now": now,
+            "rows": [
+                {**limit_text.of_limit(limit, now), "address": self._address(limit.backend, limit.name)}
+                for survey in surveys
+                for limit in survey.limits
+            ],
+            "has_backends": len(surveys) > 1,
+            "paused": [self._paused(request, alias, one, now) for each in surveys for one in each.paused_functions],
+            "to": {verb: _in_database(links.to(site, f"limit_{verb}_function"), alias) for verb in verbs},
+            "entries": [*changes.entries(FUNCTIONS, now)],
+        }
+
+    def changeform_view(
+        self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
+    ) -> HttpResponse:
+        """The page of a limit, or with `?key=` of one of its keys."""
+        self._check_reading(request)
+        if object_id is None:
+            raise PermissionDenied
+        if (limit := _subject(object_id)) is None:
+            return self._no_limit(request, object_id)
+        asked, number = _asked_key(request), _asked_page(request)
+        try:
+            with limits.reading(limit.database) as execute:
+                offset = 0 if asked else (number - 1) * KEYS
+                found = limits.detail(
+                    execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=TASKS
+                )
+        except databases.TooSlow:
+            return self.gone(request, _("The limit %s took too long to read.") % visible(limit.name))
+        if found is None:
+            return self._no_limit(request, object_id)
+        page = Paginator(range(found.key_count), KEYS).get_page(number)
+        if page.number != number and not asked:
+            return HttpResponseRedirect(f"?p={page.number}")
+        context = {**self._page(request, limit.database, found), "asked": asked, "page": page}
+        return self._response(request, "limit/page", {**context, **(extra_context or {})})
+
+    def _page(self, request: HttpRequest, alias: str, found: Detail) -> dict[str, Any]:
+        limit, now = found.limit, databases.now(alias)
+        return {
+            "title": visible(limit.name),
+            "original": visible(limit.name),
+            "change": True,
+            "has_view_permission": True,
+            "now": now,
+            "limit": limit_text.of_limit(limit, now),
+            "functions": [self._function(request, alias, function) for function in limit.functions],
+            "paused": [self._paused(request, alias, each, now) for each in found.paused_functions],
+            "paused_queues": [*map(name, found.paused_queues)],
+            "keys": [limit_text.of_key(key, now) for key in found.keys],
+            "key_count": grouped(found.key_count) + "+" * found.has_more_keys,
+            "is_redacting": redaction.is_redacting(),
+            "may_see_tasks": request.user.has_perm("dhara.view_task"),
+            "holders": [self._task(task, now) for task in found.holders],
+            "waiters": [self._task(task, now) for task in found.waiters],
+            "most_tasks": TASKS,
+            "to": {verb: self._address(limit.backend, limit.name, verb) for verb in FORMS if self._may(request, verb)},
+            "entries": [*changes.entries(queue_data.key(limit.backend, limit.name), now)],
+        }
+
+    def _paused(self, request: HttpRequest, alias: str, paused: PausedFunction, now: datetime) -> dict[str, str]:
+        return {
+            "id": queue_data.key(paused.backend, paused.function),
+            "path": visible(paused.function),
+            "name": self._function(request, alias, paused.function),
+            "backend": name(paused.backend),
+            "note": limit_text.pause(paused.pause, now),
+            **limit_text.waiting(paused.waiting, now),
+        }
+
+    def _function(self, request: HttpRequest, alias: str, function: str) -> str:
+        """The path of a function, linked to its held tasks."""
+        tasks = links.to(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
+        return links.linked(tasks and _in_database(tasks, alias, state="HELD", function=function), name(function))
+
+    def _task(self, task: TaskSeen, now: datetime) -> dict[str, str]:
+        address = links.to(self.admin_site.name, "task_change", task.id)
+        return {
+            "name": links.linked(address, name(task.function)),
+            "key": limit_text.value(task.value),
+            "since": moment(task.since, now),
+        }
+
+    def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
+        """The page of the limit shows its history."""
+        return HttpResponseRedirect(self.page_of(object_id))
+
+    def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
+        """Change the number of a limit or a key, take it back, pause or resume."""
+        if not self._may(request, verb):
+            raise PermissionDenied
+        limit = _subject(object_id)
+        declared = limits.known(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
+        if limit is None or declared is None:
+            return self._no_limit(request, object_id)
+        form = FORMS[verb](_posted(request), limit=limit, per=declared.rule.per)
+        form.initial = {"key": request.GET.get("key", "")}
+        back = self._address(limit.backend, limit.name)
+        context = {
+            "subtitle": visible(limit.name),
+            "about": _("In the code: %s") % limit_text.in_code(declared.rule),
+            "trail": self.trail((visible(limit.name), back), **databases.named(limit.database)),
+        }
+        return self._submit(request, form, back, context)
+
+    def change_function_view(self, request: HttpRequest, verb: str) -> HttpResponse:
+        """Pause or resume a function."""
+        if not self._may(request, verb):
+            raise PermissionDenied
+        alias = databases.chosen(request)
+        back = _in_database(self.list_address, alias)
+        if not can_hold(sql.on(alias)):
+            return HttpResponseRedirect(back)
+        functions = {queue_data.key(each.backend, each.name): each for each in _functions(alias)}
+        context = {"title": _("Pause a function"), "trail": self.trail(**databases.named(alias))}
+        return self._submit(request, FORMS[verb](_posted(request), functions=functions), back, context)
+
+    def _submit(self, request: HttpRequest, form: ChangeForm, back: str, context: dict[str, Any]) -> HttpResponse:
+        if form.is_valid():
+            level, message = form.save(request.user)
+        elif form.title:
+            return self._response(request, "limit/form", {"title": form.title, "form": form, "back": back, **context})
+        elif form.is_bound:
+            level, message = messages.ERROR, " ".join(visible(one) for each in form.errors.values() for one in each)
+        else:
+            return self.not_pressed(request, back)
+        self.message_user(request, message, level)
+        return HttpResponseRedirect(back)
+
+    def _check_reading(self, request: HttpRequest) -> None:
+        if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
+            raise PermissionDenied
+
+    def _may(self, request: HttpRequest, verb: str) -> bool:
+        return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)
+
+    def _no_limit(self, request: HttpRequest, object_id: str) -> HttpResponse:
+        if object_id == FUNCTIONS:  # a link among the user's recent actions
+            return HttpResponseRedirect(self.list_address)
+        return self.gone(request, _("There is no limit %s (any more).") % visible(unquote(object_id)))
+
+    def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        frame = {**self.admin_site.each_context(request), "opts": self.opts, "media": self.media, "app_label": "dhara"}
+        return TemplateResponse(request, f"admin/dhara/{template}.html", frame | context)
+
+    def _address(self, backend: str, limit: str, verb: str = "change") -> str:
+        return links.to(self.admin_site.name, f"limit_{verb}", quote(queue_data.key(backend, limit)))
+
+
+def _subject(object_id: str) -> Subject | None:
+    """The limit that an address names, if its backend can have limits."""
+    backend, limit = queue_data.name_of(unquote(object_id)) or ("", "")
+    alias = queue_data.database_of(backend)
+    return Subject(alias, backend, limit) if alias and can_hold(sql.on(alias)) else None
+
+
+def _backends(alias: str) -> list[str]:
+    return [backend for backend in getattr(settings, "TASKS", {}) if queue_data.database_of(backend) == alias]
+
+
+def _functions(alias: str) -> Iterator[Subject]:
+    """The functions of this code, those with limits in the code of workers, and those that were paused."""
+    for backend in _backends(alias):
+        limited = [function for each in limits.known(sql.on(alias), backend).values() for function in each.functions]
+        paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
+        for function in sorted({*registry.imported(backend), *limited, *paused}):
+            yield Subject(alias, backend, function, is_function=True)
+
+
+def _in_database(address: str, alias: str, **filters: str) -> str:
+    query = urlencode({**filters, **databases.named(alias)})
+    return f"{address}?{query}" if query else address
+
+
+def _asked_key(request: HttpRequest) -> str:
+    """None while arguments are redacted: the answer would tell whether tasks have it."""
+    key = request.GET.get("key", "").strip()
+    return value_of(key) if key and not redaction.is_redacting() else ""
+
+
+def _asked_page(request: HttpRequest) -> int:
+    try:
+        return max(int(request.GET.get("p", "")), 1)
+    except ValueError:
+        return 1
+
+
+def _posted(request: HttpRequest) -> Any:
+    return request.POST if request.method == "POST" else None

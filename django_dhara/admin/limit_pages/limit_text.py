@@ -1,0 +1,114 @@
+"""Limits, keys, pauses and tasks, as the templates need them."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+from urllib.parse import quote
+
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_dhara.admin.text import NAME_LENGTH, age, moment, name, tag, visible
+from django_dhara.humanize import grouped, span
+from django_dhara.limiting.rules import Rule
+from django_dhara.stats.backlog import Depth
+from django_dhara.stats.limits import KeySeen, LimitSeen, Paused, shown_value
+
+
+def amount(rule: Rule, number: int | None) -> str:
+    """Such as "5 at once" or "100 in 1 min"."""
+    if number is None:
+        return _("any number")
+    if rule.seconds:
+        return _("%(number)s in %(time)s") % {"number": grouped(number), "time": _period(rule.seconds)}
+    return _("%s at once") % grouped(number)
+
+
+def _period(seconds: float) -> str:
+    """`span` rounds, which would make 90 seconds a minute."""
+    is_round = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
+    return span(seconds) if is_round else _("%s s") % grouped(int(seconds) if seconds == int(seconds) else seconds)
+
+
+def options(rule: Rule) -> list[str]:
+    found = [
+        rule.per and _("for each %s") % visible(rule.per),
+        rule.burst and _("bursts of %s") % grouped(rule.burst),
+        rule.fifo and _("in order"),
+    ]
+    return [text for text in found if text]
+
+
+def in_code(rule: Rule) -> str:
+    return ", ".join([amount(rule, rule.number), *options(rule)])
+
+
+def badge(key: KeySeen) -> str:
+    return {
+        "open": tag("completed", "✓", _("Open")),
+        "full": tag("running", "●", _("No token") if key.room.rule.seconds else _("Full")),
+        "throttled": tag("pending", "▾", _("Throttled")),
+        "paused": tag("pending", "‖", _("Paused")),
+    }[key.status]
+
+
+def pause(paused: Paused, now: datetime) -> str:
+    """Since when, until when, and why."""
+    since = moment(paused.since, now)
+    if paused.until:
+        text = format_html(_("Paused {}, ends {}."), since, moment(paused.until, now))
+    else:
+        text = format_html(_("Paused {}, without an end."), since)
+    return format_html("{} <q>{}</q>", text, name(paused.reason)) if paused.reason else text
+
+
+def value(text: str) -> str:
+    """The value of a key, unless it is hidden."""
+    return _("hidden") if shown_value(text) is None else name(text, NAME_LENGTH)
+
+
+def waiting(depth: Depth, now: datetime) -> dict[str, str]:
+    return {"waiting": depth.shown, "oldest": age(depth.since, now) if depth.since else "–"}
+
+
+def of_key(key: KeySeen, now: datetime) -> dict[str, Any]:
+    room, change = key.room, key.change
+    throttle = _("Throttled for %s more.") % span(room.throttled_seconds) if room.throttled_seconds else ""
+    return {
+        # It keeps a refresh from giving the buttons of a row to another key.
+        "id": quote(shown_value(key.value) or str(change.id or "")),
+        "name": value(key.value),
+        "value": shown_value(key.value),
+        "change": change,
+        "badge": badge(key),
+        "amount": amount(room.rule, room.number),
+        "note": pause(change.pause, now) if change.pause else throttle,
+        "running": grouped(key.running),
+        "token": _token(key.next_token_seconds),
+        **waiting(key.waiting, now),
+    }
+
+
+def _token(seconds: float | None) -> str:
+    if seconds is None:
+        return ""
+    return _("in %s") % span(seconds) if seconds else _("now")
+
+
+def of_limit(limit: LimitSeen, now: datetime) -> dict[str, Any]:
+    keys = (
+        (_("%s paused"), limit.paused_keys),
+        (_("%s throttled"), limit.throttled_keys),
+        (_("%s changed"), limit.changed_keys),
+    )
+    return {
+        **of_key(limit.whole, now),
+        "name": name(limit.name),
+        "backend": name(limit.backend),
+        "rule": limit.rule,
+        "is_live": limit.is_live,
+        "options": ", ".join(options(limit.rule)),
+        "in_code": amount(limit.rule, limit.rule.number),
+        "special_keys": ", ".join(text % grouped(count) for text, count in keys if count),
+    }
