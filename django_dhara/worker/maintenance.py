@@ -151,14 +151,7 @@ class Pruner:
             partial(prune, alias=alias, backend=backend, options=options, state=state, seconds=seconds)
             for state, seconds in retention(options)
         ]
-        self._jobs += [
-            stats.roll_up,
-            prune_records,
-            partial(prune_bulk_changes, options=options),
-            prune_events,
-            prune_keys,
-            prune_limits,
-        ]
+        self._jobs += record_jobs(options)
         #: Work that this process has not finished once. A burst may end before any of it is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
@@ -223,6 +216,12 @@ def retention(options: Options) -> Iterable[tuple[State, float]]:
     yield State.COMPLETED, options.retain_completed_seconds
     yield State.CANCELED, options.retain_canceled_seconds
     yield State.DEAD, options.retain_dead_seconds
+
+
+def record_jobs(options: Options) -> list[Callable[[Execute], int]]:
+    """What is pruned besides tasks. Each job does one batch, and returns its number of rows."""
+    bulk_changes = partial(prune_bulk_changes, options=options)
+    return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits]
 
 
 def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:

@@ -1,17 +1,34 @@
 from __future__ import annotations
 
+import argparse
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import transaction
+from django.utils import timezone
 
+from django_dhara import registry
+from django_dhara.backend import DharaBackend
+from django_dhara.database import sql
+from django_dhara.errors import UnknownFunction
+from django_dhara.humanize import visible
+from django_dhara.limiting import overrides
+from django_dhara.limiting.lines import value_of
+from django_dhara.limiting.overrides import Subject
 from django_dhara.management import flags
+from django_dhara.models import Override
 from django_dhara.operate import fleet, operations
+from django_dhara.search import moments
+from django_dhara.stats import limits
 
 
 class Command(flags.Command):
-    help = "Pause queues, also across restarts: workers claim no more tasks from them. Running tasks continue."
+    help = (
+        "Pause queues, a function, a limit or a key, also across restarts: workers start no more of their tasks. "
+        "Running tasks continue."
+    )
 
     change: Callable[..., bool] = staticmethod(operations.pause)
     changed = "Queue {} is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`."
@@ -22,18 +39,94 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
+        self.add_subjects(parser)
+        parser.add_argument("--reason", metavar="TEXT", help="Shown with each task that waits. Not for queues.")
+        about = "When the pause ends by itself, such as 30m, 2h or 2030-01-31T08:00. Not for queues."
+        parser.add_argument("--until", type=_end, metavar="END", help=about)
+
+    def add_subjects(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)
-        parser.add_argument("queues", nargs="+", type=flags.name, metavar="QUEUE", help="Name of a queue.")
+        parser.add_argument("queues", nargs="*", default=[], type=flags.name, metavar="QUEUE", help="Name of a queue.")
+        parser.add_argument("--function", type=flags.name, metavar="PATH", help="Dotted path of a function.")
+        parser.add_argument("--limit", metavar="NAME", help="Name of a limit or a rate.")
+        parser.add_argument("--key", metavar="VALUE", help="Only this key of --limit.")
         flags.add_backend(parser)
 
     def handle(self, *args: Any, **given: Any) -> None:
+        _check_options(given)
         backend = flags.backend(given["backend"])
         try:
-            with transaction.atomic(using=backend.settings.database):  # if one name is wrong, none is paused
-                changed = [self.change(queue, backend=backend.alias) for queue in given["queues"]]
+            if given["queues"]:
+                self._change_queues(backend, given["queues"])
+            else:
+                self._change_subject(*_subject(backend, given), given)
         except ValueError as error:
             raise CommandError(str(error)) from None
-        for queue, is_new in zip(given["queues"], changed, strict=True):
+
+    def override(self, subject: Subject, given: dict[str, Any]) -> str:
+        """Change a function, a limit or a key. Returns the rest of a sentence about it."""
+        if overrides.pause(subject, given["reason"], given["until"]):
+            return "is paused. To undo this, run `manage.py dhara_resume`."
+        return "is already paused, and has the new reason and end."
+
+    def _change_subject(self, name: str, subject: Subject, given: dict[str, Any]) -> None:
+        self.stdout.write(f"{visible(name)} {self.override(subject, given)}")
+        if subject.is_function and (task := registry.known(subject.name)) and task.backend != subject.backend:
+            told = f"Warning: that holds for backend {subject.backend}. Did you mean --backend {task.backend}?"
+            self.stderr.write(told, self.style.WARNING)
+
+    def _change_queues(self, backend: DharaBackend, queues: list[str]) -> None:
+        with transaction.atomic(using=backend.settings.database):  # if one name is wrong, none is paused
+            changed = [self.change(queue, backend=backend.alias) for queue in queues]
+        for queue, is_new in zip(queues, changed, strict=True):
             self.stdout.write((self.changed if is_new else self.unchanged).format(queue))
             if not fleet.is_known(backend, queue):
                 self.stderr.write(self.style.WARNING(self.unknown.format(queue)), self.style.WARNING)
+
+
+def _end(raw: str) -> datetime | timedelta:
+    try:
+        return moments.end(raw, timezone.now())
+    except ValueError:
+        told = f"must be a duration such as 2h, or a time in the next hundred years, not {raw!r}"
+        raise argparse.ArgumentTypeError(told) from None
+
+
+def _check_options(given: dict[str, Any]) -> None:
+    named = {name for name, value in given.items() if value not in (None, [])}
+    if "key" in named and "limit" not in named:
+        raise CommandError("--key needs --limit.", returncode=2)
+    if len(named & {"queues", "function", "limit"}) != 1:
+        raise CommandError("Name either queues, or --function, or --limit.", returncode=2)
+    if "queues" in named and named & {"reason", "until"}:
+        raise CommandError("The pause of a queue has no --reason or --until: leave them out.", returncode=2)
+
+
+def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
+    """What the options name: in words, and for `overrides`."""
+    database, path, name, key = backend.settings.database, given["function"], given["limit"], given["key"]
+    known = limits.known(sql.on(database), backend.alias)
+    if path is not None:
+        if not any(path in each.functions for each in known.values()):
+            _check_function(backend, path)
+        return f"Function {path}", Subject(database, backend.alias, path, is_function=True)
+    if name not in known:
+        raise CommandError(f"--limit {name}: there is no such limit. There are: {', '.join(sorted(known)) or 'none'}.")
+    if key is None:
+        return f"Limit {name}", Subject(database, backend.alias, name)
+    if not known[name].rule.per:
+        raise CommandError(f"--key {key}: the limit {name} has no per=..., so it has no keys. Leave --key out.")
+    return f"Key {value_of(key)} of limit {name}", Subject(database, backend.alias, name, value_of(key))
+
+
+def _check_function(backend: DharaBackend, path: str) -> None:
+    """Refuse a misspelt path. One that is paused may have left the code since, and a broken module cannot tell."""
+    paused = Override.objects.using(backend.settings.database).paused()
+    if paused.filter(backend=backend.alias, is_function=True, name=path).exists():
+        return
+    try:
+        registry.resolve(path)
+    except UnknownFunction as error:
+        raise CommandError(f"--function {error} Give the path of a task, such as shop.tasks.mail.") from None
+    except Exception:  # noqa: BLE001 - whatever the import of a module raises
+        return

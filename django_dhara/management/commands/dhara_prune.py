@@ -1,12 +1,11 @@
 from __future__ import annotations
 
 import dataclasses
-from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_dhara import lifecycle, stats
+from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.management import flags
@@ -17,7 +16,7 @@ _RETENTION = ("completed", "canceled", "dead", "keyed")
 
 
 class Command(flags.Command):
-    help = "Delete finished tasks, bulk changes and worker records whose retention is over. Workers do this by default."
+    help = "Delete finished tasks, events, keys and other records whose retention is over. Workers do this by default."
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)
@@ -43,8 +42,7 @@ class Command(flags.Command):
                 count = _delete(execute, options, backend.alias, state, seconds)
                 self.stdout.write(f"{state}: {count} deleted")
         if not given["dry_run"]:
-            bulk_changes = partial(maintenance.prune_bulk_changes, options=options)
-            for tidy in (stats.roll_up, maintenance.prune_records, bulk_changes):
+            for tidy in maintenance.record_jobs(options):
                 while tidy(execute):
                     pass
 

@@ -1,13 +1,24 @@
 from __future__ import annotations
 
+from typing import Any
+
+from django.core.management.base import CommandParser
+
+from django_dhara.limiting import overrides
 from django_dhara.management.commands import dhara_pause
 from django_dhara.operate import operations
 
 
 class Command(dhara_pause.Command):
-    help = "Resume paused queues, and wake the workers."
+    help = "Resume paused queues, a function, a limit or a key, and wake the workers."
 
     change = staticmethod(operations.resume)
     changed = "Queue {} is resumed."
     unchanged = "Queue {} was not paused."
     unknown = "Warning: no task, function, worker or setting uses a queue {}. Is it misspelt?"
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        self.add_subjects(parser)
+
+    def override(self, subject: overrides.Subject, given: dict[str, Any]) -> str:
+        return "is resumed." if overrides.resume(subject) else "was not paused."
