@@ -4,7 +4,7 @@ There are four, so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks what all aliases share.
-- `check_declared` checks schedules and subscribers; see `schedule_checks`.
+- `check_declared` checks schedules, limits and subscribers; see `schedule_checks`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`.
 
 Each id has a section in docs/reference/checks.md. Models are imported only after the app is known to be installed.

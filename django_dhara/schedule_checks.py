@@ -1,4 +1,4 @@
-"""System checks of what the code declares: schedules, and subscribers of topics and tasks. They need no database."""
+"""System checks of what the code declares: schedules, limits and subscribers. They need no database."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from django_dhara import conf, registry, topics
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, task_backends
 from django_dhara.errors import ArgumentsError
+from django_dhara.limiting.rules import Rule, rule_of
 from django_dhara.tasks import Task, bind_arguments
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
 
 def check_declared() -> Iterator[CheckMessage]:
-    """Check all schedules and subscribers of the project."""
+    """Check all schedules, limits and subscribers of the project."""
     if not apps.is_installed("django_dhara"):
         return
     try:
@@ -33,6 +34,7 @@ def check_declared() -> Iterator[CheckMessage]:
         return
     for task in _scheduled():
         yield from _check_schedules(task)
+    yield from _check_limits()
     yield from _check_followers()
     yield from _check_loops()
     for topic in topics.names():
@@ -58,6 +60,22 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
             hint="Give the function another backend: @task(backend=...).",
             id="dhara.W013",
         )
+
+
+def _check_limits() -> Iterator[CheckMessage]:
+    """Functions may have other names for the argument that is the key, so it only matters whether there is one."""
+    uses: dict[tuple[str, str], dict[Rule, str]] = {}
+    for path, task in sorted(registry.limited.items()):
+        for limit in task.limits:
+            rule = rule_of(limit)._replace(per="key" if limit.per else "")
+            uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
+    for (_, name), rules in uses.items():
+        if len(rules) > 1:
+            yield Error(
+                f"The limit {name!r} has different rules, and only one can hold: {', '.join(rules.values())}.",
+                hint="Define the limit once and use it in all these functions, or give each its own name.",
+                id="dhara.E015",
+            )
 
 
 def _followers() -> dict[str, dict[str, Task]]:

@@ -3,7 +3,7 @@
 import django
 import pytest
 
-from django_dhara import checks, every, registry, topics
+from django_dhara import Limit, Rate, checks, every, registry, topics
 from django_dhara.tasks import task
 from django_dhara.topics import on
 
@@ -18,6 +18,7 @@ def _only_mine(monkeypatch):
     registry.discover()
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     monkeypatch.setattr(registry, "followers", {})
+    monkeypatch.setattr(registry, "limited", {})
     monkeypatch.setattr(topics, "_subscribers", {})
 
 
@@ -40,6 +41,23 @@ def first(order_id=0):
 
 def second(order_id=0):
     """Another one."""
+
+
+@pytest.mark.parametrize(
+    ("other", "backend", "is_refused"),
+    [
+        (Limit(2, per=str, name="erp"), "default", False),
+        (Limit(3, per="order_id", name="erp"), "default", True),
+        (Limit(2, name="erp"), "default", True),
+        (Rate(2, per="order_id", name="erp"), "default", True),
+        (Limit(3, name="erp"), "same", False),
+    ],
+)
+def test_a_name_of_a_limit_has_one_rule_in_a_backend(settings, other, backend, is_refused):
+    settings.TASKS = {**settings.TASKS, "same": settings.TASKS["default"]}
+    task(limits=Limit(2, per="order_id", name="erp"))(first)
+    task(limits=other, backend=backend)(second)
+    assert [(id_, f"second has {other!r}" in told) for id_, told in found()] == [("dhara.E015", True)] * is_refused
 
 
 def test_a_schedule_without_a_dhara_backend_never_runs():

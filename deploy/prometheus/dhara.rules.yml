@@ -31,6 +31,27 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} has been paused for an hour"
           description: "Nothing is claimed from it until somebody resumes it, in the admin or by `resume`."
+      - alert: DharaLineBehind
+        expr: max without (instance, job) (dhara_line_oldest_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks of {{ $labels.function }} have waited under a limit for {{ $value | humanizeDuration }}"
+          description: "The limit is too low, or no worker takes them. The admin shows who has the slots."
+      - alert: DharaPauseLasts
+        expr: max without (instance, job) (dhara_limit_paused or dhara_function_paused) == 1
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.limit }}{{ $labels.function }} has been paused for an hour"
+          description: "None of its tasks starts until the pause ends. The admin shows the reason."
+      - alert: DharaFlowsHeldUp
+        expr: max without (instance, job) (dhara_tasks_behind_dead) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} tasks of {{ $labels.backend }} wait for dead tasks"
+          description: "Retry the dead tasks to let their flows go on, or discard them. The overview names them."
       - alert: DharaScheduleLate
         expr: max without (instance, job) (dhara_schedule_late_seconds) > 300
         for: 2m

@@ -143,6 +143,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="DharaWorkerHangs", instance="w-1"}', value: 1}
           - {labels: '{alertname="DharaWorkerWithoutDatabase", instance="w-2"}', value: 1}
+  - name: held tasks that wait for long
+    interval: 1m
+    input_series:
+      - {series: 'dhara_line_oldest_seconds{instance="s", backend="default", function="slow"}', values: "0+60x80"}
+      - {series: 'dhara_line_oldest_seconds{instance="s", backend="default", function="busy"}', values: "600x80"}
+      - {series: 'dhara_limit_paused{instance="s", backend="default", limit="pdf"}', values: "1x80"}
+      - {series: 'dhara_limit_paused{instance="s", backend="default", limit="api"}', values: "0x80"}
+      - {series: 'dhara_function_paused{instance="s", backend="default", function="mail"}', values: "1x80"}
+      - {series: 'dhara_tasks_behind_dead{instance="s", backend="default"}', values: "2x80"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="DharaLineBehind"}', value: 1}
+          - {labels: '{alertname="DharaPauseLasts"}', value: 2}
+          - {labels: '{alertname="DharaFlowsHeldUp"}', value: 1}
   - name: a table that vacuum does not keep up with
     interval: 1m
     input_series:

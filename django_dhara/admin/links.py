@@ -64,9 +64,10 @@ class Links:
     def of(self, item: Item) -> tuple[str, str]:
         """The page on which to act on an item of the overview, and its name."""
         queue = {"queue": item.queue} if item.queue else {}
+        function = {"function": item.function} if item.function else {}
         pages = {
             "failing": (self.tasks(function=item.function, errors="yes"), _("Failed tasks")),
-            "dead": (self.dead(**({"function": item.function} if item.function else {})), _("Dead tasks")),
+            **dict.fromkeys(("dead", "upstream_dead"), (self.dead(**function), _("Dead tasks"))),
             "behind": (self.ready(**queue), _("Ready tasks")),
             "suspects": (self.tasks(**{"is": "suspect"}), _("Suspects")),
             "retries": (self.tasks(**{"is": "retrying"}), _("Waiting retries")),
@@ -79,6 +80,12 @@ class Links:
                 ("schedule_late", "schedule_skipping"), (self._to("schedule_changelist", {}), _("Schedules"))
             ),
             "unheard": (self._to("event_changelist", {}), _("Events")),
-            **dict.fromkeys(("no_workers", "unserved"), (self.workers(), _("Workers"))),
+            **dict.fromkeys(
+                ("no_workers", "unserved", "held_unserved", "limit_unknown"), (self.workers(), _("Workers"))
+            ),
+            **dict.fromkeys(
+                ("line_behind", "pause_forgotten", "limit_paused", "keys_paused"),
+                (self._to("limit_changelist", {}), _("Limits")),
+            ),
         }
         return pages[item.kind]

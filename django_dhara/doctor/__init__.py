@@ -17,7 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.doctor import fleet, queues, schedules, schema, server, upkeep
+from django_dhara.doctor import fleet, held, queues, schedules, schema, server, upkeep
 from django_dhara.doctor.case import BackendCase, Case, Limits
 from django_dhara.doctor.finding import Finding, Severity, Trouble
 
@@ -55,7 +55,7 @@ OF_BACKEND: tuple[Callable[[BackendCase], Iterator[Finding]], ...] = (
     fleet.heartbeats_ahead, fleet.long_functions, fleet.interrupted_runs, queues.unknown_functions,
     queues.unserved_queues, queues.paused_queues, queues.backlog, queues.suspects, queues.dead_letters,
     queues.abandoned_runs, queues.old_tasks, schedules.late_schedules, schedules.skipping_schedules,
-    schedules.dead_schedules, schedules.unheard_topics,
+    schedules.dead_schedules, schedules.unheard_topics, held.held_tasks,
 )  # fmt: skip
 
 
@@ -119,7 +119,7 @@ def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | 
 
 def troubles() -> list[Trouble]:
     """All troubles that the doctor can find, sorted by id."""
-    modules = (inspect.getmodule(examine), fleet, queues, schedules, schema, server, upkeep)
+    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, upkeep)
     found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, Trouble)}
     return [found[id_] for id_ in sorted(found)]
 

@@ -12,13 +12,13 @@ worker is alive but serves no queue.
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import psycopg
-from psycopg.rows import namedtuple_row
+from psycopg.rows import RowFactory, namedtuple_row, tuple_row
 
 from django_dhara import migrations
 from django_dhara.backend import DharaBackend
@@ -34,7 +34,8 @@ DEADLINE_SECONDS = 5.0
 MOST_ROWS = 10_000
 
 _BOUNDS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
-    set_config('lock_timeout', '{LOCK_MS}', true), set_config('transaction_read_only', 'on', true)"""
+    set_config('lock_timeout', '{LOCK_MS}', true), set_config('transaction_read_only', 'on', true),
+    set_config('jit', 'off', true)"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,11 +91,15 @@ class Case:
         Raises:
             psycopg.Error: the query failed or took too long.
         """
+        return self.execute(statement, parameters, namedtuple_row)
+
+    def execute(self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row) -> list[Any]:
+        """Like `rows`, for functions that take an `Execute`."""
         raw = self.session.raw
         try:
             with raw.transaction():
                 raw.execute(_BOUNDS, prepare=False)
-                with raw.cursor(row_factory=namedtuple_row) as cursor:
+                with raw.cursor(row_factory=form) as cursor:
                     return cursor.execute(statement, parameters, prepare=False).fetchall()
         except psycopg.Error as error:
             if error.sqlstate is None:

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from django_dhara import registry
 from django_dhara.doctor.case import LANES, BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.limiting import taker
 from django_dhara.models import SUSPECTED, WAITING
 from django_dhara.operate import fleet
 from django_dhara.worker.maintenance import retention
@@ -39,11 +41,12 @@ SELECT function, count(*)::int AS n FROM (
 
 def unknown_functions(case: BackendCase) -> Iterator[Finding]:
     unknown = {}
-    for row in case.rows(_FUNCTIONS):
+    lanes = taker.lanes(case.case.execute, case.alias) if can_hold(case.case.execute) else {}
+    for function in sorted({each.function for each in (*case.rows(_FUNCTIONS), *lanes)}):
         try:
-            registry.resolve(row.function)
+            registry.resolve(function)
         except Exception as error:  # whatever the import of a module raises
-            unknown[row.function] = " ".join(str(error).split())
+            unknown[function] = " ".join(str(error).split())
     if unknown:
         what = listed([f"{path} ({reason})" for path, reason in unknown.items()])
         yield UNKNOWN_FUNCTION.seen(f"in a sample of waiting tasks: {what}", functions=listed(list(unknown)))

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator
 
-from django_dhara.database.sql import Execute
 from django_dhara.doctor.case import BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble
 from django_dhara.stats import schedules
@@ -80,12 +78,12 @@ UNHEARD = Trouble(
 
 def unheard_topics(case: BackendCase) -> Iterator[Finding]:
     if _has_tables(case):
-        for found in schedules.unheard(_execute(case), case.alias):
+        for found in schedules.unheard(case.case.execute, case.alias):
             yield UNHEARD.seen(found.topic, topic=found.topic)
 
 
 def _troubled(case: BackendCase, reason: str) -> list[Troubled]:
-    found = schedules.troubled(_execute(case), case.alias) if _has_tables(case) else []
+    found = schedules.troubled(case.case.execute, case.alias) if _has_tables(case) else []
     return [each for each in found if each.reason == reason]
 
 
@@ -95,11 +93,4 @@ def _named(found: Troubled) -> str:
 
 
 def _has_tables(case: BackendCase) -> bool:
-    return schedules.has_tables(_execute(case))
-
-
-def _execute(case: BackendCase) -> Execute:
-    def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-        return case.case.rows(statement, **parameters)
-
-    return execute
+    return schedules.has_tables(case.case.execute)

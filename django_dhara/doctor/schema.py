@@ -63,7 +63,7 @@ def columns(case: Case) -> Iterator[Finding]:
             do = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
             yield COLUMN_MISSING.seen(f"no table {table}", command=do, table=table)
             continue
-        for field in model._meta.local_fields:  # noqa: SLF001
+        for field in model._meta.local_concrete_fields:  # noqa: SLF001
             if (table, field.column) not in found:
                 definition, values = editor.column_sql(model, field)
                 command = _command(editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values)
@@ -152,7 +152,8 @@ def _wanted_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
     for field in meta.local_fields:
         if field.unique:  # PostgreSQL has chosen the name
             name = f"{meta.db_table}_{'pkey' if field.primary_key else f'{field.column}_key'}"
-            yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({field.column})"
+            names = ", ".join(getattr(field, "columns", [field.column]))
+            yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({names})"
 
 
 CONSTRAINT_MISSING = Trouble(
@@ -205,7 +206,7 @@ TABLE_AUTOVACUUM = Trouble(
     "ALTER TABLE {table}\n"
     "RESET (autovacuum_enabled);",
 )  # fmt: skip
-#: What migration 0001 sets. Smaller values are fine, too.
+#: What the migrations set. Smaller values are fine, too.
 STORAGE: dict[str, dict[str, float]] = {
     "dhara_task": {
         "fillfactor": 60, "autovacuum_vacuum_scale_factor": 0.02, "autovacuum_vacuum_threshold": 1000,
@@ -213,6 +214,8 @@ STORAGE: dict[str, dict[str, float]] = {
         "autovacuum_analyze_threshold": 1000, "autovacuum_vacuum_cost_delay": 1,
     },
     "dhara_worker": {"fillfactor": 50},
+    "dhara_limit_key": {"fillfactor": 50},
+    "dhara_link": {"autovacuum_vacuum_scale_factor": 0.02, "autovacuum_vacuum_threshold": 1000},
 }  # fmt: skip
 
 

@@ -30,7 +30,8 @@ WITH option AS (
            coalesce(max(option_value) FILTER (WHERE option_name = 'autovacuum_vacuum_insert_scale_factor'),
                     current_setting('autovacuum_vacuum_insert_scale_factor'))::float8 AS insert_factor
     FROM pg_class LEFT JOIN LATERAL pg_options_to_table(reloptions) ON true
-    WHERE relname IN ('dhara_task', 'dhara_attempt', 'dhara_minute', 'dhara_worker') AND relkind = 'r' GROUP BY oid
+    WHERE relname IN ('dhara_task', 'dhara_attempt', 'dhara_minute', 'dhara_worker', 'dhara_link')
+      AND relkind = 'r' GROUP BY oid
 )
 SELECT relname AS table, n_live_tup AS live, n_dead_tup AS dead, n_ins_since_vacuum AS inserted,
        threshold + factor * greatest(reltuples, 0) AS due,

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from django_dhara import stats
 from django_dhara.humanize import capped, clipped, grouped, plain, pointed, rate, short_time, span
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerSeen
+from django_dhara.stats.limits import LimitSeen, PausedFunction
 from django_dhara.stats.schedules import Agenda
 
 _SIGNS = {"harm": "!", "warning": "^", "notice": "-"}
@@ -37,7 +38,7 @@ def lines(overview: Overview, title: str, *, width: int, height: int | None = No
     """
     found = [Line(text) for text in (title, *_numbers(overview))]
     needs = _attention(overview)
-    tables = [_queues(overview), _functions(overview), _workers(overview)]
+    tables = [_queues(overview), _functions(overview), *filter(None, [_limits(overview)]), _workers(overview)]
     if height is not None:
         needs = _first(needs, max(height // 4, 2))
         tables = _shares(tables, height - len(found) - len(needs) - 1)
@@ -74,6 +75,11 @@ def _numbers(overview: Overview) -> Iterator[str]:
             "scheduled": capped(standing.scheduled, COUNT_LIMIT),
             "dead": capped(standing.dead, COUNT_LIMIT),
             "workers": len(overview.alive),
+        }
+    if standing and (standing.in_line or standing.awaiting):
+        yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s after other tasks") % {
+            "in_line": capped(standing.in_line, COUNT_LIMIT),
+            "awaiting": capped(standing.awaiting, COUNT_LIMIT),
         }
     if past:
         total = past.total
@@ -154,6 +160,30 @@ def _figures(tally: Tally, overview: Overview) -> Iterator[str]:
     yield short_time(tally.run_time(0.95))
 
 
+def _limits(overview: Overview) -> list[str]:
+    """The limits that are in use or closed, those with the most held tasks first."""
+    words = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
+    rows = []
+    for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):
+        whole, waiting = limit.whole, limit.whole.waiting
+        if whole.running or waiting.number or whole.status != "open":
+            counts = [grouped(whole.running), waiting.shown, _age(overview, waiting.since) if waiting.since else ""]
+            rows.append([clipped(limit.name), words[whole.status].lower(), _number(limit), *counts])
+    return _table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
+
+
+def _all_limits(overview: Overview) -> list[LimitSeen]:
+    return [limit for each in overview.held or () for limit in each.survey.limits]
+
+
+def _number(limit: LimitSeen) -> str:
+    """Such as "5", "100/60s" or "1 each"."""
+    if limit.whole.room.number is None:
+        return "–"
+    text = grouped(limit.whole.room.number) + (pointed(f"/{limit.rule.seconds:.10g}s") if limit.rule.seconds else "")
+    return _("%s each") % text if limit.rule.per else text
+
+
 def _workers(overview: Overview) -> list[str]:
     tallies = overview.past.workers if overview.past else {}
     words = {"alive": _("alive"), "draining": _("draining"), "late": _("LATE"), "lost": _("LOST")}
@@ -225,6 +255,7 @@ def _taken(text: Iterable[str], width: int) -> Iterator[str]:
 def as_json(overview: Overview) -> dict[str, object]:
     """The overview for programs: durations in seconds, times in ISO 8601. Counts stop at the limits that are given."""
     past = overview.past
+    paused = [function for each in overview.held or () for function in each.survey.paused_functions]
     return {
         "now": overview.now,
         "range_seconds": overview.range.seconds,
@@ -240,6 +271,8 @@ def as_json(overview: Overview) -> dict[str, object]:
         "workers": [each._asdict() for each in overview.workers] if overview.workers is not None else None,
         "schedules": overview.agenda.schedules._asdict() if overview.agenda else None,
         "next_slots": [each._asdict() for each in overview.agenda.next_slots] if overview.agenda else None,
+        "limits": [*map(_limit_as_json, _all_limits(overview))] if overview.held else None,
+        "paused_functions": [*map(_paused_as_json, paused)] if overview.held else None,
         "attention": [
             {
                 "kind": item.kind,
@@ -253,6 +286,23 @@ def as_json(overview: Overview) -> dict[str, object]:
             for item in overview.attention
         ],
     }
+
+
+def _limit_as_json(limit: LimitSeen) -> dict[str, object]:
+    whole = limit.whole
+    return {
+        **{name: getattr(limit, name) for name in ("name", "changed_keys", "paused_keys", "throttled_keys")},
+        "rule": limit.rule._asdict(),
+        "number": whole.room.number,
+        "status": whole.status,
+        "pause": whole.change.pause._asdict() if whole.change.pause else None,
+        "running": whole.running,
+        "held": whole.waiting._asdict(),
+    }
+
+
+def _paused_as_json(paused: PausedFunction) -> dict[str, object]:
+    return {"function": paused.function, "pause": paused.pause._asdict(), "held": paused.waiting._asdict()}
 
 
 def _step(point: Point) -> dict[str, object]:

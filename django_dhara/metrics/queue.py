@@ -27,8 +27,10 @@ from django_dhara import stats
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected, Session
+from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import schedules
+from django_dhara.stats.held import of_database
 from django_dhara.telemetry import counters, log_lines
 
 #: How long collected values are reused.
@@ -37,6 +39,8 @@ FRESH_SECONDS = 5.0
 STATEMENT_SECONDS = 2.0
 #: Time limit for the first answer of a database.
 ANSWER_SECONDS = 2.0
+
+_STATUSES = ("ready", "scheduled", "retries", "awaiting", "in_line")
 
 Values = dict[tuple[str, ...], float]
 
@@ -84,6 +88,7 @@ class Look:
             self._try(alias, f"queues of {backend.alias}", partial(self._queues, backend))
             self._try(alias, f"workers of {backend.alias}", partial(self._workers, backend))
             self._try(alias, f"schedules of {backend.alias}", partial(self._schedules, backend))
+            self._try(alias, f"limits of {backend.alias}", partial(self._held, backend))
         for alias in aliases:
             self._try(alias, "tables", partial(self._tables, alias))
         for name, (text, labels) in _GAUGES.items():
@@ -112,9 +117,9 @@ class Look:
         for waiting in stats.waiting(backend.settings.database, backend.alias):
             pair = backend.alias, waiting.queue
             tasks = self._values["dhara_queue_tasks"]
-            if len(tasks) >= 3 * counters.most_series:
+            if len(tasks) >= len(_STATUSES) * counters.most_series:
                 pair = backend.alias, counters.OTHER
-            for status in ("ready", "scheduled", "retries"):
+            for status in _STATUSES:
                 tasks[*pair, status] = tasks.get((*pair, status), 0) + getattr(waiting, status)
             age = (now - waiting.ready_since).total_seconds() if waiting.ready_since else 0.0
             ages = self._values["dhara_queue_oldest_ready_seconds"]
@@ -142,6 +147,11 @@ class Look:
             self._values["dhara_schedules"][of, status] = getattr(found, status)
         self._values["dhara_schedule_late_seconds"][(of,)] = found.late_seconds
         self._values["dhara_schedule_skipped_slots"][(of,)] = found.skipped
+
+    def _held(self, backend: DharaBackend) -> None:
+        for found in of_database(backend.settings.database, backend.alias):
+            for name, labels, value in held.samples(found, timezone.now()):
+                self._values[name][backend.alias, *labels] = value
 
     def _tables(self, alias: str) -> None:
         with sql.time_limit(alias, STATEMENT_SECONDS):
@@ -190,6 +200,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "dhara_schedules": ("Schedules by status; no worker takes the slots of late ones.", ("backend", "status")),
     "dhara_schedule_late_seconds": ("How long the slot of the most overdue schedule has been due.", ("backend",)),
     "dhara_schedule_skipped_slots": ("The most slots in a row that a schedule has skipped.", ("backend",)),
+    **held.GAUGES,
     "dhara_table_rows": ("Rows as estimated by PostgreSQL; dead ones wait for vacuum.", ("database", "kind")),
     "dhara_table_bytes": ("Size of the table of tasks, and of the index that claims use.", ("database", "part")),
     "dhara_vacuum_age_seconds": ("Time since the last vacuum of the table of tasks.", ("database",)),

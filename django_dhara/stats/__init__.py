@@ -8,6 +8,7 @@ present.py      waiting tasks, running tasks and workers now
 schedules.py    schedules and topics now, and the rules for what needs attention
 backlog.py      the tasks that wait in lines
 limits.py       limits, their keys and pauses now
+held.py         the rules for held tasks that need attention
 trouble.py      what needs attention, the worst first
 glance.py       all of these together
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import past, present, trouble
+from django_dhara.stats.held import Held, of_database
 from django_dhara.stats.past import RANGES, History, Range
 from django_dhara.stats.present import Standing, Waiting, WorkerSeen
 from django_dhara.stats.schedules import Agenda, agenda
@@ -34,6 +35,7 @@ class Overview:
     hides_sessions: bool = False
     #: Names of the parts that took too long.
     slow: list[str] = field(default_factory=list)
+    held: list[Held] | None = None
 
     @property
     def alive(self) -> list[WorkerSeen]:
@@ -65,13 +67,15 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     found.waiting = _part(found, "waiting", lambda: present.waiting(alias, backend))
     found.workers = _part(found, "workers", lambda: present.workers(alias, backend))
     found.agenda = _part(found, "schedules", lambda: agenda(alias, backend))
+    holding = {queue.backend for queue in found.waiting or () if queue.held}
+    found.held = _part(found, "limits", lambda: of_database(alias, backend, holding))
     died = _part(found, "died", lambda: present.died(alias, backend, range_.seconds))
     holders = _part(found, "holders", lambda: present.holders(alias))
     found.hides_sessions = bool(_part(found, "holders", lambda: present.hides_sessions(alias)))
     shortest = range_ == RANGES["5m"]
     lately = found.past if shortest else _part(found, "lately", lambda: past.history(alias, backend, RANGES["5m"]))
     now_seen = (found.standing, found.waiting, found.workers)
-    facts = Facts(now, range_, found.past, *now_seen, died, holders, lately, found.agenda)
+    facts = Facts(now, range_, found.past, *now_seen, died, holders, lately, found.agenda, found.held)
     found.attention = trouble.attention(facts)
     return found
 

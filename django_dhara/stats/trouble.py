@@ -8,20 +8,21 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Literal, NamedTuple
+from functools import partial
+from typing import Any, Literal, NamedTuple, get_args
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.humanize import capped, grouped, isolated, span
-from django_dhara.stats import schedules
+from django_dhara.stats import held, schedules
 from django_dhara.stats.past import History, Range, Tally
 from django_dhara.stats.present import COUNT_LIMIT, DEPTH_LIMIT, Died, Holder, Standing, Waiting, WorkerSeen
 
 Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
     "no_workers", "unserved", "behind", "paused", "failing", "dead", "schedule_late", "schedule_skipping",
-    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard",
+    "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held.Reason,
 ]  # fmt: skip
 
 #: A queue is behind if a task has been ready for this long.
@@ -66,12 +67,14 @@ class Facts:
     #: The last 5 minutes, which show whether a problem continues.
     lately: History | None
     agenda: schedules.Agenda | None = None
+    held_tasks: Sequence[held.Held] | None = None
 
 
 def attention(facts: Facts) -> list[Item]:
     """Return what needs attention, the worst first."""
     found: list[Item] = []
-    for look in (_queues, _failing, _failed, _dead, _schedules, _gone, _snapshots, _suspects, _retries, _unheard):
+    looks = (_queues, _failing, _failed, _dead, _held, _schedules, _gone, _snapshots, _suspects, _retries, _unheard)
+    for look in looks:
         items = sorted(look(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
         found.extend(_few(items))
     return sorted(found, key=lambda item: _LEVELS.index(item.level))
@@ -122,6 +125,9 @@ def _queue(queue: Waiting, facts: Facts) -> Item | None:
     names = {"queue": isolated(queue.queue), "number": _depth(queue)}
     about = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
+        if queue.in_line and not queue.ready:
+            told = _("Queue %(queue)s is paused, and tasks under limits are waiting.") % names
+            return Item("paused", "warning", told, queue.paused_at, queue.backend, queue.queue, number=queue.in_line)
         if not queue.ready:
             told = _("Queue %(queue)s is paused. None of its tasks is due.") % names
             return Item("paused", "notice", told, queue.paused_at, **about)  # type: ignore[arg-type]
@@ -132,7 +138,7 @@ def _queue(queue: Waiting, facts: Facts) -> Item | None:
         )
         return Item("paused", "warning", told % names, queue.paused_at, **about)  # type: ignore[arg-type]
     waited = _seconds(facts, queue.ready_since) if queue.ready_since else 0.0
-    if waited >= UNSERVED_SECONDS and _is_unserved(queue, facts):
+    if waited >= UNSERVED_SECONDS and not _is_served(facts, queue.backend, queue.queue):
         told = ngettext(
             "No worker serves queue %(queue)s, and %(number)s task is ready.",
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
@@ -157,8 +163,16 @@ def _trend(queue: str, facts: Facts, waited: float) -> str:
     return _("the wait is shrinking") if waited < 0.8 * usual else _("the wait is stable")
 
 
-def _is_unserved(queue: Waiting, facts: Facts) -> bool:
-    return facts.workers is not None and not any(w.serves(queue.backend, queue.queue) for w in facts.workers)
+def _is_served(facts: Facts, backend: str, queue: str) -> bool:
+    return facts.workers is None or any(worker.serves(backend, queue) for worker in facts.workers)
+
+
+def _held(facts: Facts) -> Iterator[Item]:
+    levels: dict[str, Level] = {"held_unserved": "harm", "limit_paused": "notice", "keys_paused": "notice"}
+    for each in facts.held_tasks or ():
+        for seen in held.holdups(each, facts.now, partial(_is_served, facts, each.backend)):
+            level, about = levels.get(seen.reason, "warning"), (seen.backend, seen.queue, seen.function)
+            yield Item(seen.reason, level, held.sentence(seen), seen.depth.since, *about, seen.depth.number)
 
 
 class _Failure(NamedTuple):
@@ -387,6 +401,10 @@ _MORE: dict[Kind, Callable[[int], str]] = {
             "%s more functions have schedules that need attention.",
             more,
         ),
+    ),
+    **dict.fromkeys(
+        get_args(held.Reason),
+        lambda more: ngettext("Tasks are held for %s more reason.", "Tasks are held for %s more reasons.", more),
     ),
     "unheard": lambda more: ngettext("%s more topic has no subscriber.", "%s more topics have no subscriber.", more),
     "snapshot": lambda more: ngettext("%s more holds an old snapshot.", "%s more hold old snapshots.", more),

@@ -1,0 +1,78 @@
+"""Checks of limits and flows. Their rules are those of the overview, in `stats/held.py`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from datetime import datetime
+
+from django_dhara.doctor import queues
+from django_dhara.doctor.case import BackendCase
+from django_dhara.doctor.finding import Finding, Severity, Trouble, span
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.operate import fleet
+from django_dhara.stats import held
+from django_dhara.stats.held import Holdup
+
+NOT_SERVED = Trouble(
+    "dhara.D100", Severity.ERROR,
+    "Held tasks wait in a queue that no worker serves",
+    "They wait forever, even if their limits have room.",
+    "manage.py dhara_worker --backend {backend} --queues {queue}",
+)  # fmt: skip
+UNKNOWN_LIMIT = Trouble(
+    "dhara.D101", Severity.WARNING,
+    "Tasks wait under a limit that no live worker has",
+    "The workers have other code. With the first release of django_dhara, they never start a held task.",
+    "Deploy this code to the workers of the queue {queue}.",
+)  # fmt: skip
+BEHIND = Trouble(
+    "dhara.D102", Severity.WARNING,
+    "Tasks have waited under a limit for more than an hour",
+    "They arrive faster than the limit lets them start, tasks that hang have its slots, or all workers are busy.",
+    "In the admin, open the limits of {function}, and see who has the slots.\n"
+    "Raise the number there. If the limits have room, start more workers.",
+)  # fmt: skip
+FORGOTTEN = Trouble(
+    "dhara.D103", Severity.WARNING,
+    "A function or a limit has been paused for more than an hour",
+    "Tasks wait, and the pause has no end. It survives restarts and deployments.",
+    "manage.py dhara_resume --backend {backend} {subject}",
+)  # fmt: skip
+BEHIND_DEAD = Trouble(
+    "dhara.D104", Severity.WARNING,
+    "Tasks wait for dead tasks",
+    "Their flows do not go on. When the retention of the dead tasks ends, those that wait for them are canceled.",
+    "In the admin, read the errors of {function}. Retry its dead tasks, or discard them to cancel what waits.",
+)  # fmt: skip
+_TROUBLES = {
+    "held_unserved": NOT_SERVED,
+    "limit_unknown": UNKNOWN_LIMIT,
+    "line_behind": BEHIND,
+    "pause_forgotten": FORGOTTEN,
+    "upstream_dead": BEHIND_DEAD,
+}
+
+
+def held_tasks(case: BackendCase) -> Iterator[Finding]:
+    def is_served(queue: str) -> bool:
+        return any(fleet.takes(queue, worker.queues, worker.exclude) for worker in case.claiming)
+
+    if not can_hold(case.case.execute):
+        return
+    found, now = held.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
+    yield from (_finding(seen, now) for seen in held.holdups(found, now, is_served) if seen.reason in _TROUBLES)
+    due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
+    for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
+        what = f"{queue} has been paused for {span(case.paused[queue])}, and has held tasks that are due"
+        yield queues.PAUSED.seen(what, queue=queue, backend=case.alias)
+
+
+def _finding(seen: Holdup, now: datetime) -> Finding:
+    name, depth = seen.limit or seen.function or seen.queue, seen.depth
+    seconds = (now - (depth.since or now)).total_seconds()
+    what = f"{name}, for {span(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
+    details = {"backend": seen.backend, "queue": seen.queue, "function": seen.function, "limit": seen.limit}
+    if seen.reason == "pause_forgotten":
+        details["subject"] = shlex.join(["--limit" if seen.limit else "--function", name])
+    return _TROUBLES[seen.reason].seen(what + f" ({seen.note})" * bool(seen.note), number=depth.number, **details)

@@ -1,0 +1,55 @@
+"""Gauges of limits and flows. No key becomes a label: there can be millions, and they are arguments of tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from django_dhara.stats.held import Held
+from django_dhara.stats.limits import LimitSeen
+from django_dhara.telemetry import counters
+
+_LIMIT = ("backend", "limit")
+#: Help text and labels.
+GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
+    "dhara_limit_number": ("The number in force, for each key that has none of its own.", _LIMIT),
+    "dhara_limit_tasks": ("Running and held tasks under a limit, of all its keys.", (*_LIMIT, "status")),
+    "dhara_limit_paused": ("1 while the whole limit is paused.", _LIMIT),
+    "dhara_limit_keys": ("Keys that are paused, are throttled, or have a changed number.", (*_LIMIT, "status")),
+    "dhara_function_paused": ("1 while the function is paused.", ("backend", "function")),
+    "dhara_line_oldest_seconds": (
+        "How long the oldest task under a limit has been due; paused ones do not count.",
+        ("backend", "function"),
+    ),
+    "dhara_tasks_behind_dead": ("Held tasks that wait directly for a dead task.", ("backend",)),
+}
+
+#: The name of a gauge, its labels after the backend, and its value.
+Sample = tuple[str, tuple[str, ...], float]
+
+
+def samples(held: Held, now: datetime) -> Iterator[Sample]:
+    """Of more than METRICS_MAX_SERIES limits or functions, those that hold up the most are reported."""
+    most = counters.most_series
+    for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:most]:
+        yield from _of_limit(limit)
+    for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:most]:
+        yield "dhara_function_paused", (paused.function,), 1
+    oldest: dict[str, datetime] = {}
+    for since, function in sorted((each.depth.since or now, each.lane.function) for each in held.due):
+        oldest.setdefault(function, since)
+    for function, since in list(oldest.items())[:most]:
+        yield "dhara_line_oldest_seconds", (function,), max((now - since).total_seconds(), 0)
+    yield "dhara_tasks_behind_dead", (), sum(each.depth.number for each in held.behind_dead)
+
+
+def _of_limit(limit: LimitSeen) -> Iterator[Sample]:
+    name, whole = limit.name, limit.whole
+    if whole.room.number is not None:
+        yield "dhara_limit_number", (name,), whole.room.number
+    yield "dhara_limit_tasks", (name, "running"), whole.running
+    yield "dhara_limit_tasks", (name, "held"), whole.waiting.number
+    yield "dhara_limit_paused", (name,), whole.status == "paused"
+    yield "dhara_limit_keys", (name, "paused"), limit.paused_keys
+    yield "dhara_limit_keys", (name, "throttled"), limit.throttled_keys + bool(whole.room.throttled_seconds)
+    yield "dhara_limit_keys", (name, "changed"), limit.changed_keys

@@ -1,0 +1,52 @@
+"""Limits and flows: each trouble, and their tables."""
+
+from tests.app.limited import render
+from tests.doctor.test_fleet import worker
+
+__all__ = ["worker"]
+
+
+def test_a_line_is_found_with_the_first_thing_that_it_lacks(patient, worker):
+    patient.database.add("add")
+    patient.does(
+        f"UPDATE dhara_task SET state = 'HELD', line = E'pdf\\n', function = '{render.module_path}',"
+        " run_at = now() - interval '3 hours'"
+    )
+    assert patient.has("dhara.D100").what == "default, for 3 h; 1 held"
+    worker()
+    assert patient.has("dhara.D101").details["limit"] == "pdf"
+    patient.does(
+        "INSERT INTO dhara_limit (backend, name, rule, functions, workers, kept_until)"
+        " SELECT 'default', 'pdf', '{\"number\": 2}', '[]', jsonb_agg(id), now() FROM dhara_worker"
+    )
+    assert render.module_path in patient.has("dhara.D102").do
+    patient.does("INSERT INTO dhara_override (backend, name, paused_at) SELECT backend, 'pdf', run_at FROM dhara_task")
+    assert patient.has("dhara.D103").do == "manage.py dhara_resume --backend default --limit pdf"
+    patient.does(
+        "UPDATE dhara_task SET function = 'shop.tasks.gone'",
+        "INSERT INTO dhara_queue (backend, name, paused_at) VALUES ('default', 'default', now())",
+    )
+    assert [finding.id for finding in patient.findings()] == ["dhara.D080", "dhara.D082", "dhara.D103"]
+
+
+def test_a_task_waits_for_a_dead_one(patient):
+    dead, waiting = patient.database.add("add"), patient.database.add("add")
+    patient.does(
+        f"UPDATE dhara_task SET state = 'DEAD', finished_at = now() WHERE id = '{dead}'",
+        f"UPDATE dhara_task SET state = 'HELD', awaits = 'succeeded' WHERE id = '{waiting}'",
+        f"INSERT INTO dhara_link (upstream_id, owner_id, kind, status) VALUES ('{dead}', '{waiting}', 'AFTER', 1)",
+    )
+    assert patient.has("dhara.D104").details["function"] == "tests.app.tasks.add"
+
+
+def test_the_advice_restores_indexes_and_settings_of_limits_and_links(patient):
+    patient.does(
+        "DROP INDEX dhara_task_limited",
+        "ALTER TABLE dhara_link DROP CONSTRAINT dhara_link_pkey",
+        "ALTER TABLE dhara_limit_key RESET (fillfactor)",
+    )
+    found = patient.findings()
+    assert [finding.id for finding in found] == ["dhara.D037", "dhara.D037", "dhara.D043"]
+    for finding in found:
+        patient.takes(finding)
+    assert patient.is_well()
