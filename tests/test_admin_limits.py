@@ -69,7 +69,7 @@ def test_the_pages_show_what_is_in_force_and_link_who_runs_and_waits(client):
 
 
 def test_a_rate_shows_its_period_and_the_next_token_of_each_key(client):
-    rules.declare(here, "default", {"slow": rules.Declared(rules.Rule(1, 90.0), [])})
+    rules.declare(here, "default", {"uneven": rules.Declared(rules.Rule(1, 90.0), [])})
     assert "Next token now 1 in 90 s" in shown(client.get(LIST))
     call.enqueue("acme")
     taken()
