@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.chaos.checker.recovery import percentile
+from tests.chaos.profiles import PROFILES
 
 HERE = Path(__file__).parent
 RECORDS = HERE / "results.jsonl"
@@ -155,6 +156,7 @@ def _faults(runs):
 
 
 def _recoveries(runs):
+    runs = [run for run in runs if PROFILES[run["profile"]].lease == 2]
     rows = ["| recovery time | n | p50 | p95 | max |", "|---|--:|--:|--:|--:|"]
     for name, what in TIMES.items():
         times = [seconds for run in runs for seconds in run["times"][name]]

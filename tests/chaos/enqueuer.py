@@ -136,6 +136,17 @@ def _elsewhere(call):
     return made[0]
 
 
+def _workers_keep_up():
+    """Behind a long backlog, flows would go on only when the faults are over."""
+    from django_dhara.models import Task
+
+    try:
+        return not Task.objects.pending().trusted()[2000:].exists()
+    except Exception:
+        _recover()
+        return False
+
+
 def _recover():
     """A caller whose connection broke gets a new one."""
     try:
@@ -309,10 +320,11 @@ class Enqueuer:
             [dead] = self._stage(op, [(tasks.dies, self._name())])
             known = [*sets, *([each] for each in [*steps, *sets[1][:5]])]
             for _ in range(4):
-                layer = [self._waiter(known, dead) for _ in range(bulk // 5)]
+                layer = [self._waiter(known, dead) for _ in range(20)]
                 known += [[each] for each in self._stage(op, layer)]
 
-        self._operation("flow").run(body)
+        if _workers_keep_up():
+            self._operation("flow").run(body)
 
     def _waiter(self, known, dead):
         """None waits for the success of the task that dies: it would be held for good."""

@@ -17,5 +17,5 @@ LOGGING = {
     "formatters": {"line": {"format": "%(asctime)s %(levelname)s %(name)s: %(message)s"}},
     "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},
     "root": {"handlers": ["stderr"], "level": "WARNING"},
-    "loggers": {"django_dhara": {"level": "INFO"}},
+    "loggers": {"django_dhara": {"level": "INFO"}, "django.tasks": {"level": os.environ.get("CHAOS_TASK_LOG", "INFO")}},
 }
