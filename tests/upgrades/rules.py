@@ -44,6 +44,8 @@ BRIEF = (
 )
 #: Against a reader who does not end: after so long the migration gives up, and can be tried again.
 LOCK_TIMEOUT = re.compile(r"\s*SET LOCAL lock_timeout = '[1-3]s';?\s*", re.IGNORECASE)
+#: These storage parameters need only SHARE UPDATE EXCLUSIVE.
+TUNING = re.compile(r"ALTER TABLE \w+ SET \(((fillfactor|autovacuum_\w+) = [\d.]+(, )?)+\)")
 #: Does what it says once, for all rows: Django's Now() is PostgreSQL's STATEMENT_TIMESTAMP(), which is not volatile.
 CONSTANT = (Value, Now)
 
@@ -55,10 +57,14 @@ def faults(migration: migrations.Migration) -> Iterator[str]:
         model = getattr(operation, "model_name", getattr(operation, "name", "")).lower()
         if isinstance(operation, migrations.RunSQL) and LOCK_TIMEOUT.fullmatch(str(operation.sql)):
             patient = False
-        elif model not in new:
+        elif model not in new and not _tunes_a_table(operation):
             yield from (f"{migration}: {operation.describe()}: {fault}" for fault in _faults(operation, patient))
         if isinstance(operation, migrations.CreateModel):
             new.add(model)
+
+
+def _tunes_a_table(operation: object) -> bool:
+    return isinstance(operation, migrations.RunSQL) and bool(TUNING.fullmatch(str(operation.sql)))
 
 
 def _faults(operation: object, patient: bool) -> Iterator[str]:

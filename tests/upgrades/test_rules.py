@@ -35,6 +35,7 @@ HARMLESS = {
     "a column with a constant": [LOCK_TIMEOUT, added(models.IntegerField(db_default=0))],
     "a column with the time": [LOCK_TIMEOUT, added(models.DateTimeField(db_default=Now()))],
     "help texts and permissions": [migrations.AlterModelOptions("task", {"permissions": ()})],
+    "storage parameters": [migrations.RunSQL("ALTER TABLE dhara_task SET (fillfactor = 50)")],
     "only on paper": [migrations.SeparateDatabaseAndState(state_operations=[migrations.AddIndex("task", INDEX)])],
 }
 HARMFUL = {
@@ -58,6 +59,7 @@ HARMFUL = {
     "another type": [LOCK_TIMEOUT, migrations.AlterField("task", "priority", models.BigIntegerField())],
     "another name": [LOCK_TIMEOUT, migrations.RenameField("task", "queue", "line")],
     "SQL": [migrations.RunSQL("VACUUM FULL dhara_task")],
+    "another storage": [migrations.RunSQL("ALTER TABLE dhara_task SET (fillfactor = 50), SET UNLOGGED")],
     "Python": [migrations.RunPython(migrations.RunPython.noop)],
     "hidden": [migrations.SeparateDatabaseAndState(database_operations=[migrations.AddIndex("task", INDEX)])],
 }  # fmt: skip

@@ -1,0 +1,91 @@
+"""Held tasks during an upgrade: beside workers of the first release, on its tables, and on the way back."""
+
+import pytest
+from django.core.management import CommandError
+
+from django_dhara import cancel, enqueue_many, revive
+from django_dhara.testing import enqueued, run_all
+from tests.app.limited import render
+from tests.app.steps import echo
+from tests.app.tasks import add, count
+from tests.upgrades.test_interrupted import connected, migrate, migrate_with_cuts, tables
+from tests.workers.harness import for_as_long_as, until
+
+BEFORE_HELD = [("dhara", "0008_unique_keys")]
+
+
+@pytest.fixture
+def connection(database, settings, django_db_blocker):
+    """This process enqueues in the database of both versions."""
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "upgraded"}}}
+    with django_db_blocker.unblock(), connected("upgraded", {"NAME": database.parameters["dbname"]}) as connection:
+        yield connection
+
+
+def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews, database, make_tables, connection):
+    make_tables("present")
+    first = add.enqueue(1)
+    after, limited = count.using(after=first).enqueue("after"), render.enqueue("limited")
+    old = crews["previous"].start()
+    assert first.wait(30) == 3
+    assert add.using(priority=-1).enqueue(2).wait(30) == 4  # it has passed over the others
+    assert database.rows("SELECT state, lease FROM dhara_task WHERE finished_at IS NULL") == [("HELD", 0)] * 2
+    crews["present"].start()
+    assert (after.wait(30), limited.wait(30)) == (None, "limited")
+    assert (database.effects("after"), old.stop(30)) == (1, 0)
+    assert "Traceback" not in old.log
+
+
+def test_a_new_worker_on_old_tables_keeps_limits_after_the_migration(
+    crews, database, make_tables, connection, tmp_path
+):
+    make_tables("previous")
+    worker, go = crews["present"].start(), tmp_path / "go"
+    older = database.add("", "page", str(go), function=render.module_path)  # the first release knows no limits
+    assert add.enqueue(1).wait(30) == 3
+    migrate(connection)
+    last = echo.enqueue(enqueue_many([render.bind("page", str(go))] * 3))
+    until(lambda: database.effects("page") >= 2, 30)
+    for_as_long_as(0.3, lambda: database.effects("page") == 2)
+    go.touch()
+    assert last.wait(30) == ["page"] * 3
+    until(lambda: database.states() == {"COMPLETED"})
+    assert (database.history(older), database.value("SELECT count(*) FROM dhara_worker")) == ([], 1)
+    assert worker.stop(30) == 0
+
+
+@pytest.mark.slow
+def test_what_the_first_release_has_written_opens_whole(both, crews, database, make_tables, connection):
+    make_tables("previous")
+    ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
+    assert crews["previous"].run("dhara_worker", "--burst", "--queues", "ended").ends(60) == 0
+    before = {table: database.rows(f"SELECT to_jsonb(r)::text FROM {table} r") for table in tables(connection)}
+    assert all(before[f"dhara_{name}"] for name in ("task", "attempt", "worker", "minute"))
+    migrate(connection)
+    for table, rows in before.items():
+        kept = f"SELECT count(*) FROM {table} r WHERE to_jsonb(r) @> ANY (%s::jsonb[])"
+        assert database.value(kept, [row for (row,) in rows]) == len(rows), table
+    results = {result.id: result for result in enqueued()}
+    done, dead = results[ended["COMPLETED"][0]], results[ended["DEAD"][0]]
+    assert (len(results), dead.state, len(dead.errors)) == (len(before["dhara_task"]), "DEAD", 1)
+    assert add.using(idempotency_key="shared").enqueue(6).id == ended["shared"]
+    assert revive(ended["CANCELED"][0])
+    last = echo.enqueue([done, results[str(waiting)]])
+    run_all(queues=["default"])
+    assert last.wait(0) == [3, 3]
+
+
+@pytest.mark.thorough
+def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):
+    migrate(connection)
+    first, made = add.enqueue(1), tables(connection)
+    for function in (render, echo.using(after=first)):
+        held = function.enqueue()
+        with pytest.raises(CommandError, match=r"1 task.* HELD.*cancel"):
+            migrate(connection, BEFORE_HELD)
+        assert tables(connection) == made
+        assert cancel(held) == "canceled"
+    migrate(connection, [("dhara", "0010_held_indexes")])
+    assert migrate_with_cuts(connection, [("dhara", "0009_held_columns")]) > 4
+    migrate(connection, BEFORE_HELD)
+    assert [result.state for result in enqueued()] == ["PENDING", "CANCELED", "CANCELED"]
