@@ -1,19 +1,24 @@
 """Unique tasks: one waits at most, and no change is lost."""
 
 from datetime import timedelta
+from functools import partial
 from threading import Thread
 
 import pytest
 from django.db import connection, transaction
 
-from django_dhara import Unique, cancel, enqueue_many, revive, task
+from django_dhara import Limit, Unique, cancel, enqueue_many, lifecycle, revive, task
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.lifecycle import Wanted, claim
 from django_dhara.models import Task, UniqueKey
+from django_dhara.operate.operations import change
 from django_dhara.testing import run_all
-from tests.rows import WORKER, ago, fresh
-from tests.verbs import settle
+from tests.app import limited
+from tests.app.models import Note
+from tests.rows import WORKER, ago, an_ending, fresh
+from tests.test_limits import taken
+from tests.verbs import rescue, settle
 
 HELD = {}
 
@@ -31,6 +36,11 @@ def rebuild(*anything):
 @task(unique=Unique("product_id", replace=True, max_wait=60))
 def export(product_id, version):
     return version
+
+
+@task(unique=Unique("product"), limits=Limit(1, per="product"))
+def count_notes(product):
+    return Note.objects.count()
 
 
 def take(execute=None):
@@ -72,6 +82,52 @@ def test_revived_and_canceled_tasks_meet_nobody(db):
     assert second.id != first.id
     assert revive(first)
     assert {row.state for row in Task.objects.all()} == {"PENDING"}
+
+
+def end(verb, rows):
+    lifecycle.settle(sql.on("default"), WORKER, [an_ending(row, verb) for row in rows], max_interrupted=9)
+
+
+def lose(rows):
+    Task.objects.running().update(lease_until=ago(600))
+    rescue(sql.on("default"), rows[0])
+
+
+def operate(ending, verb, rows, **arguments):
+    end(ending, rows)
+    [changed] = change(verb, [row.id for row in rows], database="default", **arguments).changed.values()
+    assert len(changed) == len(rows)
+
+
+#: The ways in which a batch of running tasks comes to wait again.
+WAYS_BACK = {
+    "retry": partial(end, "fail"),
+    "timeout": partial(end, "time out"),
+    "snooze": partial(end, "snooze"),
+    "release": partial(end, "interrupt"),
+    "hand back": partial(end, "hand back"),
+    "rescue": lose,
+    "revive": partial(operate, "discard", "revive"),
+    "copy": partial(operate, "discard", "copy"),
+    "another queue": partial(operate, "fail", "change_queue", queue="mail"),
+    "another priority": partial(operate, "fail", "change_priority", priority=7),
+    "put off": partial(operate, "fail", "snooze", seconds=600),
+    "run now": partial(operate, "fail", "run_now"),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_BACK)
+@pytest.mark.parametrize("twins", [0, 1])
+@pytest.mark.parametrize(("function", "state"), [(reindex, "PENDING"), (limited.reindex, "HELD")], ids=["", "limited"])
+def test_no_way_back_into_the_queue_raises_or_fails_its_batch(db, function, state, twins, way):
+    enqueue_many([function.bind(7), function.bind(8)])
+    assert len(taken(2) if function.limits else take()) == 2
+    rows = list(Task.objects.all())
+    twin = twins and function.enqueue(7)
+    WAYS_BACK[way](rows)
+    assert [row.state for row in Task.objects.cancelable()] == [state] * (2 + twins)
+    if twin:
+        assert function.enqueue(7).id == twin.id
 
 
 def test_until_its_end_it_lets_none_in(db):
@@ -156,6 +212,18 @@ def test_a_task_that_was_met_starts_after_the_commit_of_whoever_has_met_it(sessi
         assert reindex.enqueue(7).id == first.id
         assert other.start(take).result(10) == []
     assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
+
+
+def test_a_limited_task_that_was_met_sees_the_change_even_if_its_slot_is_freed_before_the_commit(sessions):
+    count_notes.enqueue(7)
+    [before], [other] = taken(), sessions(1)
+    waiting = count_notes.enqueue(7)
+    with transaction.atomic():
+        Note.objects.create()
+        assert count_notes.enqueue(7).id == waiting.id
+        assert settle("complete", other.execute, before).state == "COMPLETED"
+        assert taken(execute=other.execute) == []
+    assert [(result.id, result.return_value) for result in run_all()] == [(waiting.id, 1)]
 
 
 def test_a_task_that_is_always_held_starts_in_the_end(sessions):
