@@ -22,7 +22,7 @@ from django_dhara.states import State
 _URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _PROGRESS = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
 #: The characters of a name in a box; the pixels of a bar, and the least of one state in it.
-LETTERS, BAR, SLIVER = 22, 188, 3
+LETTERS, BAR, SLIVER = 20, 188, 3
 
 
 def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
@@ -31,7 +31,7 @@ def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
     numbers = {step: number for number, step in enumerate(drawn.corners, 1)}
     boxes = [
         {
-            **_box(step, task, site, is_partial=graph.is_partial),
+            **_box(step, task, site, graph),
             "corner": corner,
             "after": sorted(numbers[each] for each, is_part in step.after.items() if not is_part),
             "added_by": sorted(numbers[each] for each, is_part in step.after.items() if is_part),
@@ -51,14 +51,15 @@ def badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[Safe
     return [(badge(state), grouped(counts[state]) + "+" * is_partial) for state in _PROGRESS if counts[state]]
 
 
-def _box(step: Step, task: str, site: str, *, is_partial: bool) -> dict[str, Any]:
+def _box(step: Step, task: str, site: str, graph: Graph) -> dict[str, Any]:
     counts = steps.counts(step.members)
     state = next((state for state in _URGENCY if counts[state]), None)
     first = next((member for member in step.members if member.state == state), None)
     title, is_many = _title(step), counts.total() > 1
+    is_sample = graph.is_partial and not any(member.id in graph.counted for member in step.members)
     said = ""
     if first and is_many:
-        total = grouped(counts.total()) + "+" * is_partial
+        total = grouped(counts.total()) + "+" * graph.is_partial
         said = _("%(done)s of %(total)s done") % {"done": grouped(counts[State.COMPLETED]), "total": total}
     elif first:
         said = _of_one(first)
@@ -71,8 +72,9 @@ def _box(step: Step, task: str, site: str, *, is_partial: bool) -> dict[str, Any
         "sign": SIGNS[state] if state else "–",
         "address": links.to(site, "task_change", first.id) if first else "",
         "is_current": any(member.id == task for member in step.members),
-        "states": badges(counts, is_partial=is_partial and is_many),
-        "bar": [*_bar(counts)] if is_many else [],
+        "states": badges(counts, is_partial=graph.is_partial and is_many),
+        "is_many": is_many,
+        "bar": [*_bar(counts)] if is_many and not is_sample else [],
     }
 
 

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from django_dhara.admin.flow_page.steps import Step
 
 #: The size of a box, as in the template; the space beside and below it; and that around the picture.
-WIDTH, HEIGHT, GAP, DROP, MARGIN = 212, 60, 20, 40, 6
-#: The length of an arrow's head.
-HEAD = 7
+WIDTH, HEIGHT, GAP, DROP, MARGIN = 212, 60, 20, 48, 6
+#: The length of an arrow's head, and of the bends at its ends.
+HEAD, BEND = 7, 22
 
 
 class Layout(NamedTuple):
@@ -84,7 +84,7 @@ def _path(earlier: Step, later: Step, places: _Places) -> str:
     path = f"M{x} {_top(earlier.row) + HEIGHT}"
     for row in range(earlier.row + 1, later.row + 1):
         to, top = places[later if row == later.row else earlier, row].x, _top(row)
-        path += f"C{x} {top - HEAD} {to} {top - DROP} {to} {top - HEAD}"
+        path += f"C{x} {top - DROP + BEND} {to} {top - HEAD - BEND} {to} {top - HEAD}"
         path += f"V{top + HEIGHT}" if row < later.row else ""
         x = to
     return path

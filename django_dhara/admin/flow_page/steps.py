@@ -73,7 +73,11 @@ def _depths(graph: Graph) -> dict[str, int]:
             unmet[later] -= 1
             if not unmet[later]:
                 ready.append(later)
-    return {id_: depths[id_, False] for id_ in graph.members}
+    rows_of = {id_: depths[id_, False] for id_ in graph.members}
+    # A first task moves down to those that wait for it, so that its arrows are short.
+    for id_ in [id_ for id_, row in rows_of.items() if row == 0 and len(following[id_, False]) == 1]:
+        rows_of[id_] = max(min((depths[later] for later, _ in following[id_, True]), default=1) - 1, 0)
+    return rows_of
 
 
 def _grouped(row: list[Member]) -> list[list[Member]]:
