@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from threading import Thread
+from types import FunctionType
 
 import pytest
 from django.db import connection, transaction
@@ -156,6 +157,31 @@ def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, mo
         monkeypatch.setattr(topics, "sleep", commit_at_the_second_look)
         assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 2
     assert len(looks) == 2
+
+
+@pytest.mark.slow
+def test_a_replay_beside_a_publisher_that_takes_a_minute(callers):
+    [caller] = callers(1)
+    publish(KEPT, order_id=1)
+    with transaction.atomic():
+        publish(KEPT, order_id=2)
+        replayed = caller.start(replay, KEPT, newcomer, since=timedelta(hours=1))
+        with pytest.raises(TimeoutError):
+            replayed.result(60)
+    assert (replayed.result(), replay(KEPT, newcomer, since=timedelta(hours=1))) == (2, 0)
+    assert sorted(result.return_value for result in run_all()) == [1, 2]
+
+
+def test_a_thousand_subscribers_take_as_many_statements_as_two(db, monkeypatch, django_assert_num_queries):
+    monkeypatch.setattr(registry, "register", lambda task: None)
+    monkeypatch.setattr(topics, "_subscribers", {})
+    for number in range(1000):
+        function = FunctionType(newcomer.func.__code__, globals())
+        function.__qualname__ = f"subscriber_{number}"
+        on("test.crowded")(function)
+    with django_assert_num_queries(4):  # a savepoint around the tasks and the event
+        publish("test.crowded", order_id=1)
+    assert len(Event.objects.get().tasks) == Task.objects.values("function").distinct().count() == 1000
 
 
 def test_a_replay_gives_up_when_a_transaction_does_not_end(other_session):

@@ -7,7 +7,9 @@ arrives, not even that of the server's own timeout.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from time import monotonic
 from typing import Any
 
@@ -143,9 +145,13 @@ class Session:
             Busy: a temporary failure; try again.
             psycopg.Error: any other error, such as data that the server refuses.
         """
+        values = None
+        if parameters is not None:
+            statement, names = _numbered(statement)
+            values = [parameters[name] for name in names]
         try:
-            cursor = self.raw.execute(statement, parameters, prepare=None if self.prepares else False)
-            return cursor.fetchall() if cursor.description else []
+            cursor = psycopg.RawCursor(self.raw).execute(statement, values, prepare=None if self.prepares else False)
+            return [] if cursor.rownumber is None else cursor.fetchall()
         except psycopg.Error as error:
             if error.sqlstate in NOT_PREPARED:
                 self.prepares = False
@@ -178,6 +184,13 @@ class Session:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+
+@lru_cache(maxsize=256)
+def _numbered(statement: str) -> tuple[str, list[str]]:
+    """The statement with $1, $2, ... and their names. psycopg would parse one of more than 4 kB at each call."""
+    names = list(dict.fromkeys(filter(None, re.findall(r"%%|%\((\w+)\)s", statement))))
+    return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
 class _Overdue(psycopg.OperationalError):

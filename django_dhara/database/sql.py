@@ -94,7 +94,7 @@ def on(alias: str) -> Execute:
     def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
         with explained(alias), connections[alias].cursor() as cursor:
             cursor.execute(statement, parameters)
-            rows: Sequence[tuple[Any, ...]] = cursor.fetchall() if cursor.description else []
+            rows: Sequence[tuple[Any, ...]] = [] if cursor.rownumber is None else cursor.fetchall()
             return rows
 
     return execute

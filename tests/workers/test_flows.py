@@ -53,8 +53,9 @@ def test_a_wait_is_woken_also_after_it_has_lost_its_session(crew, database, call
     result = hold.enqueue("it", str(tmp_path / "go"))
     waiting = callers(1)[0].start(result.wait, 60)
     until(Link.objects.exists)
+    Link.objects.all().delete()
     assert database.terminate("dhara wait")
-    until(lambda: database.sessions("dhara wait"))
+    until(Link.objects.exists)
     (tmp_path / "go").touch()
     assert waiting.result(15) == "it"
     until(lambda: not Link.objects.exists())
