@@ -111,8 +111,12 @@ class Flow:
 
     def revive(self) -> int:
         """Retry its dead and canceled tasks. Those that had not started wait for the others again. Returns how many."""
+        from django_dhara.lifecycle.change import HAS_NO_COPY
+
+        without_copy = f"SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {HAS_NO_COPY}"
         with transaction.atomic(using=self._database):
-            ids = [id_ for id_, state in self._states() if state in REVIVABLE]
+            failed = sql.array([id_ for id_, state in self._states() if state in REVIVABLE])
+            ids = [id_ for (id_,) in sql.on(self._database)(without_copy, {"id": failed})]
             return len(operations.change_each("revive", ids, database=self._database))
 
     def delete(self) -> int:

@@ -276,6 +276,7 @@ def test_a_callback_gets_the_dead_task_although_it_was_copied():
     do("copy", paid)
     run_one()
     assert alert.wait()[0] == "DEAD"
+    assert paid.flow.revive() == 0, "the copy runs in its place"
 
 
 def test_a_flow_is_canceled_revived_and_deleted_as_a_whole():

@@ -152,7 +152,7 @@ RETURNING id, parent_id, backend, queue
 ){{relink}}
 SELECT parent_id, 'copied', backend, queue FROM copied
 """
-_HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
+HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {_COPY_KEY.format(task="dhara_task")})"""
 
@@ -250,7 +250,7 @@ def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = Fals
         wait: as in `cancel_all`.
     """
     ids = list(copies)
-    tally = _change(execute, _COPY, ids, _HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
+    tally = _change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
     tally.copies = {id_: copies[id_] for id_ in tally.changed.get("copied", ())}
     return tally
 

@@ -24,8 +24,6 @@ class Rescued(NamedTuple):
     state: State
 
 
-_HAS_REAPER_TABLE = "/* dhara:reaper */ SELECT to_regclass('dhara_reaper') IS NOT NULL"
-
 #: After an outage, live workers get a grace period in which they can renew their leases. An outage is a time in which
 #: no reaper reached the database. `dhara_reaper` has a row for each backend with the last contact of any reaper, so a
 #: reaper that has just started knows about the outage, too. `pg_postmaster_start_time()` is not enough: it does not
@@ -77,9 +75,6 @@ def meet(execute: Execute, backend: str, *, lease_seconds: float, longest_gap: f
         lease_seconds: length of the grace period after an outage.
         longest_gap: it was an outage if no reaper of this backend reached the database for more seconds than this.
     """
-    [[is_there]] = execute(_HAS_REAPER_TABLE, {})
-    if not is_there:  # migration 0005 is not applied yet; `rescue` still checks when the server started
-        return 0.0
     [[seconds]] = execute(_MEET, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
     return float(seconds)
 

@@ -14,7 +14,7 @@ from uuid import UUID
 from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.ended import MARK, with_followers
-from django_dhara.lifecycle.held import WAITS_AS
+from django_dhara.lifecycle.held import WAITS_AS, can_hold
 from django_dhara.states import (
     CalledOff,
     Completed,
@@ -155,8 +155,12 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     now = monotonic()
     columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    needs_columns = "hold" in parameters["verb"] or "call off" in parameters["verb"]
-    statement = _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS) if needs_columns else _SETTLE
+    statement = _SETTLE
+    if "hold" in parameters["verb"] or "call off" in parameters["verb"]:
+        if can_hold(execute):
+            statement = _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS)
+        elif "hold" in parameters["verb"]:
+            return settle(execute, worker, [*map(_put_off_if_held, endings)], max_interrupted=max_interrupted)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     answers: list[Settled | None] = [None] * len(endings)
@@ -165,6 +169,15 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     if len(rows) < len(endings):
         return _read_back(execute, endings, answers)
     return [answer for answer in answers if answer is not None]
+
+
+#: A task with limits cannot run before the tables are migrated. It is tried again after so many seconds.
+UNMIGRATED_SECONDS = 5.0
+
+
+def _put_off_if_held(ending: Ending) -> Ending:
+    is_held = isinstance(ending.outcome, HandedBack) and ending.outcome.line is not None
+    return ending._replace(outcome=HandedBack(UNMIGRATED_SECONDS)) if is_held else ending
 
 
 _SETTLED = {state.value: Settled(state) for state in State}

@@ -17,7 +17,8 @@ from django.db.models.functions import Greatest, Now
 
 from django_dhara import registry
 from django_dhara.database import sql
-from django_dhara.models import SUSPECTED, WAITING, Command, Queue, Worker
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
 from django_dhara.operate import operations
 
 if TYPE_CHECKING:
@@ -185,6 +186,9 @@ SELECT (SELECT 1 FROM dhara_task
     OR EXISTS (SELECT FROM dhara_minute WHERE backend = %(backend)s AND queue = %(queue)s)
     OR EXISTS (SELECT FROM dhara_quarter WHERE backend = %(backend)s AND queue = %(queue)s)
 """
+_HAS_LINE = f"""/* dhara:known_queue */
+SELECT 1 FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s ORDER BY function LIMIT 1
+"""
 
 
 def is_known(backend: DharaBackend, queue: str) -> bool:
@@ -201,5 +205,6 @@ def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: boo
     Args:
         workers: count the options of workers.
     """
-    [[known]] = execute(_KNOWN, {"backend": backend, "queue": queue, "workers": workers})
-    return bool(known)
+    given = {"backend": backend, "queue": queue, "workers": workers}
+    [[known]] = execute(_KNOWN, given)
+    return bool(known or (can_hold(execute) and execute(_HAS_LINE, given)))

@@ -42,6 +42,11 @@ class Service(Protocol):
         """Called before the process ends. Database errors are raised to the caller."""
 
 
+_CONTACT = """/* dhara:reaper */
+SELECT extract(epoch FROM statement_timestamp())::float8, to_regclass('dhara_reaper') IS NOT NULL
+"""
+
+
 class Reaper:
     """Rescues the tasks of runs whose lease has expired.
 
@@ -95,10 +100,12 @@ class Reaper:
 
     def _record_contact(self, execute: Execute) -> None:
         gap = monotonic() - self._last_contact
-        [[now]] = execute("/* dhara:reaper */ SELECT extract(epoch FROM statement_timestamp())::float8", {})
+        [[now, has_table]] = execute(_CONTACT, {})
         self._good_until = now + self._longest_gap
         lease = self._options.lease_seconds
-        grace = lifecycle.meet(execute, self._backend, lease_seconds=lease, longest_gap=self._longest_gap)
+        grace = 0.0  # before migration 0005; `rescue` still checks when the server started
+        if has_table:
+            grace = lifecycle.meet(execute, self._backend, lease_seconds=lease, longest_gap=self._longest_gap)
         if gap > self._longest_gap:
             grace = lease
         self._last_contact = monotonic()
