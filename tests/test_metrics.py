@@ -227,6 +227,7 @@ def test_a_silent_database_costs_one_deadline_and_the_others_are_told(a_silent_d
         "queues of far",
         "workers of far",
         "schedules of far",
+        "limits of far",
         "tables",
     }
     assert not any(value for (alias, _), value in failed.items() if alias == "default")

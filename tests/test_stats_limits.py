@@ -7,7 +7,7 @@ import pytest
 from django_dhara import enqueue_many, limits, pause
 from django_dhara.limiting import rules
 from django_dhara.models import Override, Task
-from django_dhara.stats import backlog
+from django_dhara.stats import backlog, held
 from django_dhara.stats.limits import detail, survey
 from tests.app.limited import API, LEDGER, PDF, book, call, preview, refund, render
 from tests.rows import ago, ahead
@@ -86,3 +86,31 @@ def test_many_lines_of_one_function_do_not_hide_those_of_another(monkeypatch):
     assert (seen("ledger").whole.waiting[:2], seen("pdf").whole.waiting[:2]) == ((8, True), (1, False))
     found = detail(here, "default", LEDGER.name)
     assert (found.key_count, found.has_more_keys) == (6, True)
+
+
+@pytest.mark.slow
+def test_no_statement_reads_much_of_a_million_tasks_with_ten_thousand_keys():
+    here(
+        """INSERT INTO dhara_task (id, backend, function, queue, payload, state, line, run_at)
+           SELECT lpad(to_hex(n), 32, '0')::uuid, 'default', %(function)s, 'default', '{}', 'HELD',
+                  E'api\\t' || 10000 + greatest(n - 500000, 0) / 50 || E'\\n', now()
+           FROM generate_series(0, 999999) AS n""",
+        {"function": call.module_path},
+    )
+    here("ANALYZE dhara_task", {})
+    here("SET LOCAL jit = off", {})
+
+    def rows_read():
+        statement = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'dhara_task'"
+        return here(statement, {})[0][0]
+
+    def execute(statement, parameters):
+        before = rows_read()
+        rows = here(statement, parameters)
+        assert rows_read() - before < 20_000, statement
+        return rows
+
+    assert [each.depth.shown for each in held.of_backend(execute, "default").due] == ["10,000+"]
+    assert detail(execute, "default", "api")[2:4] == (10_000, False)
+    for value, count in {"10000": "10,000+", "19999": "50"}.items():
+        assert detail(execute, "default", "api", value=value).keys[0].waiting.shown == count

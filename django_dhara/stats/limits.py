@@ -40,13 +40,13 @@ Status = Literal["open", "full", "throttled", "paused"]
 
 
 @contextmanager
-def reading(database: str) -> Iterator[Execute]:
+def reading(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
     """Run statements with a time limit, and without JIT, which takes longer than they do.
 
     Raises:
-        TooSlow: one takes longer than `LIMIT_SECONDS`.
+        TooSlow: one takes longer than `seconds`.
     """
-    with sql.time_limit(database, LIMIT_SECONDS, jit="off"):
+    with sql.time_limit(database, seconds, jit="off"):
         yield sql.on(database)
 
 

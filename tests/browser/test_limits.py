@@ -57,6 +57,7 @@ def test_the_buttons_of_a_key_change_only_that_key(browse):
     assert dict(numbers) == {"acme": 4, "northwind": None, "globex": None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "scheme"), LOOKS)
 @pytest.mark.usefixtures("_warehouse")
 def test_every_page_of_limits_fits_its_window(browse, picture, accessible, size, scheme):

@@ -25,7 +25,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS, ChangeForm
 from django_dhara.admin.queue_pages import queue_data
-from django_dhara.admin.readonly import ReadOnlyAdmin
+from django_dhara.admin.readonly import PATIENCE, ReadOnlyAdmin
 from django_dhara.admin.text import moment, name, visible
 from django_dhara.database import sql
 from django_dhara.humanize import grouped
@@ -70,7 +70,7 @@ class LimitAdmin(ReadOnlyAdmin):
         if not can_hold(sql.on(alias)):
             return self._response(request, "no_tables", {"title": _("Limits"), "alias": alias})
         try:
-            with limits.reading(alias) as execute:
+            with limits.reading(alias, PATIENCE) as execute:
                 surveys, is_slow = [limits.survey(execute, backend) for backend in _backends(alias)], False
         except databases.TooSlow:
             surveys, is_slow = [], True
@@ -111,7 +111,7 @@ class LimitAdmin(ReadOnlyAdmin):
             return self._no_limit(request, object_id)
         asked, number = _asked_key(request), _asked_page(request)
         try:
-            with limits.reading(limit.database) as execute:
+            with limits.reading(limit.database, PATIENCE) as execute:
                 offset = 0 if asked else (number - 1) * KEYS
                 found = limits.detail(
                     execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=TASKS
