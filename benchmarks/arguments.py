@@ -74,7 +74,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action=argparse.BooleanOptionalAction, help="record it; default: yes, without --only")
     parser.add_argument("--rounds", type=int, default=3, help="how often each is measured; default: 3")
     parser.add_argument("--quick", action="store_true", help="one round of a tenth: does it work? Nothing is kept")
-    parser.add_argument("--long", action="store_true", help="W8 for 15 minutes at 300 tasks/s, too")
+    parser.add_argument("--long", action="store_true", help="also W8's 15 minutes at 300 tasks/s, and W15's million")
     parser.add_argument("--json", action="store_true", help="one object on stdout, all else on stderr")
     return parser
 

@@ -9,9 +9,7 @@ from typing import Any
 
 #: By how much this tree may be worse.
 TOLERANCE = 0.02
-PREDICTION = (
-    f"Within {TOLERANCE * 100:g} % of the earlier commit: tasks pay nothing for features they do not use."
-)
+PREDICTION = f"Within {TOLERANCE * 100:g} % of the earlier commit: tasks pay nothing for features they do not use."
 #: Student's t for an interval of 95 %, by degrees of freedom. Between two entries the larger value is taken.
 _T = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 9: 2.26, 11: 2.20, 15: 2.13, 19: 2.09, 29: 2.05}
 

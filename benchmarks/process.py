@@ -7,8 +7,8 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -79,6 +79,15 @@ class Process:
             raise self.failure(f"`{self._words}` has not ended after {seconds:g} s") from None
         if code:
             raise self.failure(f"`{self._words}` ended with exit code {code}")
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """A block in which it does nothing."""
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         """Ask it to end, and wait for that; what does not listen is killed. Its figures are taken before."""

@@ -75,7 +75,7 @@ class Run:
         for number in range(self._rounds):
             for part, contender in steps(workload, self._contenders, self._scale, number):
                 row = _row(workload, contender, part)
-                self._progress.step(f"{workload.name} round {number + 1}: {row} {part if part not in row else ''}")
+                self._progress.step(f"{workload.name} round {number + 1}: {contender.name} {part}")
                 if row not in failed:
                     try:
                         outcome = self._measure(workload, contender, part)

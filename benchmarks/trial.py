@@ -22,10 +22,12 @@ _TABLES = """
     CREATE TABLE bench_call (seconds double precision);
     CREATE TABLE bench_sent (i integer, at double precision);
     CREATE TABLE bench_started (i integer, at double precision);
+    CREATE TABLE bench_run (began double precision, ended double precision);
+    CREATE TABLE bench_timed (name text, seconds double precision);
 """
 _SETUP_SECONDS, _FILL_SECONDS = 120.0, 900.0
-#: A queue of which nothing ends for so long does not work.
-_STALL_SECONDS = 60.0
+#: A queue of which nothing ends for so long does not work. django-ox can take a minute to close a batch.
+_STALL_SECONDS = 75.0
 #: Counting takes a tenth of one session's time at most, and is fine enough for the end of a drain.
 _SHARE, _PAUSE_MIN_SECONDS, _PAUSE_MAX_SECONDS = 10, 0.005, 0.5
 
@@ -146,6 +148,10 @@ class Trial:
         self._asked += 1
         cursor = self._session.execute(statement)
         return cursor.fetchall() if cursor.description else []
+
+    def number(self, statement: str) -> float:
+        """Ask the database for one number."""
+        return float(self.query(statement)[0][0])
 
     def remaining(self) -> int:
         """Tasks that are not finished."""

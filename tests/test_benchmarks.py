@@ -6,12 +6,14 @@ import math
 import os
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from benchmarks import arguments, plots, results, table
+from benchmarks import arguments, pairs, plots, results, table
 from benchmarks.measure import medians, percentile, rate
+from benchmarks.ours.done import exact_rate
 from benchmarks.process import DriverFailed, Process
 from benchmarks.progress import Progress
 from benchmarks.run import count_steps, steps
@@ -19,6 +21,8 @@ from benchmarks.targets import Target, judge
 from benchmarks.workloads import WORKLOADS
 from benchmarks.workloads.growth import statements
 from benchmarks.workloads.workload import Scale
+from django_dhara.database import sql
+from tests.rows import a_task
 from tests.workers.harness import until
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -30,7 +34,10 @@ ROOT = Path(__file__).resolve().parent.parent
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["W99"], "unknown workload 'W99'; there are: W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, all"),
+        (["W99"], "unknown workload 'W99'; there are: W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, "),
+        (["W1", "--against", "no-such-commit"], "git knows no commit 'no-such-commit'"),
+        (["W1", "--against", "HEAD", "--peers", "none"], "not allowed with argument --against"),
+        (["W1", "--only", "3"], "no part has '3' in its name; there are: 1 process; 2 processes"),
         (["W1", "--peers", "nobody"], "unknown peer 'nobody'; there are: "),
         (["W1", "--peers", ""], "unknown peer ''"),
         (["W1", "--rounds", "0"], "--rounds must be at least 1, not 0"),
@@ -59,6 +66,14 @@ def test_a_workload_named_twice_is_run_once():
 
 def test_without_peers_there_are_ours_and_the_limit():
     assert [each.name for each in arguments.parse(["W1", "--peers", "none"]).contenders] == ["django-dhara", "bare"]
+
+
+@pytest.mark.parametrize(
+    ("words", "is_kept"),
+    [("", True), ("--no-keep", False), ("--only 1", False), ("--only 1 --keep", True), ("--quick --keep", False)],
+)
+def test_a_partial_run_is_kept_only_on_request(words, is_kept):
+    assert arguments.parse(["W1", *words.split()]).keep is is_kept
 
 
 def test_quick_is_one_round():
@@ -91,6 +106,33 @@ def test_a_rate_is_taken_between_two_samples():
 def test_a_rate_needs_the_end():
     with pytest.raises(ValueError, match="as few as 0"):
         rate([(0.0, 10.0), (1.0, 1.0)], 0.05, 1.0)
+
+
+def test_an_exact_rate_leaves_out_the_start_and_what_came_later(db):
+    for seconds in (0, *range(100, 138, 2), 500):
+        a_task("COMPLETED", finished_at=datetime(2026, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds))
+    assert exact_rate(lambda statement: sql.on("default")(statement, {}), 20) == 0.5
+
+
+@pytest.mark.parametrize(
+    ("name", "figures", "held"),
+    [
+        ("rate", [99, 99.2, 99.1], True),
+        ("rate", [97, 97.2, 97.1], False),
+        ("p50", [97, 97.2, 97.1], True),
+        ("p50", [103, 103.2, 103.1], False),
+        ("rate", [95, 100, 105], None),
+        ("rate", [100], None),
+    ],
+)
+def test_a_pair_has_a_verdict_only_if_its_rounds_agree(name, figures, held):
+    # The machine changes from round to round, for both alike.
+    rounds = {
+        "ours": [{name: figure * speed} for speed, figure in enumerate(figures, 1)],
+        "ours at abc": [{name: 100 * speed} for speed in (1, 2, 3)],
+    }
+    [pair] = pairs.compare(rounds, "abc", [name])
+    assert pair["must_held"] is held
 
 
 def test_medians_are_of_the_rounds_that_have_the_figure():
@@ -168,6 +210,14 @@ def test_contenders_take_turns():
     assert count_steps([WORKLOADS["W1"]], given.contenders, 3, Scale()) == 12
 
 
+def test_a_pair_changes_places_each_round(monkeypatch):
+    monkeypatch.setattr(arguments, "commit_of", str)
+    given = arguments.parse(["all", "--against", "abc", "--only", "empty, fresh"])
+    [workload] = given.workloads
+    order = [each.commit for n in range(2) for _, each in steps(workload, given.contenders, given.scale, n)]
+    assert order == ["", "abc", "abc", ""]
+
+
 def test_what_takes_long_is_measured_once():
     given = arguments.parse(["W8", "--peers", "none"])
     assert [len(list(steps(WORKLOADS["W8"], given.contenders, Scale(long=True), n))) for n in range(2)] == [4, 2]
@@ -216,6 +266,15 @@ def test_the_page_keeps_the_sections_of_other_workloads(section, tmp_path):
     assert "![w2.svg](plots/w2.svg)" in page
 
 
+def test_a_pair_is_kept_beside_the_comparison_with_the_peers(section, tmp_path):
+    pair = {"row": "ours", "metric": "rate", **pairs.judge([0.99, 1.0, 1.01], at_most=False)}
+    results.keep({**section, "workload": "W2 against abc", "pairs": [pair]}, [], tmp_path)
+    results.keep(section, [], tmp_path)
+    assert list(results.load(tmp_path)) == ["W2", "W2 against abc"]
+    page = (tmp_path / "RESULTS.md").read_text(encoding="utf-8")
+    assert "| ours: tasks/s | 1.000 | 0.975 to 1.025 | 0.990 to 1.010 | ≥ 0.98 | ? |" in page
+
+
 def test_the_kept_page_is_made_from_the_kept_results():
     assert (results.FOLDER / "RESULTS.md").read_text(encoding="utf-8") == results.render(results.load())
 
@@ -261,6 +320,19 @@ def test_progress_elsewhere_than_on_a_terminal_is_a_line_now_and_then():
 
 
 # --------------------------------------------------------------------------------------------------------- drivers
+
+
+def test_our_drivers_can_be_imported_and_know_no_limit_unless_the_workload_has_one():
+    code = """
+from benchmarks.ours import bare, driver, flows, importing, posts
+from django_dhara import registry
+registry.discover()
+assert not registry.limited
+from benchmarks.ours import limited
+assert registry.limited
+"""
+    given = {"DJANGO_SETTINGS_MODULE": "benchmarks.ours.settings", "BENCH_DSN": "dbname=unused", "BENCH_WORKLOAD": "W1"}
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=os.environ | given, check=True)
 
 
 def test_a_driver_that_fails_says_its_last_words():

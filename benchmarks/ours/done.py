@@ -9,7 +9,8 @@ from typing import Any
 _OVERLAP = "interval '2 s'"
 _RATE = """
     WITH done AS (SELECT finished_at AS at FROM dhara_task WHERE state = 'COMPLETED' AND {where}),
-    span AS (SELECT min(at), max(at) FROM (SELECT at FROM done ORDER BY at OFFSET {start} LIMIT {rest}) AS counted)
+    span AS MATERIALIZED (
+        SELECT min(at), max(at) FROM (SELECT at FROM done ORDER BY at OFFSET {start} LIMIT {rest}) AS counted)
     SELECT count(*) / extract(epoch FROM max - min)::float8 FROM done, span WHERE at > min AND at <= max
     GROUP BY min, max
 """

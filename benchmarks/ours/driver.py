@@ -5,6 +5,10 @@ feed COUNT BACKLOG      enqueue COUNT calls of noop in bulk, never more than BAC
 serve PORT              the site with the HTTP API, under gunicorn (W9)
 post COUNT RATE PORT    post COUNT calls of sleep to that site, RATE each second (W9)
 pace SECONDS RATE       enqueue RATE calls of noop each second, one by one, for SECONDS seconds (W8)
+spread COUNT KEYS       enqueue COUNT calls over so many keys with limit 1 (W13, W14)
+probe COUNT             enqueue COUNT such calls with new keys, as `trickle` does (W14)
+members COUNT           enqueue a set of COUNT calls of noop, and its closing task (W15)
+graphs COUNT            enqueue COUNT graphs of five calls of noop (W15)
 """
 
 from __future__ import annotations
@@ -38,7 +42,21 @@ _CLAIM = 100
 #: Claims before those that count: a worker's statements are prepared once for its life.
 _UNMEASURED = 10
 #: Commands by their modules. These are imported when needed, since `--against` runs this file on earlier commits.
-_ELSEWHERE = {"serve": "posts", "post": "posts"}
+_ELSEWHERE = {
+    "serve": "posts",
+    "post": "posts",
+    "spread": "limited",
+    "probe": "limited",
+    "members": "flows",
+    "graphs": "flows",
+}
+
+if harness.WORKLOAD in {"W13", "W14"}:
+    from benchmarks.ours import limited
+elif harness.WORKLOAD == "W15":
+    from benchmarks.ours import flows
+
+    flows.time_statements()
 
 
 class Producer:
@@ -62,6 +80,8 @@ class Producer:
 
 
 def _function(name: str) -> Any:
+    if name in {"serial", "watched"}:
+        return getattr(limited, name)
     return tasks.asleep if name == "sleep" and os.environ.get("BENCH_WORKLOAD") == "W5 async" else getattr(tasks, name)
 
 
@@ -119,4 +139,4 @@ if __name__ == "__main__":
     elif sys.argv[1] in _ELSEWHERE:
         resolve_name(f"benchmarks.ours.{_ELSEWHERE[sys.argv[1]]}:{sys.argv[1]}")(*sys.argv[2:])
     else:
-        harness.main(setup, Producer, worker)
+        harness.main(setup, Producer, worker, importing="benchmarks.ours.importing")

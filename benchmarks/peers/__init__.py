@@ -37,7 +37,8 @@ PEERS: tuple[Contender, ...] = (
         ecosystem="python",
         remaining="SELECT count(*) FROM pgqueuer",
         settings="asyncpg, uvloop, all tables logged, batch size 100; W5: batch size 1, max_concurrent_tasks = slots "
-        "(a larger batch leaves slots idle until it is full); finished jobs move to a log table",
+        "(a larger batch leaves slots idle until it is full); under a limit: batch size 1; "
+        "finished jobs move to a log table",
         done="SELECT count(*) FROM pgqueuer_log WHERE status = 'successful'",
     ),
     Contender(
@@ -47,7 +48,8 @@ PEERS: tuple[Contender, ...] = (
         ecosystem="python",
         remaining=_unacknowledged,
         settings="Redis, append-only file flushed every second; late acknowledgement, results ignored, no gossip, "
-        "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1",
+        "mingle or heartbeat; 20 threads, prefetch 128 each; W3: kombu's batch(); W5: threads = slots, prefetch 1; "
+        "W16: results in Redis",
         needs_redis=True,
         slow=0.2,
     ),
@@ -88,7 +90,7 @@ PEERS: tuple[Contender, ...] = (
         requirements=("django-ox==1.9.1", _DJANGO, _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM django_ox_oxtask WHERE status IN ('READY', 'WAITING', 'RUNNING')",
-        settings="CONN_MAX_AGE=None, 20 threads; W5: threads = slots; --interval 1 s, in W4 0.1 s",
+        settings="CONN_MAX_AGE=None, 20 threads; W5: threads = slots; --interval 1 s, in W4 and W16 0.1 s",
         slow=0.1,
         done="SELECT count(*) FROM django_ox_oxtask WHERE status = 'SUCCESSFUL'",
     ),

@@ -39,11 +39,11 @@ class W4(Workload):
             trial.run("trickle", count, self._PER_SECOND)
             trial.drain(workers, no_progress)
             told(1.0)
-            latencies = _latencies(trial, count)
+            latencies = latencies_of(trial, count)
         return Outcome(percentiles(latencies), {"latencies": sorted(latencies)})
 
 
-def _latencies(trial: Trial, count: int) -> list[float]:
+def latencies_of(trial: Trial, count: int) -> list[float]:
     rows = trial.query("SELECT (s.at - sent.at) * 1000 FROM bench_sent AS sent JOIN bench_started AS s USING (i)")
     if len(rows) != count:
         raise DriverFailed(f"{len(rows)} of {count} calls wrote down when they started")

@@ -21,6 +21,9 @@ app.conf.update(
     worker_prefetch_multiplier=128 if harness.SHORT else 1,
     worker_hijack_root_logger=False,
 )
+if harness.WORKLOAD == "W16":  # a chord needs the results
+    app.conf.update(result_backend=os.environ["BENCH_REDIS"], task_ignore_result=False)
+    app.set_default()
 
 
 @app.task(name="noop")

@@ -61,12 +61,16 @@ def worker(slots):
 async def _work(slots):
     queue = PgQueuer.from_asyncpg_connection(await asyncpg.connect(harness.DSN))
     _register(queue)
+    if harness.LIMIT:
+        _register_limited(queue)
     for sign in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(sign, queue.shutdown.set)
     await queue.run(**_settings(slots))
 
 
 def _settings(slots):
+    if harness.LIMIT:  # a slot is free when the end of its job is written, which waits for a full batch
+        return {"batch_size": 1}
     if harness.SHORT:
         return {"batch_size": 100}
     # A limit has to be twice the batch at least. Jobs count until their log entries are written, a batch at a time, so
@@ -90,6 +94,16 @@ def _register(queue):
     @queue.entrypoint("stamp")
     async def stamp(job):
         await harness.astamp(int(job.payload))
+
+
+def _register_limited(queue):
+    @queue.entrypoint("serial", concurrency_limit=1)
+    async def serial(job):
+        pass
+
+    @queue.entrypoint("watched", concurrency_limit=harness.LIMIT)
+    async def watched(job):
+        await harness.awatch()
 
 
 if __name__ == "__main__":

@@ -8,15 +8,15 @@ from django.conf import settings
 from psycopg.conninfo import conninfo_to_dict
 
 
-def configure(app, backend, **options):
-    """Set Django up with one app and the backend of its tasks, whose OPTIONS are `options`."""
+def configure(app, backend, *other_apps, **options):
+    """Set Django up with an app and the backend of its tasks, whose OPTIONS are `options`."""
     given = conninfo_to_dict(harness.DSN)
     database = {"NAME": given["dbname"], "HOST": given.get("host", ""), "PORT": given.get("port", "")}
     database |= {"USER": given.get("user", ""), "PASSWORD": given.get("password", "")}
     settings.configure(
         SECRET_KEY="benchmark",
         USE_TZ=True,
-        INSTALLED_APPS=[app],
+        INSTALLED_APPS=[app, *other_apps],
         DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": None, **database}},
         TASKS={"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}},
         LOGGING_CONFIG=None,

@@ -10,13 +10,18 @@ import logging
 import os
 import threading
 import time
+from importlib import import_module
 
 import psycopg
 
 DSN = os.environ["BENCH_DSN"]
 WORKLOAD = os.environ.get("BENCH_WORKLOAD", "")
 #: Whether this workload's functions take next to no time, so that a worker may run as many at once as suits it.
-SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10"}
+SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16"}
+#: The limit of `watched`; 0: it has none.
+LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
+_WATCHED_SECONDS = 0.02
+_STARTED, _RAN = "INSERT INTO bench_started (i, at) VALUES (%s, %s)", "INSERT INTO bench_run VALUES (%s, %s)"
 _UNMEASURED = 50
 
 _own = threading.local()
@@ -35,23 +40,45 @@ def hold(i):
 
 
 def stamp(i):
-    """Write down when stamp(i) started, over a connection of this thread."""
-    at = time.time()
-    if not hasattr(_own, "connection"):
-        _own.connection = psycopg.connect(DSN, autocommit=True)
-    _own.connection.execute("INSERT INTO bench_started (i, at) VALUES (%s, %s)", (i, at))
+    """Write down when stamp(i) started."""
+    _write(_STARTED, i, time.time())
 
 
 async def astamp(i):
-    """Write down when stamp(i) started, over one of as many connections as a worker with threads would have."""
-    at = time.time()
+    """See `stamp`."""
+    await _awrite(_STARTED, i, time.time())
+
+
+def watch():
+    """Take a moment, and write down from when to when."""
+    began = time.time()
+    time.sleep(_WATCHED_SECONDS)
+    _write(_RAN, began, time.time())
+
+
+async def awatch():
+    """See `watch`."""
+    began = time.time()
+    await asyncio.sleep(_WATCHED_SECONDS)
+    await _awrite(_RAN, began, time.time())
+
+
+def _write(statement, *values):
+    """Over a connection of this thread."""
+    if not hasattr(_own, "connection"):
+        _own.connection = psycopg.connect(DSN, autocommit=True)
+    _own.connection.execute(statement, values)
+
+
+async def _awrite(statement, *values):
+    """Over one of as many connections as a worker with threads would have."""
     async with _places:
         connection = _idle.pop() if _idle else await psycopg.AsyncConnection.connect(DSN, autocommit=True)
-        await connection.execute("INSERT INTO bench_started (i, at) VALUES (%s, %s)", (i, at))
+        await connection.execute(statement, values)
         _idle.append(connection)
 
 
-def main(setup, producer, worker, run=asyncio.run):
+def main(setup, producer, worker, run=asyncio.run, importing="importing"):
     """Do what the command line says.
 
     Args:
@@ -59,16 +86,27 @@ def main(setup, producer, worker, run=asyncio.run):
         producer: Called without arguments, returns the context manager.
         worker: Called with the number of slots; runs until SIGTERM.
         run: What runs the coroutine of an async producer.
+        importing: The module with the tasks of W16 and their `start(rows)`.
     """
     logging.basicConfig(level=logging.WARNING)
     choice = _parser().parse_args()
+    start = import_module(importing).start if WORKLOAD == "W16" else None
     if choice.command == "setup":
         setup()
+    elif choice.command == "import":
+        _import(start, choice.count)
     elif choice.command == "worker":
         worker(choice.slots)
     else:
         opening = producer()
         run(_produce_async(opening, choice)) if hasattr(opening, "__aenter__") else _produce(opening, choice)
+
+
+def _import(start, count):
+    began = time.time()
+    start(range(count))
+    save("bench_call (seconds)", [(time.time() - began,)])
+    save("bench_sent (i, at)", [(0, began)])
 
 
 def _produce(opening, choice):
@@ -156,10 +194,11 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    fill.add_argument("function", choices=["noop", "sleep", "stamp", "hold"])
+    fill.add_argument("function", choices=["noop", "sleep", "stamp", "hold", "serial", "watched"])
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)
+    commands.add_parser("import").add_argument("count", type=int)
     trickle = commands.add_parser("trickle")
     trickle.add_argument("count", type=int)
     trickle.add_argument("rate", type=float)

@@ -1,0 +1,43 @@
+"""The functions with limits. Only W13 and W14 import them: a worker that knows a limit looks for held tasks."""
+
+import time
+
+from benchmarks.peers.shared import harness
+from django_dhara import Limit, enqueue_many, task
+
+#: Not a multiple of a worker's poll, so that the calls meet all its phases.
+_PROBE_SECONDS = 0.37
+
+
+@task(limits=[Limit(1, per="key")])
+def keyed(i, key):
+    """Return at once. A probe first writes down when it started."""
+    if key.startswith("probe"):
+        harness.stamp(i)
+
+
+@task(limits=[Limit(1)])
+def serial(i):
+    """Return at once."""
+
+
+@task(limits=[Limit(harness.LIMIT)] if harness.LIMIT else [])
+def watched(i):
+    """Take a moment, and write down from when to when."""
+    harness.watch()
+
+
+def spread(count: str, keys: str) -> None:
+    """Enqueue calls of `keyed`, for each key in turn."""
+    enqueue_many(keyed.bind(i, str(i % int(keys))) for i in range(int(count)))
+
+
+def probe(count: str) -> None:
+    """Enqueue calls of `keyed` with new keys, which sort after all others."""
+    keyed.enqueue(-1, "0")  # connects
+    sent = []
+    for i in range(int(count)):
+        time.sleep(_PROBE_SECONDS)
+        sent.append((i, time.time()))
+        keyed.enqueue(i, f"probe {i}")
+    harness.save("bench_sent (i, at)", sent)

@@ -1,0 +1,187 @@
+"""W13, W14: what limits cost, whether they hold, and whom full keys hold up."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from benchmarks.contender import Contender
+from benchmarks.measure import percentile, rate
+from benchmarks.ours.done import Done, exact_rate
+from benchmarks.process import DriverFailed
+from benchmarks.targets import Target
+from benchmarks.trial import Lane, Told, Trial
+from benchmarks.workloads.quiet import latencies_of
+from benchmarks.workloads.workload import PGQUEUER, US, Metric, Outcome, Scale, Workload
+
+_SLOTS, _TASKS, _KEYS, _BACKLOG = 20, 60_000, 10_000, 100_000
+_PENDING = "SELECT count(*) FROM dhara_task WHERE backend = 'default' AND state = 'PENDING' AND lost = 0"
+_MOST_AT_ONCE = """
+    SELECT max(running) FROM (
+        SELECT sum(step) OVER (ORDER BY at, step) AS running
+        FROM bench_run, LATERAL (VALUES (began, 1), (ended, -1)) AS event(at, step)) AS moments
+"""
+
+_FREE, _MANY, _ONE = "no limit", "10,000 keys", "one key"
+_EXACT, _LOWERED, _ADDED = "limit 5", "lowered from 10 to 5", "5 added to a backlog"
+
+
+class W13(Workload):
+    name = "W13"
+    title = "Limits"
+    measures = (
+        "No-op tasks a second with one worker process and with two: 60,000 without a limit, 60,000 over 10,000 keys "
+        "with limit 1 each, and 500 under one limit of 1. Then the most functions of 20 ms that run at once in two "
+        "processes, by their own records: under a limit of 5; while the older process still has 10 in its code; and "
+        "when the limit meets 100,000 PENDING tasks, with the seconds from the first claim until all of them are held. "
+        "pgqueuer has no keys. [LIMITS.md](LIMITS.md) compares the designs, also with Solid Queue's."
+    )
+    prediction = (
+        "10,000 keys reach 0.4 of the unlimited rate: a task also reads and writes the row of its key. One key makes "
+        "300/s: a read, a take and a settle for each task. Never more than 5 run at once, but 10 with pgqueuer while a "
+        "process has that number. The backlog is held after 8 s, at a claim and an update for each task."
+    )
+    predicted: ClassVar[dict[str, float]] = {}
+    metrics = (
+        Metric("rate", "tasks/s, 1 process"),
+        Metric("rate_2", "2 processes"),
+        Metric("most", "most at once", worst=True),
+        Metric("seconds", "s until held", 1),
+    )
+    primary = "rate"
+    targets = (
+        Target(_MANY, "rate", 0.4, of=(_FREE,), says="10,000 keys, 1 process"),
+        Target(_MANY, "rate_2", 0.4, of=(_FREE,), says="10,000 keys, 2 processes"),
+        Target(_ONE, "rate", 200, 300, says="one key, 1 process: tasks/s"),
+        Target(_ONE, "rate_2", 200, 300, says="one key, 2 processes: tasks/s"),
+        *(Target(row, "most", 5, at_most=True, says=f"{row}: most at once") for row in (_EXACT, _LOWERED, _ADDED)),
+    )
+    _RUNS = 500
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        drains = [f"{row}; {processes}" for processes in ("1 process", "2 processes") for row in (_FREE, _MANY, _ONE)]
+        return (*drains, _EXACT, _LOWERED, _ADDED)
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == US or (contender.name == PGQUEUER and not part.startswith((_MANY, _ADDED)))
+
+    def is_once(self, part: str) -> bool:
+        return part in (_EXACT, _LOWERED, _ADDED)
+
+    def row(self, contender: Contender, part: str) -> str:
+        row = part.partition("; ")[0]
+        return row if contender.name == US else f"{contender.name}: {row}"
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        row, _, processes = part.partition("; ")
+        if processes:
+            speed = self._drain(lane, row, int(processes[0]), scale, told)
+            return Outcome({"rate" if processes == "1 process" else "rate_2": speed})
+        with lane.trial(self.name) as trial:
+            if part == _ADDED:
+                figures = self._add(trial, scale, told)
+            else:
+                figures = self._watch(trial, 10 if part == _LOWERED else 5, scale.count(self._RUNS), told)
+            return Outcome(figures | {"most": trial.number(_MOST_AT_ONCE)})
+
+    def _drain(self, lane: Lane, row: str, processes: int, scale: Scale, told: Told) -> float:
+        count = scale.count(self._RUNS if row == _ONE else _TASKS)
+        function = "serial" if row == _ONE else "noop"
+        fill = ("spread", count, scale.count(_KEYS)) if row == _MANY else ("fill", function, count)
+        with lane.trial(self.name, lane.further_template(row, [fill, "ANALYZE"], self.name)) as trial:
+            trial.variables["BENCH_LIMIT"] = "0" if row == _FREE else "1"
+            with trial.workers(processes, _SLOTS) as workers:
+                if lane.contender.name != US:
+                    return rate(trial.drain(workers, told), 0.05, 1.0)
+                done = Done(trial.query)
+                trial.drain(workers, told, lambda: count - done.count())
+            return exact_rate(trial.query, count)
+
+    def _watch(self, trial: Trial, older_limit: int, count: int, told: Told) -> dict[str, float]:
+        trial.variables["BENCH_LIMIT"] = str(older_limit)
+        with trial.workers(1, _SLOTS) as [older]:
+            trial.await_ready([older], told)
+            trial.variables["BENCH_LIMIT"] = "5"
+            with trial.workers(1, _SLOTS) as [newer]:
+                with older.frozen():
+                    trial.await_ready([newer], told)
+                trial.run("fill", "watched", count)
+                samples = trial.drain([older, newer], told, lambda: count - _runs(trial))
+        return {"rate_2": rate(samples, 0.05, 1.0)}
+
+    def _add(self, trial: Trial, scale: Scale, told: Told) -> dict[str, float]:
+        trial.run("fill", "watched", scale.count(_BACKLOG))
+        trial.variables["BENCH_LIMIT"] = "5"
+        with trial.workers(2, _SLOTS) as workers:
+            samples = trial.drain(workers, told, lambda: trial.number(_PENDING))
+            trial.drain(workers, told, lambda: scale.count(self._RUNS) - _runs(trial))
+        untouched = max(at for at, left in samples if left == samples[0][1])
+        return {"seconds": samples[-1][0] - untouched}
+
+
+def _runs(trial: Trial) -> float:
+    return trial.number("SELECT count(*) FROM bench_run")
+
+
+#: A worker elsewhere runs the first task of each key, and goes on with it.
+_OCCUPY = """
+    UPDATE dhara_task SET state = 'RUNNING', lease = 1, lease_until = now() + interval '1 day', started_at = now(),
+                          attempted_at = now(), worker_id = '00000000-0000-4000-8000-000000000001'
+    WHERE id IN (SELECT DISTINCT ON (line) id FROM dhara_task ORDER BY line, id)
+"""
+_NONE_FULL, _ONE_FULL, _MANY_FULL = "nothing held", "one full key", "10,000 full keys"
+
+
+class W14(Workload):
+    name = "W14"
+    title = "Behind full keys"
+    measures = (
+        "100,000 tasks wait for keys whose only slot is taken. One worker process drains 60,000 unlimited no-op tasks "
+        "beside them. Then it gets 12 tasks of the limited function with free keys: from just before the enqueue call "
+        "to the function's first line."
+    )
+    prediction = (
+        "A free key starts after 10 ms behind one full key, since the walk jumps over its tasks, and after 300 ms "
+        "behind 10,000, each of which is looked at. Unlimited tasks lose nothing beside one key, and a tenth beside "
+        "10,000: a worker spends that share of its time on looking."
+    )
+    predicted: ClassVar[dict[str, float]] = {}
+    metrics = (
+        Metric("rate", "unlimited tasks/s"),
+        Metric("p50", "free key p50 ms", 1),
+        Metric("longest", "longest ms", 1, worst=True),
+    )
+    primary = "rate"
+    targets = (
+        Target(_ONE_FULL, "longest", 100, at_most=True, says="a free key behind one full key: ms"),
+        Target(_MANY_FULL, "longest", 500, at_most=True, says="a free key behind 10,000 full keys: ms"),
+        *(
+            Target(row, "rate", 0.9, 0.97, of=(_NONE_FULL,), says=f"unlimited tasks/s beside {row}")
+            for row in (_ONE_FULL, _MANY_FULL)
+        ),
+    )
+    _PROBES = 12
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return (_NONE_FULL, _ONE_FULL, _MANY_FULL)
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == US
+
+    def row(self, contender: Contender, part: str) -> str:
+        return part
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        count, backlog = scale.count(_TASKS), scale.count(_BACKLOG)
+        keys = {_NONE_FULL: 0, _ONE_FULL: 1, _MANY_FULL: scale.count(_KEYS)}[part]
+        held = [("spread", backlog + keys, keys), _OCCUPY] if keys else []
+        template = lane.further_template(part, [*held, ("fill", "noop", count), "VACUUM ANALYZE"], self.name)
+        with lane.trial(self.name, template) as trial:
+            done = Done(trial.query)
+            with trial.workers(1, _SLOTS) as workers:
+                trial.drain(workers, told, lambda: count - done.count())
+                trial.run("probe", self._PROBES)
+                trial.drain(workers, told, lambda: self._PROBES - trial.number("SELECT count(*) FROM bench_started"))
+            if keys and done.count() > count + self._PROBES:
+                raise DriverFailed("tasks of full keys have run")
+            waits, speed = latencies_of(trial, self._PROBES), exact_rate(trial.query, count)
+        return Outcome({"rate": speed, "p50": percentile(waits, 50), "longest": max(waits)})
