@@ -13,6 +13,7 @@ import urllib.request
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import quote, urlencode
 
 import pytest
@@ -21,9 +22,9 @@ from django.db import connection
 from django.test import override_settings
 from django.utils import timezone
 
-from django_dhara import Snooze, revive
+from django_dhara import Discard, Snooze, revive
 from django_dhara.errors import TaskCanceled
-from django_dhara.models import Task, Worker
+from django_dhara.models import Link, Task, Worker
 from django_dhara.testing import assert_not_published, assert_published, enqueued, fire, fire_all, run_all
 from example_project.shop import orders, tasks
 from example_project.shop.demo import open_shop, report, stage
@@ -64,6 +65,27 @@ def test_only_a_large_order_is_reordered(tea):
         "1 x Tea, for a@example.com",
         "3 x Tea, for a@example.com",
     }
+
+
+def test_a_large_order_is_shipped_with_its_label(tea):
+    _, large = [orders.place(tea, quantity, "a@example.com").pk for quantity in (1, orders.LARGE)]
+    run_all(queues=[tasks.QUEUE])
+    assert shipping() == ["COMPLETED", "COMPLETED", "CANCELED"]
+    assert enqueued(tasks.ship)[0].return_value == f"order {large} is on its way as PARCEL-{large}"
+    assert report.read(rolled_back=0, killed=None).shipped == 1
+    stage._clear()
+    assert not Link.objects.exists()
+
+
+def test_support_hears_of_an_order_without_a_label(tea, monkeypatch):
+    monkeypatch.setattr(tasks.CARRIER, "take", Mock(side_effect=Discard("unknown address")))
+    orders.place(tea, orders.LARGE, "a@example.com")
+    run_all(queues=[tasks.QUEUE])
+    assert shipping() == ["DEAD", "HELD", "COMPLETED"]
+
+
+def shipping():
+    return [Task.objects.get(function=function).state for function in stage.SHIPPING]
 
 
 def test_each_order_is_in_one_nightly_report(tea):
@@ -138,6 +160,7 @@ FINE = report.Report(
     orders=2,
     rolled_back=1,
     events=2,
+    shipped=1,
     sales={"orders": 2, "total": 1234.5},
     tasks={"COMPLETED": 2},
     failed_runs=0,

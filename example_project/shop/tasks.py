@@ -6,13 +6,15 @@ import time
 from django.db import transaction
 from django.db.models import F, Sum
 
-from django_dhara import Snooze, cron, on, task
+from django_dhara import Rate, Snooze, cron, on, task
 from django_dhara.errors import TaskCanceled
 from django_dhara.retry import constant, exponential
 from example_project.shop.models import Order, Product, Receipt
 from example_project.shop.orders import LARGE
 
 QUEUE = "shop"
+#: What the carrier's API allows us, from all workers together.
+CARRIER = Rate(100, seconds=1, burst=20, name="carrier")
 
 
 #: So many times the supplier does not answer.
@@ -61,11 +63,37 @@ def restock(order_id):
 
 
 @on("order.placed")
-@task(queue_name=QUEUE)
+@task(queue_name=QUEUE, atomic=True)
 def pack(order_id):
-    """Tell the warehouse what to pack. The admin shows it as the task's result."""
+    """Tell the warehouse what to pack. The admin shows it as the task's result.
+
+    A large order goes by carrier, which is a flow: a result as an argument makes `ship` wait for that task.
+    """
     order = Order.objects.select_related("product").get(pk=order_id)
+    if order.quantity >= LARGE:
+        label = print_label.enqueue(order_id)
+        ship.enqueue(order_id, label)
+        tell_support.using(after=label, when="dead").enqueue(order_id)
     return f"{order.quantity} x {order.product}, for {order.customer}"
+
+
+@task(queue_name=QUEUE)
+def print_label(order_id):
+    """Ask the carrier for a label, and return its tracking number."""
+    CARRIER.take()
+    return f"PARCEL-{order_id}"
+
+
+@task(queue_name=QUEUE)
+def ship(order_id, tracking_number):
+    """Hand the parcel to the carrier."""
+    return f"order {order_id} is on its way as {tracking_number}"
+
+
+@task(queue_name=QUEUE)
+def tell_support(order_id):
+    """Report a label that has failed for good. If the label is printed, this task is canceled."""
+    return f"order {order_id} has no label"
 
 
 @task(queue_name=QUEUE, takes_context=True, schedule=cron("0 2 * * *"))

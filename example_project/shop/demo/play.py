@@ -16,7 +16,7 @@ from example_project.shop.demo import report
 from example_project.shop.demo.crew import Crew
 from example_project.shop.demo.report import Killed
 from example_project.shop.demo.screen import Screen
-from example_project.shop.demo.stage import FUNCTIONS, NAME, REPORT
+from example_project.shop.demo.stage import FUNCTIONS, NAME, REPORT, SHIPPING
 from example_project.shop.models import Product
 
 WORKERS = tuple(f"{NAME}{number}" for number in (1, 2, 3))
@@ -150,9 +150,8 @@ class Play:
         return sum(count for state, count in self._states.items() if state not in FINAL)
 
     def _look(self) -> None:
-        counted = (
-            Task.objects.filter(function__in=FUNCTIONS).values_list("state").annotate(count=Count("id")).order_by()
-        )
+        mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING])
+        counted = mine.values_list("state").annotate(count=Count("id")).order_by()
         states = Counter(dict(counted))
         if states != self._states:
             self._states, self._changed_at = states, time.monotonic()
@@ -175,7 +174,7 @@ class Play:
         known = sum(states.values())
         # A rolled back order is done with; the tasks of the others stand for them.
         share = self.rolled_back + (placed * done / known if known else 0)
-        waiting, running = states[State.PENDING], states[State.RUNNING]
+        waiting, running = states[State.PENDING] + states[State.HELD], states[State.RUNNING]
         self._screen.draw(
             int(share),
             self._placed,

@@ -9,8 +9,9 @@ from uuid import UUID
 from django.db import connection
 
 from django_dhara.models import Task
-from example_project.shop.demo.stage import FUNCTIONS, REPORT
+from example_project.shop.demo.stage import FUNCTIONS, REPORT, SHIPPING
 from example_project.shop.orders import LARGE
+from example_project.shop.tasks import ship
 
 
 class Comeback(NamedTuple):
@@ -39,6 +40,7 @@ class Report:
     rolled_back: int
     #: Events that have a task for each subscriber.
     events: int
+    shipped: int
     #: What the nightly report has returned.
     sales: dict[str, Any] | None
     tasks: dict[str, int]
@@ -73,6 +75,7 @@ def read(rolled_back: int, killed: "Killed | None") -> Report:
     counts = dict(zip(_COUNTED, _row(_COUNTS, {"functions": FUNCTIONS, "large": LARGE}), strict=True))
     return Report(
         rolled_back=rolled_back,
+        shipped=Task.objects.filter(function=ship.module_path, state="COMPLETED").count(),
         sales=Task.objects.filter(function=REPORT).order_by("enqueued_at").values_list("result", flat=True).last(),
         tasks=dict(
             _rows("SELECT state, count(*) FROM dhara_task WHERE function = ANY(%(f)s) GROUP BY 1 ORDER BY 1", _F)
@@ -84,7 +87,7 @@ def read(rolled_back: int, killed: "Killed | None") -> Report:
     )
 
 
-_F = {"f": FUNCTIONS}
+_F = {"f": [*FUNCTIONS, *SHIPPING]}
 _COUNTED = ("orders", "events", "failed_runs", "lost_runs", "duplicates", "strangers", "unserved", "pieces_off")
 _COUNTS = """
 WITH attempt AS (SELECT ended FROM dhara_attempt WHERE task_id IN (
@@ -107,7 +110,7 @@ WHERE function = ANY(%(f)s) AND state = 'COMPLETED' GROUP BY 1 ORDER BY 1
 """
 
 
-#: None of the demo's tasks is scheduled for later: each is due when it is enqueued. `run_at` tells no more, since a
+#: No task of a subscriber is scheduled for later: each is due when it is enqueued. `run_at` tells no more, since a
 #: retry moves it.
 _LATENCY = """
 SELECT percentile_cont(ARRAY[0.5, 0.95, 0.99]) WITHIN GROUP (
@@ -117,7 +120,7 @@ FROM dhara_task WHERE function = ANY(%(f)s) AND started_at IS NOT NULL
 
 
 def _latency() -> tuple[float, float, float] | None:
-    (found,) = _row(_LATENCY, _F)
+    (found,) = _row(_LATENCY, {"f": FUNCTIONS})
     return found and tuple(found)
 
 
@@ -160,6 +163,7 @@ def told(report: Report) -> Iterator[tuple[str, str]]:
     """The report as lines: a name and what there is to say."""
     yield "orders", f"{report.orders} placed, {report.rolled_back} rolled back with their tasks"
     yield "events", f"{report.events} order.placed, each with {len(FUNCTIONS)} subscribers"
+    yield "large orders", f"{report.shipped} labeled and shipped, their alerts canceled"
     if report.sales:
         yield "nightly report, run now", "{orders} orders for {total:,.2f} since the last one".format(**report.sales)
     yield "tasks", ", ".join(f"{count} {state}" for state, count in report.tasks.items()) or "none"

@@ -1,8 +1,8 @@
 """Before the play: a database that answers, has all tables, and nothing of an earlier demo.
 
 `DATABASE_URL` may name a database that holds more than the demo. Taken away are the rows of the shop's own tables, the
-tasks of the shop's own functions with their attempts, events and schedule, and the rows of the demo's own stopped or
-dead workers.
+tasks of the shop's own functions with their attempts, links, events and schedule, and the rows of the demo's own
+stopped or dead workers.
 """
 
 import time
@@ -14,13 +14,14 @@ from django.db import OperationalError, connection
 from django.db.models.functions import Now
 
 from django_dhara import schedules
-from django_dhara.models import Attempt, Event, Task, Worker
+from django_dhara.models import Attempt, Event, Link, Task, Worker
 from example_project.shop import tasks
 from example_project.shop.demo.screen import first_line
 from example_project.shop.models import Order, Product, Receipt
 
 #: The functions of the play, whose tasks the report counts, and those that `--serve` adds to look at.
 FUNCTIONS = [tasks.send_receipt.module_path, tasks.restock.module_path, tasks.pack.module_path]
+SHIPPING = [tasks.print_label.module_path, tasks.ship.module_path, tasks.tell_support.module_path]
 REPORT = tasks.report_sales.module_path
 EXHIBITS = [tasks.call_supplier.module_path, tasks.send_newsletter.module_path]
 #: Worker names of the demo begin with it.
@@ -79,8 +80,9 @@ def _last_words() -> dict[int, datetime]:
 
 
 def _clear() -> None:
-    mine = Task.objects.filter(function__in=[*FUNCTIONS, *EXHIBITS, REPORT])
+    mine = Task.objects.filter(function__in=[*FUNCTIONS, *SHIPPING, *EXHIBITS, REPORT])
     Attempt.objects.filter(task_id__in=mine.values("id")).delete()
+    Link.objects.filter(owner_id__in=mine.values("id")).delete()
     mine.delete()
     Event.objects.filter(tasks__has_key=FUNCTIONS[0]).delete()
     schedules.remove(REPORT)
