@@ -30,7 +30,7 @@ class W13(Workload):
     title = "Limits"
     measures = (
         "No-op tasks a second with one worker process and with two: 60,000 without a limit, 60,000 over 10,000 keys "
-        "with limit 1 each, and 500 under one limit of 1. Then the most functions of 20 ms that run at once in two "
+        "with limit 1 each, and 500 under one limit of 1. Then the most functions of 100 ms that run at once in two "
         "processes, by their own records: under a limit of 5; while the older process still has 10 in its code; and "
         "when the limit meets 100,000 PENDING tasks, with the seconds from the first claim until all of them are held. "
         "pgqueuer has no keys. [LIMITS.md](LIMITS.md) compares the designs, also with Solid Queue's."
@@ -55,7 +55,7 @@ class W13(Workload):
         Target(_ONE, "rate_2", 200, 300, says="one key, 2 processes: tasks/s"),
         *(Target(row, "most", 5, at_most=True, says=f"{row}: most at once") for row in (_EXACT, _LOWERED, _ADDED)),
     )
-    _RUNS = 500
+    _SERIAL, _WATCHED = 500, 200
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         drains = [f"{row}; {processes}" for processes in ("1 process", "2 processes") for row in (_FREE, _MANY, _ONE)]
@@ -80,11 +80,11 @@ class W13(Workload):
             if part == _ADDED:
                 figures = self._add(trial, scale, told)
             else:
-                figures = self._watch(trial, 10 if part == _LOWERED else 5, scale.count(self._RUNS), told)
+                figures = self._watch(trial, 10 if part == _LOWERED else 5, self._WATCHED, told)
             return Outcome(figures | {"most": trial.number(_MOST_AT_ONCE)})
 
     def _drain(self, lane: Lane, row: str, processes: int, scale: Scale, told: Told) -> float:
-        count = scale.count(self._RUNS if row == _ONE else _TASKS)
+        count = scale.count(self._SERIAL if row == _ONE else _TASKS)
         function = "serial" if row == _ONE else "noop"
         fill = ("spread", count, scale.count(_KEYS)) if row == _MANY else ("fill", function, count)
         with lane.trial(self.name, lane.further_template(row, [fill, "ANALYZE"], self.name)) as trial:
@@ -113,7 +113,7 @@ class W13(Workload):
         trial.variables["BENCH_LIMIT"] = "5"
         with trial.workers(2, _SLOTS) as workers:
             samples = trial.drain(workers, told, lambda: trial.number(_PENDING))
-            trial.drain(workers, told, lambda: scale.count(self._RUNS) - _runs(trial))
+            trial.drain(workers, told, lambda: self._WATCHED - _runs(trial))
         untouched = max(at for at, left in samples if left == samples[0][1])
         return {"seconds": samples[-1][0] - untouched}
 

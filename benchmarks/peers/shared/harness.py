@@ -20,7 +20,7 @@ WORKLOAD = os.environ.get("BENCH_WORKLOAD", "")
 SHORT = WORKLOAD in {"W1", "W4", "W6", "W7", "W8", "W10", "W13", "W16"}
 #: The limit of `watched`; 0: it has none.
 LIMIT = int(os.environ.get("BENCH_LIMIT", "0"))
-_WATCHED_SECONDS = 0.02
+_WATCHED_SECONDS = 0.1
 _STARTED, _RAN = "INSERT INTO bench_started (i, at) VALUES (%s, %s)", "INSERT INTO bench_run VALUES (%s, %s)"
 _UNMEASURED = 50
 
