@@ -23,6 +23,7 @@ from django_dhara import pause
 from django_dhara.management.commands import dhara_worker
 from django_dhara.states import State
 from django_dhara.worker import Worker
+from tests.app.limited import API
 from tests.effort import some
 from tests.rows import a_task
 from tests.workers.conftest import crew, database  # noqa: F401
@@ -104,6 +105,8 @@ def is_djangos(action):
 
 def ways(words, action, places):
     label, needed = " ".join(words), [RIGHT.get(place.dest, "1") for place in places if place.required]
+    if label in ("dhara_pause", "dhara_resume") and action.dest not in ("queues", "function", "limit"):
+        needed = [f"--limit={API.name}"]
     marks = {
         "marks": [pytest.mark.slow] if words[0] == "dhara_migrate" else [pytest.mark.fast] * (label in SAMPLE),
     }

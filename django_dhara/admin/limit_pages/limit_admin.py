@@ -52,7 +52,8 @@ class LimitAdmin(ReadOnlyAdmin):
         js = (Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True))
 
     def get_urls(self) -> list[Any]:
-        of_limit, of_function = map(self.admin_site.admin_view, (self.change_limit_view, self.change_function_view))
+        of_limit = self.admin_site.admin_view(self.change_limit_view)
+        of_function = self.admin_site.admin_view(self.change_function_view)
         return [
             path("pause/", of_function, {"verb": "pause"}, "dhara_limit_pause_function"),
             path("resume/", of_function, {"verb": "resume"}, "dhara_limit_resume_function"),
