@@ -84,6 +84,7 @@ def test_a_task_says_why_it_waits_or_was_canceled_unless_that_is_redacted(client
     for words in ("1 of 1 slots of ledger for <b>acme taken", "Limit ledger <b>acme", "Expires in", "Snooze…"):
         assert words in page
     assert "Show flow" not in page
+    assert b"/limit/default_3Aledger/change/" in client.get(at(held)).content
     assert "no alert matches" in shown(client.get(at(ended)))
 
     settings.DHARA = REDACTED

@@ -337,7 +337,7 @@ def test_a_look_at_a_running_task_is_cheap(client):
     task = a_task(State.RUNNING, payload={"args": ["x" * 1000], "kwargs": {}})
     with queries() as made:
         client.get(address("live", task))
-    assert len([query for query in made if "dhara_" in query]) <= 3
+    assert len([query for query in made if "dhara_" in query]) <= 4
     assert not [query for query in made if '"payload"' in query]
 
 

@@ -38,7 +38,7 @@ REFRESH, SLOW_REFRESH = 5, 30
 
 _MEDIA = Media(
     css={"all": ("dhara/admin.css", "dhara/overview.css", "dhara/flow.css")},
-    js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),
+    js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),  # type: ignore[arg-type]
 )
 _TOO_LARGE = gettext_lazy(
     "This flow takes too long to read or to change here. Nothing was changed. Use Flow in a shell."

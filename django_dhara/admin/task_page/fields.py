@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
+from django.contrib.admin.utils import quote
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.access import waiting
 from django_dhara.admin import databases, links
+from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks, transitions
 from django_dhara.admin.task_page.task_data import ATTEMPTS, CHILDREN, SHOWN, TaskData
 from django_dhara.admin.text import (
@@ -126,8 +128,14 @@ def _facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
         if when:
             yield label, moment(when, now)
     for limit, key in waiting.keys(task):
-        yield _("Limit"), format_html("{} <code>{}</code>", name(limit), name(key)) if key else name(limit)
+        yield _("Limit"), _limit(scene, limit, key)
     yield from _rare_facts(scene)
+
+
+def _limit(scene: TaskData, limit: str, key: str) -> SafeString | str:
+    address = links.to(scene.site, "limit_change", quote(queue_data.key(scene.task.backend, limit)))
+    shown = links.linked(address, name(limit))
+    return format_html("{} <code>{}</code>", shown, name(key)) if key else shown
 
 
 def _rare_facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
