@@ -201,6 +201,13 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
     assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12
 
 
+def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch):
+    monkeypatch.setattr("django_dhara.limiting.taker.monotonic", iter([100.0, 160.0]).__next__)
+    taker = Taker(Wanted("default"), 1)
+    taker.look(here)
+    assert taker.look_at < 160
+
+
 def test_with_fifo_no_task_passes_an_older_one_of_its_key():
     book.enqueue("a", 0)
     first = book.enqueue("a", 1)

@@ -26,6 +26,8 @@ from django_dhara.models import IN_LINE
 MOST_TASKS = 250
 #: The least time from one look to the next, as a multiple of what it cost: for a wake-up, and for a poll.
 WOKEN_RATIO, POLL_RATIO = 2.0, 10.0
+#: A higher cost does not count: the worker may have been frozen meanwhile.
+MOST_COST_SECONDS = 0.4
 #: A search that finds nothing gives way to the worker's other duties after so many seconds.
 SEARCH_SECONDS = 0.02
 
@@ -77,8 +79,9 @@ class Taker:
 
     @property
     def look_at(self) -> float:
-        woken = max(self._wakes_at, self._looked_at + self._cost * WOKEN_RATIO)
-        return min(woken, self._looked_at + max(self._poll_seconds, self._cost * POLL_RATIO))
+        cost = min(self._cost, MOST_COST_SECONDS)
+        woken = max(self._wakes_at, self._looked_at + cost * WOKEN_RATIO)
+        return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
         """When there is a line to try, other than those of the functions `left_out`."""

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 #: The pause after a full scan, or after a claim that left functions out and found nothing, as a multiple of its
 #: duration.
 PAUSE_RATIO = 10.0
+#: A claim may also have taken long because the worker was frozen.
+LONGEST_PAUSE_SECONDS = 10.0
 
 
 class ClaimScope:
@@ -58,7 +60,7 @@ class ClaimScope:
         """Record what a claim for `demand` returned. `has_left_some`: it gave way to held tasks."""
         self._view = haul.view
         now = monotonic()
-        pause_ends = now + (now - self._claimed_at) * PAUSE_RATIO
+        pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, LONGEST_PAUSE_SECONDS)
         if self._was_full_scan:
             self.whole_at = pause_ends
         for kind in _kinds(haul.claims):
