@@ -33,10 +33,13 @@ class Done:
     def __init__(self, ask: Callable[[str], Sequence[tuple[Any, ...]]], since: str = "'-infinity'") -> None:
         self._ask = ask
         [(self._since,)] = ask(f"SELECT ({since}::timestamptz)::text")
-        self._settled = 0
+        self._beginning, self._settled = self._since, 0
 
     def count(self) -> int:
-        """The number as of now. Those of the last seconds are counted again: they commit in any order."""
+        """The number as of now. Those of the last seconds are counted again: they commit in any order.
+
+        If there are none of those, all are counted again the next time, in case a commit came later still.
+        """
         [(settled, all_, until)] = self._ask(
             f"SELECT count(*) FILTER (WHERE finished_at < now() - {_OVERLAP}), count(*), "
             f"greatest(now() - {_OVERLAP}, '{self._since}')::text "
@@ -44,4 +47,6 @@ class Done:
         )
         total = self._settled + int(all_)
         self._settled, self._since = self._settled + int(settled), until
+        if not all_:
+            self._settled, self._since = 0, self._beginning
         return total
