@@ -52,6 +52,7 @@ def test_a_new_worker_on_old_tables_keeps_limits_after_the_migration(
     until(lambda: database.states() == {"COMPLETED"})
     assert (database.history(older), database.value("SELECT count(*) FROM dhara_worker")) == ([], 1)
     assert worker.stop(30) == 0
+    assert "could not be stored" not in worker.log
     assert "ERROR" not in worker.log
 
 

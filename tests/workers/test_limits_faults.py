@@ -71,7 +71,12 @@ class Trial:
         self.workers = [self.start(place) for place in range(len(CODES))]
 
     def wait_for(self, statement, *values):
-        until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), PATIENCE)
+        try:
+            until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), PATIENCE)
+        except AssertionError as error:
+            left = self.crew.database.rows("SELECT to_json(task) FROM dhara_task AS task WHERE finished_at IS NULL")
+            error.add_note(f"{len(left)} tasks are left: {left[:5]}")
+            raise
 
     def start(self, place):
         worker = self.crew.start("--queues", f"default,own{place}", "--concurrency", "2", TEST_SLOTS=CODES[place])
