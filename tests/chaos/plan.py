@@ -35,4 +35,5 @@ class Plan:
             "CHAOS": json.dumps(asdict(self)),
             "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",
             "DHARA_LEASE_SECONDS": self.lease,
+            "DHARA_SCHEDULE": 0,  # the shop has a nightly task, which no enqueuer accounts for
         }

@@ -79,7 +79,8 @@ class Trial:
             raise
 
     def start(self, place):
-        worker = self.crew.start("--queues", f"default,own{place}", "--concurrency", "2", TEST_SLOTS=CODES[place])
+        flags = ("--queues", f"default,own{place}", "--concurrency", "2", "--no-schedule")
+        worker = self.crew.start(*flags, TEST_SLOTS=CODES[place])
         id_ = self.crew.id_of(worker)
         self.codes[id_] = CODES[place]
         load.using(queue_name=f"own{place}").enqueue()
