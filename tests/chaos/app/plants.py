@@ -26,7 +26,7 @@ FOUND_BY = {
     "any order": ("O", {"I12"}),
     "renewals from the pool": ("A", {"I8"}),
     "parts are not awaited": ("W", {"I21"}),
-    "no sweep": ("W", {"I22"}),
+    "deaths are not marked": ("W", {"I22"}),
     "release in any state": ("W", {"I23"}),
 }
 
@@ -182,10 +182,11 @@ def _parts_are_not_awaited():
     links._MARK = links._MARK.replace("AND NOT has_open THEN", "THEN")
 
 
-def _no_sweep():
-    from django_dhara.dependencies import sweep
+def _deaths_are_not_marked():
+    from django_dhara.dependencies import links
 
-    sweep.begin_turn = lambda execute, seconds: None
+    assert "WHEN state = 'DEAD' OR" in links._MARK
+    links._MARK = links._MARK.replace("WHEN state = 'DEAD' OR", "WHEN")
 
 
 def _release_in_any_state():
@@ -203,7 +204,7 @@ def _release_in_any_state():
 
 _PLANTS = {
     "parts are not awaited": _parts_are_not_awaited,
-    "no sweep": _no_sweep,
+    "deaths are not marked": _deaths_are_not_marked,
     "release in any state": _release_in_any_state,
     "settle by state": _settle_by_state,
     "attempt counted late": _attempt_counted_late,
