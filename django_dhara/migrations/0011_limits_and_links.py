@@ -133,6 +133,11 @@ class Migration(migrations.Migration):
             "ALTER TABLE dhara_link SET (autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000)",
             model_name='link',
         ),
+        # One large set can own nearly all links. The planner would expect that of any id, and read the table for each.
+        PostgresSQL(
+            "ALTER TABLE dhara_link ALTER owner_id SET (n_distinct = -1), ALTER upstream_id SET (n_distinct = -1)",
+            model_name='link',
+        ),
         RunDeferredSQL(),
         KeepHeldTasks(),
     ]
