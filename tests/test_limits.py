@@ -208,6 +208,16 @@ def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch)
     assert taker.look_at < 160
 
 
+def test_a_new_key_does_not_wait_for_an_expensive_look(monkeypatch):
+    monkeypatch.setattr("django_dhara.limiting.taker.WOKEN_RATIO", 1000)
+    enqueue_many([sync.bind("full")] * 2)
+    taker = Taker(Wanted("default"), 1000)
+    taken(taker=taker)
+    taker._cost = 1.0
+    sync.enqueue("new"), taker.wake()
+    assert (arguments(taken(taker=taker)), taker._cost >= 1) == ([["new"]], True)
+
+
 def test_with_fifo_no_task_passes_an_older_one_of_its_key():
     book.enqueue("a", 0)
     first = book.enqueue("a", 1)

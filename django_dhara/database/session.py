@@ -294,7 +294,7 @@ def _prepare(connection: _Connection) -> None:
     connection.execute(
         "SELECT set_config('statement_timeout', %s, false), "
         "set_config('plan_cache_mode', 'force_generic_plan', false), set_config('jit', 'off', false), "
-        "set_config('enable_seqscan', 'off', false)",
+        "set_config('enable_seqscan', 'off', false), set_config('max_parallel_workers_per_gather', '0', false)",
         [limit],
     )
 

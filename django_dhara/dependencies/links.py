@@ -33,6 +33,10 @@ def has_link(owner: str, kind: str, status: int) -> str:
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
+#: Usually no link at all says that something has failed. One look then saves two for each task.
+ANY_FAILED = f"(SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL"
+
+
 class NewLink(NamedTuple):
     """The values of a link's columns."""
 
@@ -71,40 +75,43 @@ class Marked(NamedTuple):
 #: - `node`: those of the tasks and sets that somebody waits for.
 #: - `judged`: their status, with their parts. A task that was deleted counts as canceled.
 #: - `marked`: their links. None becomes OPEN again after a revive: `release` checks what has failed anyway.
-#: - `told`: processes that wait for a result.
+#: - `told`: processes that wait for a result. The owner of their link is the smallest id, so `node` sees it.
 #:
 #: A set that has a dead member keeps its status when its last member ends. Those who wait for it are returned as well.
 _MARK = f"""/* dhara:mark */
 WITH node AS MATERIALIZED (
-    SELECT given.id, {has_link("given.id", "PART", OPEN)} AS has_open,
+    SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,
            CASE WHEN link.is_set THEN 'COMPLETED'
                 ELSE coalesce((SELECT state FROM dhara_task WHERE id = given.id), 'CANCELED') END AS state
     FROM unnest(%(id)s::uuid[]) AS given(id)
-    CROSS JOIN LATERAL (SELECT is_set FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
+    CROSS JOIN LATERAL (
+        SELECT is_set, kind FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
 ),
 judged AS MATERIALIZED (
-    SELECT id, has_open, CASE WHEN state = 'CANCELED' OR {has_link("node.id", "PART", CANCELED)} THEN {CANCELED}
-                              WHEN state = 'DEAD' OR {has_link("node.id", "PART", DEAD)} THEN {DEAD}
-                              WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} END AS status
+    SELECT id, has_open,
+           CASE WHEN state = 'CANCELED' OR ({ANY_FAILED} AND {has_link("node.id", "PART", CANCELED)}) THEN {CANCELED}
+                WHEN state = 'DEAD' OR ({ANY_FAILED} AND {has_link("node.id", "PART", DEAD)}) THEN {DEAD}
+                WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} END AS status
     FROM node
 ),
 locked AS MATERIALIZED (
     SELECT link.*, judged.status FROM judged CROSS JOIN LATERAL (
-        SELECT upstream_id, owner_id FROM dhara_link
+        SELECT ctid AS place FROM dhara_link
         WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN (judged.status, {COMPLETED})
         FOR NO KEY UPDATE SKIP LOCKED) AS link
     WHERE judged.status IS NOT NULL LIMIT %(limit)s
 ),
 marked AS (
     UPDATE dhara_link AS link SET status = locked.status
-    FROM locked WHERE link.upstream_id = locked.upstream_id AND link.owner_id = locked.owner_id
+    FROM locked WHERE link.ctid = locked.place
     RETURNING link.owner_id, link.kind
 ),
 told AS (
     DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
         SELECT upstream_id FROM dhara_link
         WHERE owner_id = '{UUID(int=0)}'
-          AND upstream_id = ANY (ARRAY(SELECT id FROM node WHERE state IN ('COMPLETED', 'DEAD', 'CANCELED')))
+          AND upstream_id = ANY (ARRAY(
+              SELECT id FROM node WHERE is_watched AND state IN ('COMPLETED', 'DEAD', 'CANCELED')))
         FOR UPDATE SKIP LOCKED))
     RETURNING pg_notify('{CHANNEL}', upstream_id::text)
 )

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.dependencies.links import CANCELED, DEAD, OPEN, has_link
+from django_dhara.dependencies.links import ANY_FAILED, CANCELED, DEAD, OPEN, has_link
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.models import AWAITING
 from django_dhara.states import EXPIRED, NOT_NEEDED
@@ -63,7 +63,7 @@ failed AS MATERIALIZED (
     FROM waiter CROSS JOIN LATERAL (
         SELECT upstream_id, is_set FROM dhara_link
         WHERE status IN ({_FAILED}) AND owner_id = waiter.id OFFSET 0) AS link
-    GROUP BY 1, 2, 3
+    WHERE {ANY_FAILED} GROUP BY 1, 2, 3
 ),
 fact AS MATERIALIZED (
     SELECT waiters, awaits,
@@ -81,8 +81,8 @@ judged AS MATERIALIZED (
     FROM fact, unnest(waiters) AS id GROUP BY id, awaits
 ),
 locked AS MATERIALIZED (
-    SELECT judged.* FROM judged CROSS JOIN LATERAL (
-        SELECT FROM dhara_task WHERE id = judged.id AND coalesce({AWAITING}, false)
+    SELECT judged.*, task.place FROM judged CROSS JOIN LATERAL (
+        SELECT ctid AS place FROM dhara_task WHERE id = judged.id AND coalesce({AWAITING}, false)
         FOR NO KEY UPDATE SKIP LOCKED) AS task
     WHERE starts OR reason IS NOT NULL
 ),
@@ -93,7 +93,7 @@ decided AS (
         run_at = CASE WHEN starts THEN greatest(run_at, statement_timestamp()) ELSE run_at END,
         finished_at = CASE WHEN NOT starts THEN statement_timestamp() END,
         reason = locked.reason
-    FROM locked WHERE task.id = locked.id
+    FROM locked WHERE task.ctid = locked.place
     RETURNING task.id, task.backend, task.queue, task.function, task.reason, task.state
 )
 {MARK}

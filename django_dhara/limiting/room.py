@@ -7,6 +7,7 @@ number at one moment, and the rest follows from the database's clock.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
@@ -16,7 +17,7 @@ from uuid import uuid4
 from django_dhara.database.sql import Execute, array
 from django_dhara.limiting.lines import key_of, keys_of, split
 from django_dhara.limiting.rules import Rule
-from django_dhara.models import FIRST_KEY, LIMITED, PAUSED
+from django_dhara.models import LIMITED, PAUSED
 
 #: Without `burst`, a rate has the tokens of so many seconds. A worker also loses nothing if it is that late.
 SLACK_SECONDS = 0.05
@@ -41,15 +42,12 @@ OVERRIDES = f"""
 #: The tasks that have a slot. One that is PENDING counts, too: a worker of the first release could start it. The order
 #: asks for a plain index scan, which marks the entries of ended tasks so that the next scan skips them.
 HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
-              ORDER BY state, {FIRST_KEY}"""
+              ORDER BY state"""
 
 #: Stamps and counts must come from one snapshot.
 _READ = f"""/* dhara:room */
 SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
-       (SELECT json_object_agg(key, count) FROM (
-            SELECT key, count(*)
-            FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS}) AS task) AS use
-            WHERE coalesce(key IN (SELECT unnest(%(asked)s::text[])), false) GROUP BY key) AS counted)::text,
+       (SELECT string_agg(line, '') FROM ({HOLDERS}) AS task),
        (SELECT json_object_agg(asked.key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
                                                            date_part('epoch', throttled_until)))
         FROM unnest(%(asked)s::text[]) AS asked(key) CROSS JOIN LATERAL (
@@ -137,13 +135,13 @@ class Rooms(dict[str, Room]):
         super().__init__()
         names = {key: name for key in keys if (name := split(key)[0]) in rules}
         self._asked = {"backend": backend, "function": function, "asked": array([*{*names, *names.values()}])}
-        [[self._now, self._overrides, counts, rows]] = execute(_READ, self._asked)
+        [[self._now, self._overrides, holders, rows]] = execute(_READ, self._asked)
         #: The pause of the function.
         self.pause: Pause | None = None
         #: Keys whose tokens were counted in the future: the server's clock was set back.
         self._ahead: list[str] = []
         numbers, pauses = self._read_overrides()
-        counts, rows = json.loads(counts or "{}"), json.loads(rows or "{}")
+        counts, rows = Counter(keys_of(holders or "")), json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
             self[key] = Room(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))

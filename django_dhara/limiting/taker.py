@@ -25,9 +25,9 @@ from django_dhara.models import IN_LINE
 #: The most tasks of one statement. Their rows fit into the buffers of a socket; see `lifecycle/take.py`.
 MOST_TASKS = 250
 #: The least time from one look to the next, as a multiple of what it cost: for a wake-up, and for a poll.
-WOKEN_RATIO, POLL_RATIO = 2.0, 10.0
+WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
 #: A higher cost does not count: the worker may have been frozen meanwhile.
-MOST_COST_SECONDS = 0.4
+MOST_COST_SECONDS = 0.2
 #: A search that finds nothing gives way to the worker's other duties after so many seconds.
 SEARCH_SECONDS = 0.02
 
@@ -48,6 +48,11 @@ WITH RECURSIVE lane AS (
 )
 SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
 """
+#: Ids grow with time, so these are the lines of the newest tasks.
+_NEWEST = f"""/* dhara:newest_lines */
+SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
+WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
+"""
 
 
 def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
@@ -67,9 +72,11 @@ class Taker:
         self._turns: dict[Lane, Turns] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keeps_rules_until = 0.0
-        #: When the last look began, and the seconds of the statements since then that took no task.
+        #: When the last look began, and the seconds that it took, with its walks.
         self._looked_at = self._cost = 0.0
         self._wakes_at = 0.0
+        #: While looks are expensive, a wake-up first finds the lines of the newest tasks.
+        self._seeks_newest = False
         #: How many lines to try at once. It grows while they are all held up.
         self._reach = 0
 
@@ -79,6 +86,8 @@ class Taker:
 
     @property
     def look_at(self) -> float:
+        if self._seeks_newest:
+            return 0.0
         cost = min(self._cost, MOST_COST_SECONDS)
         woken = max(self._wakes_at, self._looked_at + cost * WOKEN_RATIO)
         return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
@@ -91,7 +100,8 @@ class Taker:
         """For a worker that is about to end: is a last look needed, or could a line open within `seconds`?"""
         if self._is_behind:
             self.wake()
-        return self.is_needed and (not self._wakes_at or self.due_at(left_out) < monotonic() + seconds)
+        times = [turns.opens_at for lane, turns in self._turns.items() if lane.function not in left_out]
+        return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
         """Keep the rules that are known for a while. After an outage their workers seem dead until they are back."""
@@ -99,7 +109,7 @@ class Taker:
 
     def wake(self) -> None:
         """Look again soon."""
-        self._wakes_at = 0.0
+        self._wakes_at, self._seeks_newest = 0.0, self._cost > SEARCH_SECONDS
 
     def free(self, line: str) -> None:
         """A run of this line was settled."""
@@ -112,6 +122,10 @@ class Taker:
 
     def look(self, execute: Execute) -> None:
         """Read which lanes there are, and the rules."""
+        if self._seeks_newest:
+            self._add_newest(execute)
+            if monotonic() < self.look_at:
+                return
         began = monotonic()
         found = {lane: shut for lane, shut in lanes(execute, self._wanted.backend).items() if self._serves(lane)}
         kept = self._rules if began < self._keeps_rules_until else {}
@@ -123,6 +137,12 @@ class Taker:
             turns.look_again()
         self.has_lines, self._is_behind = bool(found), False
         self._looked_at, self._cost, self._wakes_at = began, monotonic() - began, inf
+
+    def _add_newest(self, execute: Execute) -> None:
+        self._seeks_newest = False
+        for *lane, line in execute(_NEWEST, {"backend": self._wanted.backend}):
+            if turns := self._turns.get(Lane(*lane)):
+                turns.add(line)
 
     def _serves(self, lane: Lane) -> bool:
         return self._wanted.takes(lane.queue)
@@ -151,7 +171,7 @@ class Taker:
         if claims:
             turns.served_at = walked
         self._reach = 0 if claims else min(len(lines) * 16, SLICE)
-        self._cost += (walked if claims else monotonic()) - began
+        self._cost += walked - began
         return claims
 
     def _serve(self, execute: Execute, turns: Turns, lines: list[str], terms: Terms, most: int) -> list[Claim]:

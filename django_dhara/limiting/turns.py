@@ -1,7 +1,7 @@
 """The order in which a worker serves the lines of one lane. It is only a plan: `take` checks everything again.
 
 Lines take turns, so a long one does not hold up a short one. A line whose key is full is set aside and keeps its turn.
-It returns when a task of this worker frees the key, when the key's time has come, or at the next look.
+It returns when a task of this worker frees the key, when the key's time has come, or after the next look.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from django_dhara.models import IN_LINE
 
 #: Lines that one statement finds, and about the most that are remembered. A later walk finds the others again.
 SLICE, MOST_LINES = 2500, 20_000
+#: If more keys than one slice are set aside, the slices are tried again one by one, with this pause.
+RETRY_SECONDS = 2.5
 
 _FIRST = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
@@ -44,6 +46,8 @@ class Turns:
         #: Lines by the key that holds them up, and a heap of the times at which such keys open.
         self._aside: dict[str, list[str]] = {}
         self._openings: list[tuple[float, str]] = []
+        #: When to try the first of them again, without a sign that they have room.
+        self._retry_at = inf
         self._known: set[str] = set()
         #: The line at which the walk continues; None: it has reached the end.
         self._start: str | None = ""
@@ -55,6 +59,11 @@ class Turns:
     @property
     def due_at(self) -> float:
         """When there is something to try."""
+        return min(self.opens_at, max(self._closed_until, self._retry_at))
+
+    @property
+    def opens_at(self) -> float:
+        """The same, without keys that are only tried again."""
         if self._next or self._start is not None:
             return self._closed_until
         return max(self._closed_until, self._openings[0][0]) if self._openings else inf
@@ -62,9 +71,17 @@ class Turns:
     def look_again(self) -> None:
         """Assume that anything has changed."""
         self._closed_until, self._walks_again, self._start = 0.0, bool(self._start), self._start or ""
-        for key in reversed(list(self._aside)):
-            self.free(key)
-        self._openings.clear()
+        self._retry_at = 0.0 if len(self._aside) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
+
+    def _free_what_is_due(self) -> None:
+        now = monotonic()
+        if self._retry_at <= now:
+            for key in reversed(list(self._aside)[:SLICE]):
+                self.free(key)
+            self._openings = sorted(each for each in self._openings if each[1] in self._aside)
+            self._retry_at = now + RETRY_SECONDS if self._aside else inf
+        while self._openings and self._openings[0][0] <= now:
+            self.free(heappop(self._openings)[1])
 
     def free(self, key: str) -> None:
         """The key may have room again."""
@@ -81,20 +98,24 @@ class Turns:
             self._start = found[-1][1]
         else:
             self._start, self._walks_again = "" if self._walks_again else None, False
-        new = [line for due_in, line in sorted(found) if due_in <= 0 and line not in self._known]
-        self._known.update(new)
-        self._next.extend(new)
+        for _, line in sorted(each for each in found if each[1] not in self._known and each[0] <= 0):
+            self.add(line)
         return min((due_in for due_in, _ in found if due_in > 0), default=inf)
+
+    def add(self, line: str) -> None:
+        """A line that is not known yet gets the last turn."""
+        if line not in self._known:
+            self._known.add(line)
+            self._next.append(line)
 
     def pop(self, count: int) -> list[str]:
         """Remove the next lines. Those that are not given back are forgotten until the next walk."""
-        while self._openings and self._openings[0][0] <= monotonic():
-            self.free(heappop(self._openings)[1])
+        self._free_what_is_due()
         lines: list[str] = []
         while self._next and len(lines) < count:
             line = self._next.popleft()
             self._known.remove(line)
-            if full := next((key for key in keys_of(line) if key in self._aside), None):
+            if self._aside and (full := next((key for key in keys_of(line) if key in self._aside), None)):
                 self.set_aside(line, full, inf)
             else:
                 lines.append(line)

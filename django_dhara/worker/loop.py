@@ -105,6 +105,7 @@ class Worker:
         self._intake.tasks_left = max_tasks
         self._releaser = Releaser(self.id, options, self._intake, self._recorder, self.run_aside)
         self._settler.on_settled = self._releaser.settled
+        self._settler.on_ended_aside = self._releaser.follow_up_aside
         self._burst = Burst(options, wanted, self._held, self._intake, self.fail) if burst else None
         self._report_at = self._check_at = 0.0
         self._unanswered_at: list[float] = []

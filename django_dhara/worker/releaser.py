@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -27,8 +28,8 @@ from django_dhara.states import State
 if TYPE_CHECKING:
     from django_dhara.worker.intake import Intake
 
-#: The worker's other duties come first again after so many seconds.
-STEP_SECONDS = 0.02
+#: The worker's other duties come first again after so many seconds: on the control loop, and on the settle thread.
+STEP_SECONDS, ASIDE_SECONDS = 0.02, 0.2
 #: The pause after a slice of the sweep, as a multiple of its duration.
 PAUSE_RATIO = 20.0
 #: How often a worker declares its limits again, so that their rows are kept.
@@ -53,6 +54,8 @@ class Releaser:
         self._worker, self._options, self._intake = worker, options, intake
         self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
         self._advance = Advance()
+        #: From the settle thread: the tasks that it has followed up, what it has decided, and what it has left.
+        self._done_aside: deque[tuple[list[UUID], list[Decided], Advance]] = deque()
         self._sweep_at = self._declare_at = 0.0
         #: How many functions had limits when they were declared. A worker imports some only when it gets their tasks.
         self._declared = 0
@@ -98,8 +101,19 @@ class Releaser:
         if self._intake.notes and self._intake.notes.has_links:
             self._advance.ended.update(self._intake.ended)
             self._intake.ended.clear()
+        while self._done_aside:
+            ended, decided, left = self._done_aside.popleft()
+            self._advance.ended = self._advance.ended.difference(ended) | left.ended
+            self._advance.waiters |= left.waiters
+            self._tell(execute, decided)
         if self._advance:
             self._tell(execute, self._advance.run(execute, STEP_SECONDS))
+
+    def follow_up_aside(self, execute: Execute, ended: list[UUID]) -> None:
+        """The same on the settle thread, so that the control loop claims meanwhile."""
+        if (notes := self._intake.notes) and notes.has_links:
+            advance = Advance(ended)
+            self._done_aside.append((ended, advance.run(execute, ASIDE_SECONDS), advance))
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False

@@ -22,14 +22,16 @@ from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Ending, Settled
 from django_dhara.run import announcements
 from django_dhara.run.execution import Run
-from django_dhara.states import Completed, Error, HandedBack, State
+from django_dhara.states import FINAL, Completed, Error, HandedBack, State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.batch_size import BatchSize
-from django_dhara.worker.settle_thread import SettleThread
+from django_dhara.worker.settle_thread import Job, SettleThread
 
 if TYPE_CHECKING:
     from django_dhara.worker.held_runs import HeldRuns
     from django_dhara.worker.reports import Reports
+
+Answer = Settled | Exception
 
 #: How long an outcome waits for others to be written with it while more functions run.
 FLUSH_SECONDS = 0.005
@@ -86,6 +88,8 @@ class Settler:
         self._logs_runs = False
         #: Called with the claim and the new state of each task that was settled.
         self.on_settled: Callable[[Claim, State], None] = lambda claim, state: None
+        #: Called on the settle thread, with the ids of the tasks that it has ended.
+        self.on_ended_aside: Callable[[Execute, list[UUID]], None] = lambda execute, ids: None
 
     def due_at(self, *, at_once: bool) -> float:
         """When to settle next, by the monotonic clock. The settle thread wakes the loop itself.
@@ -129,7 +133,7 @@ class Settler:
         if len(remaining) >= CLERK_RUNS and not at_once and self._settle_thread.is_free:
             self._jobs.append((now, remaining))
             self._in_settle_thread.update(remaining)
-            self._settle_thread.start(job)
+            self._settle_thread.start(partial(self._write_aside, job, remaining))
             self._settle_at = 0.0
             return
         try:
@@ -140,6 +144,14 @@ class Settler:
             raise
         self._batch_size.succeeded()
         self._pause_unless_done(bool(runs), remaining, now)
+
+    def _write_aside(self, job: Job[Answer], runs: list[Run], execute: Execute) -> Iterator[Answer]:
+        ended = []
+        for run, answer in zip(runs, job(execute), strict=True):
+            if isinstance(answer, Settled) and answer.state in FINAL:
+                ended.append(run.claim.id)
+            yield answer
+        self.on_ended_aside(execute, ended)
 
     @property
     def has_news(self) -> bool:
