@@ -75,9 +75,9 @@ class SuspectProcess:
                 self._fail(self._problem)  # the run was lost with its thread
             self._give_up(self._problem)
             return runs
-        if is_busy:
+        if is_busy and ground.is_ready:
             self._used = now
-        elif now - self._used > IDLE_SECONDS:
+        elif not is_busy and now - self._used > IDLE_SECONDS:
             self._end_child()
         return []
 
