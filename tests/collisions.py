@@ -91,6 +91,7 @@ class Table:
         row = _row(start) if start is None else put(start)
         leader, follower = self._seat(first, 0), self._seat(second, 1)
         leader.planted = follower.planted = planted
+        follower.holds = False  # a planted bug may have ended the last collision in the middle
         if how == "snapshot":
             answers = self._in_the_middle(leader, follower, row, start, first, second)
         else:

@@ -109,13 +109,13 @@ BUGS = {
     ),
     "a move believes its snapshot": (
         *("due", "claim", "put off", "snapshot"),
-        [("FOR NO KEY UPDATE", ""), ("AND task.state = 'PENDING'", "")],
+        [("FOR NO KEY UPDATE", ""), ("AND task.state IN ('PENDING', 'HELD')", "")],
     ),
     "a task that waits for longer is put off": (
         *("scheduled", "put off", "claim", "commit"),
         [("AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)", "")],
     ),
-    "a revived task is deleted": ("dead", "revive", "delete", "snapshot", [("FOR UPDATE", "")]),
+    "a revived task is deleted": ("dead", "revive", "delete", "snapshot", [("ORDER BY id FOR UPDATE", "")]),
     "a deletion leaves the attempts": (
         *("dead", "delete", "claim", "commit"),
         [("DELETE FROM dhara_attempt WHERE", "DELETE FROM dhara_attempt WHERE false AND")],

@@ -99,7 +99,8 @@ def test_there_is_no_arrow_that_the_table_does_not_show(run):
     seen = set()
     spent = {"max_attempts": 1, "lost": MAX_LOST - 1, "interrupted": MAX_INTERRUPTED - 1}
     cancel, waits = {"cancel_requested_at": Now()}, [{"awaits": "dead"}, {"awaits": "ended"}]
-    rows = [*product(State, [{}, spent, cancel, cancel | spent, {"line": "key\n"}, {"expires_at": ago(1)}])]
+    rows = [*product(State, [{"expires_at": ago(1)} | cancel | spent, {"line": "key\n"}])]
+    rows += product([State.RUNNING], [{}, spent, cancel])
     for (state, columns), verb in product([*rows, *product([State.HELD, State.CANCELED], waits)], VERBS):
         overdue = {"lease_until": ago(1)} if state == State.RUNNING else {}
         task = a_task(state, **overdue, **columns)

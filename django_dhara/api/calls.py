@@ -229,7 +229,7 @@ def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem
         f"call. Use another key, or the same payload in the same form: positional and named arguments differ."
     )
     alias = backend_of(call.task).settings.database
-    row = shown.with_texts(alias, error.task_id)
+    row = shown.row_of(alias, error.task_id)
     both: dict[str, Any] = {}
     if row is not None and caller.may(SEE) and caller.has(row.queue):
         given = json.dumps({"args": call.args, "kwargs": call.kwargs})

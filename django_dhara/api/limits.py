@@ -59,7 +59,7 @@ def resume_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitC
     return _changed(request, _of_limit(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("POST", "/functions/{name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
+@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
 def pause_function(
     request: HttpRequest, name: str, query: Query[OfBackend], item: NewPause = _PLAIN_PAUSE
 ) -> LimitChanged:
@@ -70,7 +70,7 @@ def pause_function(
     return _changed(request, _of_function(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/functions/{name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
+@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
 def resume_function(request: HttpRequest, name: str, query: Query[OfBackend]) -> LimitChanged:
     """Resume a function."""
     return _changed(request, _of_function(request, name, query), "resume", overrides.resume)

@@ -26,11 +26,11 @@ _TEXTS = ("payload", "result", "progress", "metadata")
 _RUNS = 20
 
 
-def summary(row: models.Task, caller: Caller) -> schemas.Summary:
+def summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
     return schemas.Summary(**_common(row, caller))
 
 
-def _common(row: models.Task, caller: Caller) -> dict[str, Any]:
+def _common(row: models.Task, caller: Caller | None) -> dict[str, Any]:
     counts = row.failures + row.lost
     runs, waits = row.state == State.RUNNING, row.state in QUEUED
     return {
@@ -57,28 +57,32 @@ def _common(row: models.Task, caller: Caller) -> dict[str, Any]:
     }
 
 
-def _reason(row: models.Task, caller: Caller) -> str | None:
+def _reason(row: models.Task, caller: Caller | None) -> str | None:
     """Like `_waits_for`, it tells a caller with some queues nothing about tasks that may be in others."""
-    if caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
+    if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "It waited for a task that was canceled or deleted."
     return waiting.reason(row)
 
 
-def _waits_for(row: models.Task, alias: str, caller: Caller) -> str | None:
-    if caller.queues and row.state == State.HELD:
+def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
+    if caller and caller.queues and row.state == State.HELD:
         return "other tasks" if row.awaits else "its turn"
     with translation.override("en"):
         text = waiting.waits_for(alias, row)
     return text and humanize.plain(text)
 
 
-def with_texts(alias: str, id_: Any) -> Any:
-    """A row that `task` can show. None: there is none."""
-    texts = {f"{name}_text": Cast(name, TextField()) for name in _TEXTS}
-    return next(iter(waiting.read(models.Task.objects.using(alias).filter(id=id_).annotate(**texts), *HEAVY)), None)
+def with_texts(rows: models.TaskQuerySet) -> Any:
+    """Rows that `task` can show."""
+    return rows.defer(*HEAVY).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXTS})
 
 
-def task(row: Any, alias: str, caller: Caller) -> schemas.Task:
+def row_of(alias: str, id_: Any) -> Any:
+    """One such row, also from older tables. None: there is none."""
+    return next(iter(waiting.read(with_texts(models.Task.objects.using(alias).filter(id=id_)), *HEAVY)), None)
+
+
+def task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
     """A row of `with_texts` from the database `alias`."""
     return schemas.Task(
         **_common(row, caller),
@@ -95,7 +99,9 @@ def task(row: Any, alias: str, caller: Caller) -> schemas.Task:
     )
 
 
-def enqueued(result: TaskResult, max_attempts: int, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
+def enqueued(
+    result: TaskResult, max_attempts: int, caller: Caller | None = None, stored: models.Task | None = None
+) -> schemas.Enqueued:
     """A task that has just been enqueued. `stored` is its row, if that was read."""
     task: Any = result.task
     enqueued_at: Any = result.enqueued_at

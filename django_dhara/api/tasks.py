@@ -86,7 +86,7 @@ def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) ->
         return new.model_copy(update=hidden) if stored else new
     alias = backend.settings.database
     with scope.limited(alias):
-        row = shown.with_texts(alias, result.id)
+        row = shown.row_of(alias, result.id)
         if row is None or not caller.has(row.queue):
             detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
             raise Problem("idempotency-conflict", detail, field="idempotency_key")
@@ -116,7 +116,7 @@ def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
     alias = alias_of(task_id, caller_of(request))
     with scope.limited(alias):
-        row = shown.with_texts(alias, task_id)
+        row = shown.row_of(alias, task_id)
         if row is None:
             raise unknown(task_id)
         return shown.task(row, alias, caller_of(request))

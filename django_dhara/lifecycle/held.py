@@ -13,7 +13,7 @@ from django_dhara.database.sql import Execute
 
 def can_hold(execute: Execute) -> bool:
     """Whether migration 0011 is applied, the last one that HELD tasks need."""
-    [[exists]] = execute("SELECT to_regclass('dhara_sweep') IS NOT NULL /* dhara has_sweep */", {})
+    [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
     return bool(exists)
 
 

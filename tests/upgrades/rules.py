@@ -55,6 +55,7 @@ def faults(migration: migrations.Migration) -> Iterator[str]:
     new, patient = set[str](), True
     for operation in migration.operations:
         model = getattr(operation, "model_name", getattr(operation, "name", "")).lower()
+        model = model or getattr(operation, "hints", {}).get("model_name", "")
         if isinstance(operation, migrations.RunSQL) and LOCK_TIMEOUT.fullmatch(str(operation.sql)):
             patient = False
         elif model not in new and not _tunes_a_table(operation):
