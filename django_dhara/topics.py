@@ -108,6 +108,8 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
             raise InvalidTask(f"on({what.module_path}, …) takes one of {', '.join(ENDS)}, not {when!r}.")
         if subscriber.module_path == what.module_path:
             raise InvalidTask(f"{what.module_path} cannot follow its own end: it would never stop.")
+        if any(limit.per for limit in subscriber.limits):
+            raise InvalidTask(f"{subscriber.module_path} gets only a result, so its limits cannot have per=...")
         for state in ENDS[when]:
             registry.followers.setdefault((what.module_path, state), {})[subscriber.module_path] = subscriber
         return subscriber

@@ -11,7 +11,7 @@ from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from django_dhara import Limit, Rate, cancel, enqueue_many, lifecycle, limits, pause, resume, revive, task
+from django_dhara import Limit, Rate, cancel, enqueue_many, lifecycle, limits, on, pause, resume, revive, task
 from django_dhara.compat import InvalidTask
 from django_dhara.database import sql
 from django_dhara.lifecycle import Wanted
@@ -191,6 +191,26 @@ def test_keys_take_turns_for_the_slots_of_a_common_limit():
         order += arguments(claims)[0][0]
         end(claims)
     assert order == "abcabcabc"
+
+
+def test_a_key_that_has_just_become_free_waits_for_its_turn():
+    enqueue_many(map(sync.bind, "aaabbbccc"))
+    assert "".join(each.return_value for each in run_all()) == "abcabcabc"
+
+
+def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
+    enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
+    taker = Taker(Wanted("default"), 1)
+    end(taken(2, taker=taker)[:1])  # unknown to the taker, like a token that has come
+    claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
+    assert [claim.priority for claim in claims] == [9]
+
+
+def test_a_limit_that_has_lost_its_per_counts_the_old_keys_together():
+    enqueue_many([render.bind()] * 2)
+    taken()
+    a_task("HELD", function=render.module_path, line="pdf\tcustomer\n")
+    assert run_all() == []
 
 
 def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypatch):
@@ -416,6 +436,7 @@ def plain(a): ...
         (lambda: limits.set("pdf", 1, key=7), "has no key 7"),
         (lambda: limits.pause(sync, key=7), "pass the limit"),
         (lambda: limits.pause(sync, until=5), "until must be"),
+        (lambda: on(add, "dead")(sync), "cannot have per="),
         (lambda: sync.enqueue(add.enqueue(1)), "cannot be a result"),
     ],
 )

@@ -27,9 +27,11 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
+        #: What `run` has not returned yet, because a later statement has failed.
+        self.decided: list[Decided] = []
 
     def __bool__(self) -> bool:
-        return bool(self.ended or self.waiters)
+        return bool(self.ended or self.waiters or self.decided)
 
     def step(self, execute: Execute) -> list[Decided]:
         """Run one statement. If it fails, the sweep makes up for it."""
@@ -48,9 +50,10 @@ class Advance:
 
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
         """Run statements until nothing is left, or `seconds` have passed."""
-        ends, decided = monotonic() + seconds, []
-        while self and monotonic() < ends:
-            decided += self.step(execute)
+        ends = monotonic() + seconds
+        while (self.ended or self.waiters) and monotonic() < ends:
+            self.decided += self.step(execute)
+        decided, self.decided = self.decided, []
         return decided
 
 

@@ -82,5 +82,6 @@ def covers(line: str | None, limits: Sequence[AnyLimit]) -> bool:
     """Does the line have a key for each limit? That of a limit with `fifo`, which is the first, must come first."""
     if not line:
         return False
-    names = [split(key)[0] for key in keys_of(line)]
-    return all(limit.name in names for limit in limits) and (not limits[0].fifo or names[0] == limits[0].name)
+    found = [(name, bool(value)) for name, value in map(split, keys_of(line))]
+    wanted = [(limit.name, limit.per is not None) for limit in limits]
+    return all(each in found for each in wanted) and (not limits[0].fifo or found[0] == wanted[0])

@@ -67,8 +67,6 @@ class Taker:
         self._wanted, self._poll_seconds = wanted, poll_seconds
         #: Were there lines at the last look, or has somebody seen one since?
         self.has_lines = False
-        #: Has a task of this worker ended since the last look?
-        self._is_behind = False
         self._turns: dict[Lane, Turns] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keeps_rules_until = 0.0
@@ -97,9 +95,7 @@ class Taker:
         return min((each.due_at for lane, each in self._turns.items() if lane.function not in left_out), default=inf)
 
     def goes_on(self, left_out: Collection[str], seconds: float) -> bool:
-        """For a worker that is about to end: is a last look needed, or could a line open within `seconds`?"""
-        if self._is_behind:
-            self.wake()
+        """For a worker that is about to end: is a look due, or could a line open within `seconds`?"""
         times = [turns.opens_at for lane, turns in self._turns.items() if lane.function not in left_out]
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
@@ -113,7 +109,6 @@ class Taker:
 
     def free(self, line: str) -> None:
         """A run of this line was settled."""
-        self._is_behind = True
         for key in keys_of(line):
             for turns in self._turns.values():
                 turns.free(key)
@@ -135,7 +130,7 @@ class Taker:
         }
         for turns in self._turns.values():
             turns.look_again()
-        self.has_lines, self._is_behind = bool(found), False
+        self.has_lines = bool(found)
         self._looked_at, self._cost, self._wakes_at = began, monotonic() - began, inf
 
     def _add_newest(self, execute: Execute) -> None:
@@ -148,10 +143,10 @@ class Taker:
         return self._wanted.takes(lane.queue)
 
     def next_lane(self, left_out: Collection[str]) -> Lane | None:
-        """The lane to try next: of those with the highest priority, the one that has waited longest."""
+        """The lane to try next."""
         now = monotonic()
         due = [lane for lane, turns in self._turns.items() if turns.due_at <= now and lane.function not in left_out]
-        return min(due, key=lambda lane: (-lane.priority, self._turns[lane].served_at), default=None)
+        return min(due, key=lambda lane: _rank(self._turns[lane]), default=None)
 
     def take(self, execute: Execute, terms: Terms, most: int, left_out: Collection[str] = ()) -> list[Claim]:
         """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
@@ -177,30 +172,39 @@ class Taker:
     def _serve(self, execute: Execute, turns: Turns, lines: list[str], terms: Terms, most: int) -> list[Claim]:
         rooms = self._rooms(execute, turns.lane, {key for line in lines for key in keys_of(line)})
         rooms.rewind(execute)
-        shares = rooms.share_out(lines, most)
+        shares = {} if self._gives_way(turns, rooms) else rooms.share_out(lines, most)
         taken = take(execute, turns.lane, shares, rooms, terms) if shares else Taken([], set())
         counts = Counter(claim.line or "" for claim in taken.claims)
         for line, count in counts.items():
             rooms.use(line, count)
         # A line that had less than its share is empty, for all we know.
         waiting = [line for line in lines if line not in shares or line in taken.missed]
-        served = [line for line in shares if counts[line] == shares[line]]
-        turns.give_back(_not_held_up(turns, rooms, waiting), _not_held_up(turns, rooms, served))
+        served = [line for line in turns.served([*filter(counts.get, shares)]) if counts[line] == shares[line]]
+        _put_back(turns, rooms, waiting + served)
         if taken.missed:
             turns.skip_ahead()
         for claim in taken.claims:  # a limit has no rule here before its module is imported; `admit` has to see that
             claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
         return taken.claims
 
+    def _gives_way(self, turns: Turns, rooms: Rooms) -> bool:
+        """Pass keys that have room on to the lanes that come before this one. Returns whether one waited for them."""
+        before = [other for other in self._turns.values() if _rank(other) < _rank(turns)]
+        return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
+
     def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Rooms:
         return Rooms(execute, self._wanted.backend, self._rules, keys, lane.function)
 
 
-def _not_held_up(turns: Turns, rooms: Rooms, lines: list[str]) -> list[str]:
-    """Set lines aside that wait for a key of their own, and return the others. A key of all lines closes the lane."""
+def _rank(turns: Turns) -> tuple[int, float]:
+    """Of the lanes with the highest priority, the one that has waited longest comes first."""
+    return -turns.lane.priority, turns.served_at
+
+
+def _put_back(turns: Turns, rooms: Rooms, lines: list[str]) -> None:
+    """A line that waits for a key of its own is set aside. A key of all lines closes the lane."""
     if rooms.pause:
         turns.close("", rooms.pause.seconds)
-    others = []
     for line in lines:
         full = rooms.full_keys(line)
         if common := next((key for key in full if not split(key)[1]), None):
@@ -208,5 +212,4 @@ def _not_held_up(turns: Turns, rooms: Rooms, lines: list[str]) -> list[str]:
         if full and not common:
             turns.set_aside(line, full[0], rooms[full[0]].opens_in)
         else:
-            others.append(line)
-    return others
+            turns.add(line)

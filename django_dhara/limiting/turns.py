@@ -7,8 +7,8 @@ It returns when a task of this worker frees the key, when the key's time has com
 from __future__ import annotations
 
 import random
-from collections import deque
 from heapq import heappop, heappush
+from itertools import count
 from math import inf
 from time import monotonic
 
@@ -42,13 +42,17 @@ class Turns:
         self._backend, self.lane = backend, lane
         #: When a task of this lane was taken last.
         self.served_at = 0.0
-        self._next: deque[str] = deque()
+        #: A heap of lines, each with the number of its turn.
+        self._next: list[tuple[int, str]] = []
+        self._tickets = count(1)
         #: Lines by the key that holds them up, and a heap of the times at which such keys open.
         self._aside: dict[str, list[str]] = {}
         self._openings: list[tuple[float, str]] = []
         #: When to try the first of them again, without a sign that they have room.
         self._retry_at = inf
-        self._known: set[str] = set()
+        #: The turns of all these lines, and of those that are being tried.
+        self._known: dict[str, int] = {}
+        self._popped: dict[str, int] = {}
         #: The line at which the walk continues; None: it has reached the end.
         self._start: str | None = ""
         #: Should another walk follow? A line may have appeared behind this one.
@@ -76,18 +80,22 @@ class Turns:
     def _free_what_is_due(self) -> None:
         now = monotonic()
         if self._retry_at <= now:
-            for key in reversed(list(self._aside)[:SLICE]):
+            for key in list(self._aside)[:SLICE]:
                 self.free(key)
             self._openings = sorted(each for each in self._openings if each[1] in self._aside)
             self._retry_at = now + RETRY_SECONDS if self._aside else inf
         while self._openings and self._openings[0][0] <= now:
             self.free(heappop(self._openings)[1])
 
-    def free(self, key: str) -> None:
-        """The key may have room again."""
-        self._next.extendleft(reversed(self._aside.pop(key, ())))
-        if key == self._closed_by:
-            self._closed_until = 0.0
+    def free(self, key: str) -> bool:
+        """The key may have room again. Returns whether a line was waiting for it."""
+        lines = self._aside.pop(key, ())
+        for line in lines:
+            heappush(self._next, (self._known[line], line))
+        if key != self._closed_by:
+            return bool(lines)
+        self._closed_by, self._closed_until = "", 0.0
+        return True
 
     def walk(self, execute: Execute) -> float:
         """Find more lines, if a walk is under way. Returns the seconds until the first that is not due yet."""
@@ -103,30 +111,31 @@ class Turns:
         return min((due_in for due_in, _ in found if due_in > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """A line that is not known yet gets the last turn."""
+        """A line that is not known yet gets the last turn. One from `pop` keeps its turn, unless it was served."""
         if line not in self._known:
-            self._known.add(line)
-            self._next.append(line)
+            heappush(self._next, (self._remember(line), line))
 
-    def pop(self, count: int) -> list[str]:
-        """Remove the next lines. Those that are not given back are forgotten until the next walk."""
+    def _remember(self, line: str) -> int:
+        self._known[line] = self._popped.pop(line, None) or next(self._tickets)
+        return self._known[line]
+
+    def pop(self, most: int) -> list[str]:
+        """Remove the next lines. Those that are not added or set aside again are forgotten until the next walk."""
         self._free_what_is_due()
-        lines: list[str] = []
-        while self._next and len(lines) < count:
-            line = self._next.popleft()
-            self._known.remove(line)
+        self._popped = {}
+        while self._next and len(self._popped) < most:
+            _, line = heappop(self._next)
             if self._aside and (full := next((key for key in keys_of(line) if key in self._aside), None)):
-                self.set_aside(line, full, inf)
+                self._aside[full].append(line)
             else:
-                lines.append(line)
-        return lines
+                self._popped[line] = self._known.pop(line)
+        return list(self._popped)
 
-    def give_back(self, waiting: list[str], served: list[str]) -> None:
-        """Lines that are still waiting keep their turn. Those that were served come last."""
-        served = served[: max(MOST_LINES - 1 - len(self._next) - len(waiting), 0)]
-        self._known.update(waiting, served)
-        self._next.extendleft(reversed(waiting))
-        self._next.extend(served)
+    def served(self, lines: list[str]) -> list[str]:
+        """These lines from `pop` have had their turn. Returns those that leave room for lines that have had none."""
+        for line in lines:
+            del self._popped[line]
+        return lines[: max(MOST_LINES - 1 - len(self._next) - len(self._popped), 0)]
 
     def set_aside(self, line: str, key: str, seconds: float) -> None:
         """The line waits for this key, which opens in `seconds`."""
@@ -134,7 +143,7 @@ class Turns:
             if key not in self._aside and seconds < inf:
                 heappush(self._openings, (monotonic() + seconds, key))
             self._aside.setdefault(key, []).append(line)
-            self._known.add(line)
+            self._remember(line)
 
     def close(self, key: str, seconds: float) -> None:
         """All lines wait for this key, which opens in `seconds`."""
@@ -142,4 +151,6 @@ class Turns:
 
     def skip_ahead(self) -> None:
         """Another worker serves the same lines right now: continue somewhere else."""
-        self._next.rotate(random.randint(0, len(self._next)))
+        for _ in range(random.randint(0, len(self._next))):
+            _, line = heappop(self._next)
+            heappush(self._next, (self._remember(line), line))

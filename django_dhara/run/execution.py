@@ -206,8 +206,7 @@ def admit(run: Run) -> Outcome | None:
     if claim.is_expired:
         return CalledOff(EXPIRED)
     if isinstance(task, Task) and task.limits and not lines.covers(claim.line, task.limits):
-        args = [run.follows] if run.follows else run.args
-        return HandedBack(line=lines.line_of(task, args, run.kwargs, before=claim.line or ""))
+        return HandedBack(line=lines.line_of(task, run.args, run.kwargs, before=claim.line or ""))
     return HandedBack(line="") if claim.is_paused else None
 
 

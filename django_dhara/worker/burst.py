@@ -46,6 +46,9 @@ class Burst:
         if self._held.is_busy or self._held.endings:
             self._gives_up_at = inf
             return False
+        if self._intake.has_settled:  # the last runs may have enqueued held tasks, or freed their slots
+            self._intake.has_settled = False
+            self._intake.wake()
         if not self._held.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
             return False
         if self._intake.notes and self._intake.taker.goes_on(demand.left_out, PATIENCE_SECONDS):

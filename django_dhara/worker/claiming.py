@@ -76,8 +76,8 @@ class Claiming:
         terms = Terms(self._worker, self._options.lease_seconds, demand.suspects, self._options.max_lost)
         claims = taker.take(execute, terms, 1 if self._one_by_one else demand.limit, demand.left_out)
         if len(claims) > 1:
-            self._one_by_one = len(claims)  # it stays if the session is lost
-            with suppress(Busy, *UNREADABLE):
+            self._one_by_one = len(claims)  # it stays if this takes too long; the loop hands the tasks back
+            with suppress(*UNREADABLE):
                 lifecycle.read_contents(execute, *claims)
                 self._one_by_one = 0
                 return claims

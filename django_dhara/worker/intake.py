@@ -7,16 +7,16 @@ whichever kind has it. With equal priorities the two kinds take turns.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-import psycopg
-
 from django_dhara.conf import Options
 from django_dhara.database import notify
-from django_dhara.database.session import BUSY_SECONDS, Session
+from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.database.sql import NOT_MIGRATED, Execute
 from django_dhara.lifecycle import Claim, Wanted
 from django_dhara.lifecycle.held import ClaimNotes, can_hold
@@ -56,13 +56,15 @@ class Intake:
         #: How many more tasks the worker may claim; None: any number.
         self.tasks_left: int | None = None
         self.is_draining = False
+        #: Has a run been settled; may tasks have been taken that could not be read? Whoever acts on it resets it.
+        self.has_settled = self.may_have_strays = False
         #: How many more claims follow a wake-up.
         self.rechecks_left = 0
         #: None while the tables cannot hold tasks.
         self.notes: ClaimNotes | None = None
         #: Tasks that have ended here, for the releaser. A claim that finds no links empties the list.
         self.ended: list[UUID] = []
-        self._claim_at = self._paused_until = self._check_tables_at = 0.0
+        self._claim_at = self._paused_until = self._lines_paused_until = self._check_tables_at = 0.0
         #: Which kind had tasks last, and whether the last search of the lines was in vain.
         self._was_pending = self._was_in_vain = False
 
@@ -101,19 +103,26 @@ class Intake:
     def claim(self, session: Session) -> None:
         """Claim as many tasks as fit, if that is due."""
         self._listen(session)
-        try:
-            priority = self._look_at_lines(session.execute)
-            if self._may_claim_more() or monotonic() >= self._claim_at:
+        priority = None
+        if monotonic() >= self._take_at():
+            with self._resting_after_error(self._rest_from_lines):
+                priority = self._look_at_lines(session.execute)
+        if self._may_claim_more() or monotonic() >= self._claim_at:
+            with self._resting_after_error(self.rest):
                 self._claim_pending(session.execute, priority)
-            if priority is not None:
+        if priority is not None:
+            with self._resting_after_error(self._rest_from_lines):
                 self._take_held(session.execute)
-        except (psycopg.Error, UnicodeError) as error:
+
+    @contextmanager
+    def _resting_after_error(self, rest: Callable[[float], None]) -> Iterator[None]:
+        """Each kind rests by itself, so that a lasting error of one does not stop the other."""
+        try:
+            yield
+        except Exception as error:
             if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
                 self.notes = None
-            self.rest(BROKEN_SECONDS)
-            raise
-        except Exception:
-            self.rest(BUSY_SECONDS)
+            rest(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else BROKEN_SECONDS)
             raise
 
     def _listen(self, session: Session) -> None:
@@ -182,15 +191,17 @@ class Intake:
 
     # ------------------------------------------------------------------------------------------------------- held tasks
 
+    def _rest_from_lines(self, seconds: float) -> None:
+        self._lines_paused_until, self.may_have_strays = monotonic() + seconds, True
+        self.taker.wake()  # the lines that it was trying are forgotten
+
     def _take_at(self) -> float:
         if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._most)).limit):
             return inf
-        return max(self._paused_until, min(self.taker.look_at, self.taker.due_at(demand.left_out)))
+        return max(self._lines_paused_until, min(self.taker.look_at, self.taker.due_at(demand.left_out)))
 
     def _look_at_lines(self, execute: Execute) -> int | None:
         """Return the highest priority at which a held task may be able to start."""
-        if monotonic() < self._take_at():
-            return None
         if monotonic() >= self.taker.look_at:
             self.taker.look(execute)
         lane = self.taker.next_lane(self._runs.demand(self._most).left_out)

@@ -293,6 +293,8 @@ class Worker:
         This runs when the database is back, and again after one deadline: a claim that was still waiting in the server
         has ended by then.
         """
+        if self._intake.may_have_strays and not self._unanswered_at:
+            self._intake.may_have_strays, self._unanswered_at = False, [0.0]
         if self._unanswered_at and monotonic() >= self._unanswered_at[0]:
             self._unanswered_at[0] = monotonic() + BUSY_SECONDS
             self._settler.hand_back_strays(self._session.execute)

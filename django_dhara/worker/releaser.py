@@ -54,8 +54,8 @@ class Releaser:
         self._worker, self._options, self._intake = worker, options, intake
         self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
         self._advance = Advance()
-        #: From the settle thread: the tasks that it has followed up, what it has decided, and what it has left.
-        self._done_aside: deque[tuple[list[UUID], list[Decided], Advance]] = deque()
+        #: From the settle thread: the tasks that it has followed up, and what came of that.
+        self._done_aside: deque[tuple[list[UUID], Advance]] = deque()
         self._sweep_at = self._declare_at = 0.0
         #: How many functions had limits when they were declared. A worker imports some only when it gets their tasks.
         self._declared = 0
@@ -76,6 +76,7 @@ class Releaser:
 
     def settled(self, claim: Claim, state: State) -> None:
         """The outcome of a run was written."""
+        self._intake.has_settled = True
         if claim.line:
             self._intake.taker.free(claim.line)
         if state is State.HELD:
@@ -102,10 +103,10 @@ class Releaser:
             self._advance.ended.update(self._intake.ended)
             self._intake.ended.clear()
         while self._done_aside:
-            ended, decided, left = self._done_aside.popleft()
+            ended, left = self._done_aside.popleft()
             self._advance.ended = self._advance.ended.difference(ended) | left.ended
             self._advance.waiters |= left.waiters
-            self._tell(execute, decided)
+            self._advance.decided += left.decided
         if self._advance:
             self._tell(execute, self._advance.run(execute, STEP_SECONDS))
 
@@ -113,7 +114,10 @@ class Releaser:
         """The same on the settle thread, so that the control loop claims meanwhile."""
         if (notes := self._intake.notes) and notes.has_links:
             advance = Advance(ended)
-            self._done_aside.append((ended, advance.run(execute, ASIDE_SECONDS), advance))
+            try:
+                advance.decided = advance.run(execute, ASIDE_SECONDS)
+            finally:
+                self._done_aside.append((ended, advance))
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False

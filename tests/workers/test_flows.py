@@ -23,7 +23,7 @@ PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}
 def test_a_burst_runs_a_flow_to_its_end(crew, flags):
     stage = chain(grow.bind(2), [sync.bind(number) for number in range(12)])
     last, skipped = total.enqueue(stage), echo.enqueue(find_nothing.enqueue())
-    assert crew.run("dhara_worker", "--burst", *flags, **PROMPT).ends(30) == 0
+    assert crew.run("dhara_worker", "--burst", *flags, DHARA_NOTIFY=bool(flags), **PROMPT).ends(30) == 0
     assert last.wait(0) == 66
     with pytest.raises(TaskFailed, match="CANCELED: It waited for"):
         skipped.wait(0)

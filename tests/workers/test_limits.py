@@ -55,3 +55,14 @@ def test_a_function_without_limits_is_paused_and_resumed(crew, database):
     assert not marks()
     limits.resume(count)
     until(lambda: database.states() == {"COMPLETED"})
+
+
+def test_an_error_with_held_tasks_does_not_stop_the_others(crew, database):
+    database.rows("ALTER TABLE dhara_limit_key ADD CONSTRAINT broken CHECK (false)")
+    try:
+        held = render.using(priority=9).enqueue()
+        crew.start().says("a statement failed")
+        count.enqueue("plain").wait(15)
+    finally:
+        database.rows("ALTER TABLE dhara_limit_key DROP CONSTRAINT broken")
+    held.wait(15)
