@@ -73,7 +73,7 @@ MOVED = {
     "worker.contact": "worker.reconnect",
     "worker.ears": "worker.listening",
     "worker.executors": "run.executors",
-    "worker.hand": "worker.held_runs",
+    "worker.hand": "worker.claimed_runs",
     "worker.lanes": "worker.claim_scope",
     "worker.ledger": "worker.summary",
     "worker.orders": "worker.commands",
@@ -121,7 +121,7 @@ RENAMED: dict[str, dict[str, tuple[str, str]]] = {
     },
     "worker.hand": {
         "Demand": ("worker.prefetch", "Demand"),
-        "Hand": ("worker.held_runs", "HeldRuns"),
+        "Hand": ("worker.claimed_runs", "ClaimedRuns"),
         "Load": ("worker.prefetch", "Load"),
         "UNKNOWN_SECONDS": ("worker.unknown_functions", "UNKNOWN_SECONDS"),
     },

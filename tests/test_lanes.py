@@ -15,7 +15,7 @@ from django_dhara.lifecycle import Claimed, ClaimView, Wanted
 from django_dhara.lifecycle.claim import LATE_SECONDS, MOST_LANES, WHOLE
 from django_dhara.models import Queue, Task
 from django_dhara.worker import Worker, claim_scope
-from django_dhara.worker.held_runs import Demand
+from django_dhara.worker.claimed_runs import Demand
 from tests.rows import WORKER, a_task, ago, ahead, fresh
 from tests.test_plans import fill
 from tests.test_scale import wait_for

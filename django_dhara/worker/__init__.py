@@ -1,7 +1,7 @@
 """A worker process.
 
     loop.py            the control loop: claim, run, settle, wait
-    held_runs.py       the runs that the worker holds
+    claimed_runs.py       the runs that the worker holds
     claiming.py        claims, even if a row cannot be read
     claim_scope.py     which part of the queue a claim scans
     prefetch.py        how many tasks to claim; unknown_functions.py whose tasks are left to other workers

@@ -13,7 +13,7 @@ from django_dhara.lifecycle import Due, Wanted
 
 if TYPE_CHECKING:
     from django_dhara.run.executors import Fail
-    from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.claimed_runs import ClaimedRuns
     from django_dhara.worker.intake import Intake
 
 #: How long a burst waits before it fails: for a database that is away or not migrated, and for tasks that others have
@@ -33,23 +33,23 @@ class Burst:
         fail: called with a reason when tasks stay locked.
     """
 
-    def __init__(self, options: Options, wanted: Wanted, held: HeldRuns, intake: Intake, fail: Fail) -> None:
+    def __init__(self, options: Options, wanted: Wanted, claimed: ClaimedRuns, intake: Intake, fail: Fail) -> None:
         self._alias, self._wanted, self._fail = options.database, wanted, fail
-        self._held, self._claim_scope, self._intake = held, intake.scope, intake
+        self._claimed, self._claim_scope, self._intake = claimed, intake.scope, intake
         self.is_over = False
         self._gives_up_at = inf
 
     def goes_on(self, execute: Execute) -> bool:
         """Is there a due task that the last claim has skipped? Checked when nothing runs and the last claim found
         nothing."""
-        demand = self._held.demand(None)
-        if self._held.is_busy or self._held.endings:
+        demand = self._claimed.demand(None)
+        if self._claimed.is_busy or self._claimed.endings:
             self._gives_up_at = inf
             return False
         if self._intake.has_settled:  # the last runs may have enqueued held tasks, or freed their slots
             self._intake.has_settled = False
             self._intake.wake()
-        if not self._held.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
+        if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
             return False
         if self._intake.notes and self._intake.taker.goes_on(demand.left_out, PATIENCE_SECONDS):
             return False

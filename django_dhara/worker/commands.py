@@ -18,7 +18,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import WorkerCommand
 from django_dhara.models import Command
 from django_dhara.run import stacks
-from django_dhara.worker.held_runs import HeldRuns
+from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: A stack that takes longer than this is answered with "silent".
 ANSWER_SECONDS = 1.5
@@ -39,8 +39,8 @@ class Commands:
         ring: wakes the control loop.
     """
 
-    def __init__(self, hand: HeldRuns, stop: Callable[[], None], ring: Callable[[], None]) -> None:
-        self._held, self._stop, self._ring = hand, stop, ring
+    def __init__(self, hand: ClaimedRuns, stop: Callable[[], None], ring: Callable[[], None]) -> None:
+        self._claimed, self._stop, self._ring = hand, stop, ring
         #: The commands whose answers are awaited, by id, and until when.
         self._awaited: dict[int, float] = {}
         #: Answers from other threads.
@@ -96,13 +96,13 @@ class Commands:
         return f"this worker does not know the command {command.verb}"
 
     def _find(self, argument: Any) -> Any:
-        return self._held.find(UUID(argument["task"]), int(argument["lease"]))
+        return self._claimed.find(UUID(argument["task"]), int(argument["lease"]))
 
     def _cancel(self, argument: Any) -> str:
         run = self._find(argument)
         if run is None:
             return "not running here"
-        self._held.cancel(run)
+        self._claimed.cancel(run)
         return "told"
 
     def _show(self, command: WorkerCommand) -> Any:
@@ -111,7 +111,7 @@ class Commands:
             run = self._find(command.argument)
             if run is None:
                 return stacks.ELSEWHERE
-            self._ask(command, lambda tell: self._held.show_stack(run, tell))
+            self._ask(command, lambda tell: self._claimed.show_stack(run, tell))
         else:
             self._ask(command, lambda tell: stacks.ask(tell, stacks.of_all))
         return None

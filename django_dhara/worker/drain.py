@@ -11,7 +11,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.registration import Registration
 
 if TYPE_CHECKING:
-    from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: For the last statements after the drain.
 FAREWELL_SECONDS = 4.0
@@ -40,7 +40,7 @@ class Drain:
         """Should the control loop begin it?"""
         return self.is_wanted and self._ends is None
 
-    def follow(self, held: HeldRuns) -> None:
+    def follow(self, held: ClaimedRuns) -> None:
         """Begin the drain if it is due, and interrupt the functions that outlive it. Call it in every round."""
         if self.is_due:
             log_lines.WORKER_DRAINS.log(worker=self._worker.name, running=held.running, seconds=self._seconds)
@@ -60,6 +60,6 @@ class Drain:
             self._is_written = True
             self._worker.draining(execute)
 
-    def may_leave(self, held: HeldRuns) -> bool:
+    def may_leave(self, held: ClaimedRuns) -> bool:
         """May the worker exit when no function runs? Not before its outcomes are written, or that takes too long."""
         return self._ends is not None and (not held.endings or monotonic() > self._ends + FAREWELL_SECONDS)

@@ -27,8 +27,8 @@ from django_dhara.worker.claim_scope import ClaimScope
 from django_dhara.worker.claiming import Claiming
 
 if TYPE_CHECKING:
+    from django_dhara.worker.claimed_runs import ClaimedRuns
     from django_dhara.worker.commands import Commands
-    from django_dhara.worker.held_runs import HeldRuns
     from django_dhara.worker.listening import ListeningSession
 
 #: Pause after a claim that the database refused.
@@ -45,7 +45,7 @@ class Intake:
         worker: UUID,
         wanted: Wanted,
         options: Options,
-        runs: HeldRuns,
+        runs: ClaimedRuns,
         listening: ListeningSession,
         commands: Commands,
     ) -> None:

@@ -15,7 +15,7 @@ from django_dhara.run.execution import Run
 from django_dhara.worker.batch_size import BatchSize
 
 if TYPE_CHECKING:
-    from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: The most leases that one statement renews.
 MOST_RENEWED = 10_000
@@ -33,13 +33,13 @@ class Leases:
     def __init__(
         self,
         worker: UUID,
-        hand: HeldRuns,
+        hand: ClaimedRuns,
         options: Options,
         *,
         on_lost: Callable[[Run], None],
         register: Callable[[Execute], None],
     ) -> None:
-        self._worker, self._held, self._options = worker, hand, options
+        self._worker, self._claimed, self._options = worker, hand, options
         self._on_lost, self._register = on_lost, register
         self._batch_size = BatchSize(MOST_RENEWED)
         #: When to check again, by the monotonic clock.
@@ -54,13 +54,13 @@ class Leases:
         if now < self.due_at:
             return
         self.due_at = now + self._options.renew_seconds / 2
-        due = self._held.to_renew(now + self._options.lease_seconds * 2 / 3)
+        due = self._claimed.to_renew(now + self._options.lease_seconds * 2 / 3)
         if due or self.is_late or now >= self._heartbeat_at:
             self._renew(execute, due)
 
     def renew_all(self, execute: Execute) -> None:
         """Renew all leases after an outage, even expired ones."""
-        self._renew(execute, self._held.runs)
+        self._renew(execute, self._claimed.runs)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
         """Renew in one statement if the server is fast enough. The leases that expire first come first."""
@@ -83,9 +83,9 @@ class Leases:
         for run in runs:
             if run.key in answer.renewed:
                 run.lease_ends, run.at_risk = sent_at + self._options.lease_seconds, False
-            elif run.key in answer.refused and run not in self._held.endings:
+            elif run.key in answer.refused and run not in self._claimed.endings:
                 # An ended run may already be settled by a statement whose answer never came. Settling finds that out.
-                self._held.lose(run)
+                self._claimed.lose(run)
                 self._on_lost(run)
         if not answer.registered:
             self._register(execute)

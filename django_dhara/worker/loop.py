@@ -26,10 +26,10 @@ from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
 from django_dhara.worker.burst import LOOK_SECONDS, Burst
 from django_dhara.worker.burst import PATIENCE_SECONDS as BURST_PATIENCE_SECONDS
+from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.commands import Commands
 from django_dhara.worker.drain import FAREWELL_SECONDS, Drain
 from django_dhara.worker.heartbeat_file import HeartbeatFile
-from django_dhara.worker.held_runs import HeldRuns
 from django_dhara.worker.intake import BROKEN_SECONDS, COMMAND_SECONDS, Intake  # noqa: F401 - names of the first release
 from django_dhara.worker.leases import Leases
 from django_dhara.worker.listening import ListeningSession
@@ -92,21 +92,21 @@ class Worker:
         self._listening = ListeningSession(options, backend.alias, str(self.id))
         self._reports = Reports(self._waker.ring)
         self._recorder = stats.Recorder(self.id)
-        self._held = HeldRuns(self.id, backend, options, self._reports, alarm=self._waker, fail=self.fail)
-        self._commands = Commands(self._held, self.stop, self._waker.ring)
-        self._settler = Settler(self.id, self._held, self._reports, self._recorder, self._settle_thread, options)
+        self._claimed = ClaimedRuns(self.id, backend, options, self._reports, alarm=self._waker, fail=self.fail)
+        self._commands = Commands(self._claimed, self.stop, self._waker.ring)
+        self._settler = Settler(self.id, self._claimed, self._reports, self._recorder, self._settle_thread, options)
         self._leases = Leases(
-            self.id, self._held, options, on_lost=self._settler.on_lost, register=self.presence.register
+            self.id, self._claimed, options, on_lost=self._settler.on_lost, register=self.presence.register
         )
-        self._summary = Summary(type(backend), self.presence.name, self._recorder, self._settler.count, self._held)
+        self._summary = Summary(type(backend), self.presence.name, self._recorder, self._settler.count, self._claimed)
         self._connector = Connector(self._session, self.presence, options, self._on_reconnected)
 
-        self._intake = Intake(self.id, wanted, options, self._held, self._listening, self._commands)
+        self._intake = Intake(self.id, wanted, options, self._claimed, self._listening, self._commands)
         self._intake.tasks_left = max_tasks
         self._releaser = Releaser(self.id, options, self._intake, self._recorder, self.run_aside)
         self._settler.on_settled = self._releaser.settled
         self._settler.on_ended_aside = self._releaser.follow_up_aside
-        self._burst = Burst(options, wanted, self._held, self._intake, self.fail) if burst else None
+        self._burst = Burst(options, wanted, self._claimed, self._intake, self.fail) if burst else None
         self._report_at = self._check_at = 0.0
         self._unanswered_at: list[float] = []
 
@@ -126,7 +126,7 @@ class Worker:
         return self.exit_code
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
-        return log_queue.handed_on(self._held.tell, self._held.is_heard)
+        return log_queue.handed_on(self._claimed.tell, self._claimed.is_heard)
 
     def _serve(self) -> None:
         try:
@@ -163,9 +163,9 @@ class Worker:
 
     def _iterate(self) -> None:
         self.pulse.beat()
-        self._held.gather()
+        self._claimed.gather()
         self._check()
-        self._drain.follow(self._held)
+        self._drain.follow(self._claimed)
         try:
             self._attempt(self._settler.take_in)
             if self._connector.is_there():
@@ -175,7 +175,7 @@ class Worker:
 
     def _has_news(self) -> bool:
         return (
-            self._held.is_urgent
+            self._claimed.is_urgent
             or self._settler.has_news
             or (self._commands.has_news and self._session.is_open)
             or (self._reports.is_urgent and self._session.is_open)
@@ -214,11 +214,11 @@ class Worker:
             )
 
     def _next_due(self) -> float:
-        due = [self.pulse.due_at, *([self._check_at] if self._held.is_busy else [])]
+        due = [self.pulse.due_at, *([self._check_at] if self._claimed.is_busy else [])]
         if not self._session.is_open:
             return min([self._connector.due_at, *due])
         due.append(self._leases.due_at)
-        if self._held.endings:
+        if self._claimed.endings:
             due.append(self._settler.due_at(at_once=self._drain.is_wanted))
         if self._leases.is_late:
             return min(due)
@@ -244,8 +244,8 @@ class Worker:
         self._leases.renew(self._session.execute)
 
     def _write_resources(self) -> None:
-        self.presence.tell_slots(self._session.execute, self._held.slots)
-        self.presence.tell_memory(self._session.execute, self._held.children)
+        self.presence.tell_slots(self._session.execute, self._claimed.slots)
+        self.presence.tell_memory(self._session.execute, self._claimed.children)
 
     def _report(self) -> None:
         if self._reports and (self._reports.is_urgent or monotonic() >= self._report_at):
@@ -261,12 +261,12 @@ class Worker:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_SECONDS
-        self._held.check(now)
-        if self._held.abandoned > self.options.max_abandoned:
-            self.fail(f"{self._held.abandoned} overdue functions could not be stopped")
+        self._claimed.check(now)
+        if self._claimed.abandoned > self.options.max_abandoned:
+            self.fail(f"{self._claimed.abandoned} overdue functions could not be stopped")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_PATIENCE_SECONDS:
             self.fail("the database is away or not migrated, and a burst does not wait for it")
-        if self._held.is_stuck:
+        if self._claimed.is_stuck:
             self.fail("an overdue function blocks the event loop")
 
     # ------------------------------------------------------------------------------------------------------- connection
@@ -274,7 +274,7 @@ class Worker:
     def _on_reconnected(self) -> None:
         """Renew all leases first, even expired ones: until a reaper takes the tasks, they are still this worker's."""
         self._leases.renew_all(self._session.execute)
-        self._held.resume()
+        self._claimed.resume()
         self._intake.forget()
         self._unanswered_at = [monotonic(), monotonic() + self._session.deadline_seconds]
 
@@ -284,7 +284,7 @@ class Worker:
             for service in self.services:
                 service.on_shortage()
         self._listening.close()  # a closed socket is always readable and would keep waking the loop
-        self._held.suspend()
+        self._claimed.suspend()
         self._connector.lost(error)
 
     def _return_unanswered(self) -> None:
@@ -310,7 +310,7 @@ class Worker:
         """The state of the worker for the metrics; from any thread."""
         return WorkerState(
             totals=self._recorder.totals(),
-            load=self._held.load(),
+            load=self._claimed.load(),
             silent_seconds=max(monotonic() - self.pulse.turned_at, 0.0),
             has_database=self._session.is_open,
             is_draining=self._drain.is_wanted,
@@ -322,13 +322,13 @@ class Worker:
             what = "dead" if task.state is State.DEAD else "lost"
             self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, what))
             counters.RESCUED.add(self.wanted.backend, task.queue)
-        self._held.tell(*announcements.of_rescued(type(self.backend), self.options.database, rescued))
+        self._claimed.tell(*announcements.of_rescued(type(self.backend), self.options.database, rescued))
         self._intake.ended += [task.id for task in rescued]
         self._intake.wake()
 
     def run_aside(self, *calls: Callable[[], None]) -> None:
         """Run calls of the project's code on the signal thread."""
-        self._held.tell(*calls)
+        self._claimed.tell(*calls)
 
     def _write_stats(self) -> None:
         self._summary.write(self._session.execute)
@@ -339,11 +339,11 @@ class Worker:
         self._drain.write(self._session.execute)
 
     def _is_done(self) -> bool:
-        if self._held.is_busy or self._held.has_news:
+        if self._claimed.is_busy or self._claimed.has_news:
             return False
         if self._drain.is_wanted:
-            return self._drain.may_leave(self._held)
-        is_idle = not self._held.endings and self._connector.is_registered
+            return self._drain.may_leave(self._claimed)
+        is_idle = not self._claimed.endings and self._connector.is_registered
         return is_idle and (self._intake.tasks_left == 0 or (self._burst is not None and self._burst.is_over))
 
     def _check_burst(self) -> None:
@@ -357,16 +357,16 @@ class Worker:
     def _shut_down(self) -> None:
         """Release the remaining runs, write their outcomes if the database answers, and close everything."""
         self._session.hurry()
-        self._held.release()
+        self._claimed.release()
         try:
             self._write_remaining()
         except (Disconnected, Busy, psycopg.Error, UnicodeError) as error:
             log_lines.LEAVE_FAILED.log(worker=self.presence.name, reason=error)
-        if self._held.endings:
-            log_lines.OUTCOMES_UNWRITTEN.log(worker=self.presence.name, count=len(self._held.endings))
+        if self._claimed.endings:
+            log_lines.OUTCOMES_UNWRITTEN.log(worker=self.presence.name, count=len(self._claimed.endings))
             self.exit_code = 1
         self._summary.sum_up()
-        self._held.close()
+        self._claimed.close()
         self._settle_thread.close(self._session.deadline_seconds)
         self._listening.close()
         self._session.close()
@@ -375,15 +375,15 @@ class Worker:
         if not self._connector.is_registered:
             return
         self._session.open()
-        self._held.gather()
+        self._claimed.gather()
         ends = monotonic() + FAREWELL_SECONDS
-        while self._held.endings and monotonic() < ends:
+        while self._claimed.endings and monotonic() < ends:
             with suppress(Busy):
                 self._settle()
             with suppress(Busy, Disconnected):  # from the settle thread, which has its own session
                 self._settler.take_in()
             until = min(self._settler.due_at(at_once=True), ends)
-            self._waker.wait(until - monotonic(), None, lambda: not self._held.endings or self._settler.has_news)
+            self._waker.wait(until - monotonic(), None, lambda: not self._claimed.endings or self._settler.has_news)
         self._releaser.follow_up(self._session.execute)
         self._recorder.flush(self._session.execute)
         self.presence.stopped(self._session.execute)

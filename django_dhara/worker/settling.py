@@ -28,7 +28,7 @@ from django_dhara.worker.batch_size import BatchSize
 from django_dhara.worker.settle_thread import Job, SettleThread
 
 if TYPE_CHECKING:
-    from django_dhara.worker.held_runs import HeldRuns
+    from django_dhara.worker.claimed_runs import ClaimedRuns
     from django_dhara.worker.reports import Reports
 
 Answer = Settled | Exception
@@ -69,13 +69,13 @@ class Settler:
     def __init__(
         self,
         worker: UUID,
-        hand: HeldRuns,
+        hand: ClaimedRuns,
         reports: Reports,
         recorder: stats.Recorder,
         clerk: SettleThread[Settled | Exception],
         options: Options,
     ) -> None:
-        self._worker, self._held, self._reports, self._recorder = worker, hand, reports, recorder
+        self._worker, self._claimed, self._reports, self._recorder = worker, hand, reports, recorder
         self._settle_thread = clerk
         self._max_interrupted = options.max_interrupted
         #: The jobs of the settle thread, the oldest first: when each began, and its runs.
@@ -97,13 +97,13 @@ class Settler:
         Args:
             at_once: do not wait for more runs to end.
         """
-        remaining = len(self._held.endings) - len(self._in_settle_thread)
+        remaining = len(self._claimed.endings) - len(self._in_settle_thread)
         if self._jobs and not remaining:
             return inf
         if self._jobs and not at_once and (remaining < CLERK_RUNS or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + AGAIN_SECONDS)  # the settle thread may be waiting for a lock
-        waits = self._held.is_busy and len(self._held.endings) < MOST_RUNS and not at_once
-        return max(self._settle_at, self._held.endings.waiting_since + FLUSH_SECONDS if waits else 0.0)
+        waits = self._claimed.is_busy and len(self._claimed.endings) < MOST_RUNS and not at_once
+        return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if waits else 0.0)
 
     def count(self) -> tuple[int, int]:
         """How many runs were settled since the last call, and how many of them failed."""
@@ -112,7 +112,7 @@ class Settler:
 
     def settle(self, execute: Execute, *, at_once: bool) -> None:
         """Write the outcomes that are due, many in one statement, but without delay when nothing else runs."""
-        endings = self._held.endings
+        endings = self._claimed.endings
         now = monotonic()
         if not endings or now < self.due_at(at_once=at_once):
             return
@@ -178,18 +178,18 @@ class Settler:
         if error is None and not answers:
             return  # the settle thread has no session; the control loop settles these
         self._pause_unless_done(True, runs, monotonic())
-        self._held.endings.remain(since=began)
+        self._claimed.endings.remain(since=began)
         if error is not None:
             raise error
 
     def _pause_unless_done(self, anything: bool, runs: Sequence[Run], now: float) -> None:
-        is_done = anything and not any(run in self._held.endings for run in runs)
+        is_done = anything and not any(run in self._claimed.endings for run in runs)
         self._settle_at = 0.0 if is_done else now + AGAIN_SECONDS
 
     def hand_back_strays(self, execute: Execute) -> None:
         """Return tasks to the queue that this worker has claimed without knowing it, because the claim's answer never
         came."""
-        held = {run.key for run in self._held.runs}
+        held = {run.key for run in self._claimed.runs}
         unknown = [Ending(*key, HandedBack(), None) for key in lifecycle.owned(execute, self._worker) - held]
         if unknown:
             log_lines.STRAYS_RETURNED.log(count=len(unknown))
@@ -199,7 +199,7 @@ class Settler:
         if isinstance(answer, Exception):
             self._on_refused(run, answer)
         elif answer.state is not None:
-            ending = self._held.forget(run)
+            ending = self._claimed.forget(run)
             self._settled += 1
             self.on_settled(run.claim, answer.state)
             for event in stats.events_of(run, ending, answer.state, run.alias):
@@ -207,9 +207,11 @@ class Settler:
                 self._recorder.add(event)
             if self._logs_runs:
                 log_lines.RUN_ENDED.log(**announcements.facts(run, ending.outcome, answer.state))
-            self._held.tell(*announcements.of_settled(run, ending.outcome, answer.state, self._held.take_raised(run)))
+            self._claimed.tell(
+                *announcements.of_settled(run, ending.outcome, answer.state, self._claimed.take_raised(run))
+            )
         elif answer.refused:
-            self._held.forget(run)
+            self._claimed.forget(run)
             self.on_lost(run)
         # else another transaction has the row locked; the outcome is tried again
 
@@ -223,9 +225,9 @@ class Settler:
         """Announce that the run has lost its lease, and drop its reports."""
         self._reports.refuse(run)
         counters.LEASES_LOST.add(run.alias, run.claim.queue)
-        self._held.tell(*announcements.of_lost(run))
-        if raised := self._held.take_raised(run):
-            self._held.tell(raised.forget)
+        self._claimed.tell(*announcements.of_lost(run))
+        if raised := self._claimed.take_raised(run):
+            self._claimed.tell(raised.forget)
 
 
 def batch(endings: dict[Run, Ending], now: float, without: Collection[Run] = (), most: int = MOST_RUNS) -> list[Run]:

@@ -10,7 +10,7 @@ from django_dhara import stats
 from django_dhara.database.sql import Execute
 from django_dhara.run import announcements
 from django_dhara.telemetry import log_lines
-from django_dhara.worker.held_runs import HeldRuns
+from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.prefetch import Load
 
 #: How often statistics are written, and a summary is logged.
@@ -44,7 +44,7 @@ class Summary:
         worker: str,
         recorder: stats.Recorder,
         count: Callable[[], tuple[int, int]],
-        hand: HeldRuns,
+        hand: ClaimedRuns,
     ) -> None:
         self._backend, self._worker, self._recorder = backend, worker, recorder
         self._count, self._tell = count, hand.tell

@@ -7,7 +7,7 @@ from django.apps import AppConfig
 
 #: Where each part passes by all the time, or with the next task.
 PLACES = {
-    "control loop": ("django_dhara.worker.held_runs", "HeldRuns", "check"),
+    "control loop": ("django_dhara.worker.claimed_runs", "ClaimedRuns", "check"),
     "settling": ("django_dhara.worker.settling", "Settler", "settle"),
     "ears": ("django_dhara.worker.listening", "ListeningSession", "heard"),
     "herald": ("django_dhara.run.signal_thread", "SignalThread", "_call"),

@@ -10,8 +10,8 @@ from django_dhara.database.sql import on
 from django_dhara.lifecycle import ClaimView, Wanted
 from django_dhara.models import Task
 from django_dhara.states import State
+from django_dhara.worker.claimed_runs import Demand
 from django_dhara.worker.claiming import Claiming
-from django_dhara.worker.held_runs import Demand
 from tests.rows import WORKER, a_task, fresh
 
 ARGUMENTS = '{"args": [1], "kwargs": {}}'

@@ -261,7 +261,7 @@ def test_the_pause_between_tries_to_connect_stays_short_after_days(settings):  #
         with pytest.raises(Disconnected):
             worker._connector.is_there()
         assert 0 < worker._connector.due_at - asked < 10
-    worker._held.close()
+    worker._claimed.close()
     worker._waker.close()
 
 

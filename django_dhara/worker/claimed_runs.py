@@ -39,7 +39,7 @@ STALE_SECONDS = 0.25
 MOST_ENDINGS = 2000
 
 
-class HeldRuns:
+class ClaimedRuns:
     """The runs of one worker and the executors that run them.
 
     Args:
