@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
-from django.db import connections
+from django.db import OperationalError, connections
 from django.utils import timezone
 
 from django_dhara import celery_names, registry
@@ -131,7 +131,14 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return None if watch.is_in_transaction and self.is_finished else watch
 
     def _outcome(self) -> Any:
-        self.refresh()
+        try:
+            self.refresh()
+        except OperationalError:  # the wait has outlasted Django's connection
+            connection = connections[backend_of(self.task).settings.database]
+            if not connection.autocommit:
+                raise
+            connection.close()
+            self.refresh()
         if self.state == State.COMPLETED:
             return self.return_value
         if not self.is_finished:

@@ -47,14 +47,16 @@ def test_a_worker_is_killed_between_the_settle_and_the_release(crew, database, o
         late.wait(15)
 
 
-def test_a_wait_is_woken_also_after_it_has_lost_its_session(crew, database, callers, monkeypatch, tmp_path):
+def test_a_wait_is_woken_also_after_it_has_lost_its_sessions(crew, database, callers, monkeypatch, tmp_path):
     monkeypatch.setattr(watch, "FIRST_POLL_SECONDS", 100)
     crew.start(**PROMPT)
     result = hold.enqueue("it", str(tmp_path / "go"))
-    waiting = callers(1)[0].start(result.wait, 60)
+    [caller] = callers(1)
+    waiting = caller.start(result.wait, 60)
     until(Link.objects.exists)
     Link.objects.all().delete()
     assert database.terminate("dhara wait")
+    assert database.value("SELECT pg_terminate_backend(%s, 5000)", caller.pid)
     until(Link.objects.exists)
     (tmp_path / "go").touch()
     assert waiting.result(15) == "it"
