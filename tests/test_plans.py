@@ -17,8 +17,10 @@ from psycopg import sql
 
 from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
+from django_dhara.dependencies import links
 from django_dhara.lifecycle import Ending, Wanted
 from django_dhara.lifecycle.claim import WHOLE
+from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet
 from django_dhara.states import Completed, State
@@ -112,6 +114,7 @@ def claim(execute, limit, wanted, view=WHOLE):
         lease_seconds=60.0,
         unknown=["a.b", "a.c"],
         view=view,
+        notes=ClaimNotes(),
     )
 
 
@@ -235,6 +238,8 @@ def explain(call, mode):
     plans = []
 
     def execute(statement, parameters):
+        if "dhara:has_sweep" in statement:
+            return run(statement)
         names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))
         for number, name in enumerate(names, start=1):
             statement = statement.replace(f"%({name})s", f"${number}")
@@ -330,3 +335,10 @@ def test_while_a_snapshot_is_held_a_look_from_its_place_walks_over_no_claimed_ta
             assert unknown.pages < 1200 or left, unknown.pages
     with other_session.cursor() as cursor:
         cursor.execute("ROLLBACK")
+
+
+def test_the_end_of_a_member_costs_no_more_because_its_set_is_large(transactional_db):
+    fill(20_000)
+    run(f"INSERT INTO dhara_link (owner_id, upstream_id, kind) SELECT '{WORKER}', id, 'PART' FROM dhara_task")
+    run("ANALYZE dhara_link, dhara_task")
+    assert explain(lambda execute: links.mark(execute, ids(State.PENDING, 100)), "generic").pages < 100 * 40

@@ -56,6 +56,8 @@ class Releaser:
         self._advance = Advance()
         #: From the settle thread: the tasks that it has followed up, and what came of that.
         self._done_aside: deque[tuple[list[UUID], Advance]] = deque()
+        #: Backends and queues that have new tasks: released ones, or those that follow an end.
+        self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
         #: How many functions had limits when they were declared. A worker imports some only when it gets their tasks.
         self._declared = 0
@@ -83,9 +85,12 @@ class Releaser:
             self._intake.expect_lines()
         elif state is not State.PENDING:
             self._intake.ended.append(claim.id)
+            if registry.followers and (followers := registry.followers.get((claim.function, state))):
+                self._to_wake |= {(each.backend, each.queue_name) for each in followers.values()}
 
     def tick(self, execute: Execute) -> None:
         """Do what is due, for a moment."""
+        self._wake_workers(execute)
         if self._intake.notes is None:
             return
         if registry.limited and (len(registry.limited) != self._declared or monotonic() >= self._declare_at):
@@ -156,5 +161,12 @@ class Releaser:
             self._intake.expect_lines()
         if decided:
             self._intake.wake()
-        for backend in {task.backend for task in decided if not task.reason} if self._options.notify else ():
-            notify.send_on(execute, backend, {task.queue for task in decided if task.backend == backend})
+        self._to_wake |= {(task.backend, task.queue) for task in decided if not task.reason}
+        self._wake_workers(execute)
+
+    def _wake_workers(self, execute: Execute) -> None:
+        while self._to_wake:
+            backend, queue = self._to_wake.pop()
+            self._intake.wake()
+            if self._options.notify:
+                notify.send_on(execute, backend, [queue])
