@@ -51,7 +51,8 @@ _IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_l
 #: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` looks at
 #:   their rows, once for all who wait for them.
 #: - `judged`: for each waiter whether it starts, or else why it never will.
-#: - `locked`: the state is checked again under the lock, so a task is released once.
+#: - `locked`: the state is checked again under the lock, so a task is released once. The UPDATE finds the row by its
+#:   `ctid`, which saves a lookup and leaves a row that has changed meanwhile to the sweep.
 #:
 #: `run_at` becomes now: with an older one the task would stand before the place at which claims begin.
 _RELEASE = f"""/* dhara:release */
