@@ -162,7 +162,7 @@ _ADVICE = (
 
 
 def _warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
-    if connection.in_atomic_block:
+    if connection.in_atomic_block or len(connections.settings) == 1:
         return
     for other in connections.all(initialized_only=True):
         if other.in_atomic_block:
@@ -324,7 +324,7 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
         # Django runs no `on_commit` callbacks when the caller commits by hand. `committed` stays False, and workers
         # find the task by polling.
         return
-    transaction.on_commit(lambda: _committed(backend, rows), using=connection.alias, robust=True)
+    connection.on_commit(lambda: _committed(backend, rows), robust=True)
 
 
 def _committed(backend: DharaBackend, rows: list[Row]) -> None:

@@ -93,7 +93,7 @@ def check(backend: QueueBackend, call: Call) -> Row:
     row = Row(
         task=task,
         encoded=encoded,
-        id=str(new_id()),
+        id=str(uuid7()),
         function=task.module_path,
         key=key,
         hash=payload.canonical_hash(encoded) if key is not None else None,

@@ -10,7 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
+from uuid import UUID
 
 from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.models.expressions import Expression
@@ -74,8 +75,15 @@ def array(values: Sequence[object]) -> str:
     Args:
         values: None, texts, numbers, UUIDs, datetimes, bytes.
     """
-    if values.count(None) == len(values):  # most columns have no values
+    kinds = set(map(type, values))
+    if kinds <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
         return "{" + ",".join(["NULL"] * len(values)) + "}"
+    if kinds <= {int, float, bool, UUID}:
+        return "{" + ",".join(map(str, values)) + "}"
+    if kinds == {str}:
+        texts = '","'.join(cast("Sequence[str]", values))
+        if "\\" not in texts and texts.count('"') == 2 * len(values) - 2:
+            return '{"' + texts + '"}'
     return "{" + ",".join([_element(value) for value in values]) + "}"
 
 

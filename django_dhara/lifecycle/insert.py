@@ -49,8 +49,14 @@ VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
         %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
 {_UNLESS_KEY_IS_TAKEN}"""
-#: Without a key nothing conflicts, and PostgreSQL need not prepare for that.
-_INSERT_ONE_KEYLESS = _INSERT_ONE.replace(_UNLESS_KEY_IS_TAKEN, "RETURNING id::text, enqueued_at")
+#: Most calls have no key, time or metadata. Each value, default and clause that is left out saves some parsing.
+_INSERT_PLAIN = """
+INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout,
+                        state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
+VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s, %(payload)s, %(max_attempts)s,
+        %(timeout)s, 'PENDING', statement_timestamp(), statement_timestamp(), 0, 0, 0, 0, '0')
+RETURNING enqueued_at
+"""
 _ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
             %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
             %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[]"""
@@ -90,8 +96,10 @@ def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[
     if any(task[-4:] != (None, None, None, None) for task in tasks):
         return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
     if len(tasks) == 1:
-        statement = _INSERT_ONE_KEYLESS if tasks[0].key is None else _INSERT_ONE
-        return dict(execute(statement, {**common, **tasks[0]._asdict()}))
+        [task], given = tasks, {**common, **tasks[0]._asdict()}
+        if task.key is task.run_at is task.delay is task.metadata is None:
+            return {task.id: execute(_INSERT_PLAIN, given)[0][0]}
+        return dict(execute(_INSERT_ONE, given))
     if any(task.key is not None for task in tasks):
         return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
     [[now]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})

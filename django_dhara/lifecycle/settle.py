@@ -187,7 +187,8 @@ _COLUMNS = ("id", "lease", "verb", "seconds", "ago", "delay", "result", "class",
 def _columns(ending: Ending, now: float) -> tuple[Any, ...]:
     outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
     if isinstance(outcome, Completed):  # the usual outcome, so it skips the rest
-        return ending.id, ending.lease, "complete", ending.seconds, ago, None, outcome.result, None, None, None, None
+        times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than all 17 digits
+        return ending.id, ending.lease, "complete", *times, None, outcome.result, None, None, None, None
     error: Error | None = None
     delay: float | None = None
     match outcome:

@@ -1,7 +1,14 @@
+from datetime import datetime, timezone
+
 from django.db import migrations, models
-from django.db.models.functions import Left, StrIndex
+from django.db.models.functions import Greatest, Least, Left, StrIndex
+from django.db.models.lookups import GreaterThanOrEqual, LessThanOrEqual
 
 from django_dhara.migrations._operations import AddIndexConcurrently, ReplaceCheck
+
+FIRST, LAST = datetime(2, 1, 1, tzinfo=timezone.utc), datetime(9999, 1, 1, tzinfo=timezone.utc)
+COUNTS = 'max_attempts', 'failures', 'lost', 'interrupted', 'snoozed'
+TIMES = 'run_at', 'enqueued_at', 'started_at', 'attempted_at', 'finished_at', 'cancel_requested_at'
 
 
 class Migration(migrations.Migration):
@@ -34,5 +41,16 @@ class Migration(migrations.Migration):
             model_name='task',
             name='dhara_task_state',
             constraint=models.CheckConstraint(condition=models.Q(models.Q(('awaits__isnull', True), ('state__in', ('PENDING', 'RUNNING', 'COMPLETED', 'DEAD'))), ('state__in', ('HELD', 'CANCELED')), _connector='OR'), name='dhara_task_state'),
+        ),
+        # The same conditions in fewer terms. That saves an INSERT as much time as the new indexes cost it.
+        ReplaceCheck(
+            model_name='task',
+            name='dhara_task_budgets',
+            constraint=models.CheckConstraint(condition=models.Q(GreaterThanOrEqual(Least(*COUNTS), 0), LessThanOrEqual(Greatest(*COUNTS), 10**9), ('lease__range', (0, 10**18)), ('max_attempts__gte', 1)), name='dhara_task_budgets'),
+        ),
+        ReplaceCheck(
+            model_name='task',
+            name='dhara_task_times',
+            constraint=models.CheckConstraint(condition=models.Q(GreaterThanOrEqual(Least(*TIMES), FIRST), LessThanOrEqual(Greatest(*TIMES), LAST)), name='dhara_task_times'),
         ),
     ]

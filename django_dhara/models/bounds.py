@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 
 from django.db import models
 from django.db.models import Q
+from django.db.models.functions import Greatest, Least
+from django.db.models.lookups import GreaterThanOrEqual, LessThanOrEqual
 
 #: Bounds of a priority, from Django's tasks API (django.tasks.base); larger runs sooner.
 MIN_PRIORITY, MAX_PRIORITY = -100, 100
@@ -20,3 +22,8 @@ MAX_COUNT, MAX_LEASE = 10**9, 10**18
 def readable(name: str, *times: str) -> models.CheckConstraint:
     """Refuse times that Python cannot read, because every page that shows the row would fail."""
     return models.CheckConstraint(name=name, condition=Q(**{f"{time}__range": READABLE for time in times}))
+
+
+def all_within(bounds: tuple[object, object], *columns: str) -> Q:
+    """Two comparisons for many columns. PostgreSQL parses each CHECK anew for each statement that writes a row."""
+    return Q(GreaterThanOrEqual(Least(*columns), bounds[0]), LessThanOrEqual(Greatest(*columns), bounds[1]))

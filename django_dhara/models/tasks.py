@@ -14,7 +14,7 @@ from django.db.models import F, Q, Value
 from django.db.models.functions import Left, Now, StrIndex
 from django.utils.translation import gettext_lazy as _
 
-from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, readable
+from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE, all_within, readable
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
 if TYPE_CHECKING:
@@ -178,23 +178,20 @@ class Task(models.Model):
             ),
             models.CheckConstraint(
                 name="dhara_task_budgets",
-                condition=Q(
-                    max_attempts__range=(1, MAX_COUNT),
-                    failures__range=(0, MAX_COUNT),
-                    lost__range=(0, MAX_COUNT),
-                    interrupted__range=(0, MAX_COUNT),
-                    snoozed__range=(0, MAX_COUNT),
-                    lease__range=(0, MAX_LEASE),
-                ),
+                condition=all_within((0, MAX_COUNT), "max_attempts", "failures", "lost", "interrupted", "snoozed")
+                & Q(max_attempts__gte=1, lease__range=(0, MAX_LEASE)),
             ),
-            readable(
-                "dhara_task_times",
-                "run_at",
-                "enqueued_at",
-                "started_at",
-                "attempted_at",
-                "finished_at",
-                "cancel_requested_at",
+            models.CheckConstraint(
+                name="dhara_task_times",
+                condition=all_within(
+                    READABLE,
+                    "run_at",
+                    "enqueued_at",
+                    "started_at",
+                    "attempted_at",
+                    "finished_at",
+                    "cancel_requested_at",
+                ),
             ),
             readable("dhara_task_lease_time", "lease_until"),
             models.CheckConstraint(name="dhara_task_names", condition=~Q(function="") & ~Q(queue="") & ~Q(backend="")),
