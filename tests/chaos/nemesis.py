@@ -25,8 +25,11 @@ class Nemesis:
             thread.start()
 
     def _serve(self, lane, draw):
-        for name in _order(lane.faults, draw):
-            if self._arena.ends.wait(draw.expovariate(1 / lane.gap)):
+        for number, name in enumerate(_order(lane.faults, draw)):
+            pause = draw.expovariate(1 / lane.gap)
+            if number < len(lane.faults):  # a short run must get to each of them
+                pause = min(pause, lane.gap)
+            if self._arena.ends.wait(pause):
                 return
             try:
                 FAULTS[name](self._arena, draw)
