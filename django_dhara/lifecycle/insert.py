@@ -97,7 +97,7 @@ def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[
         return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
     if len(tasks) == 1:
         [task], given = tasks, {**common, **tasks[0]._asdict()}
-        if task.key is task.run_at is task.delay is task.metadata is None:
+        if (task.key, task.run_at, task.delay, task.metadata) == (None, None, None, None):
             return {task.id: execute(_INSERT_PLAIN, given)[0][0]}
         return dict(execute(_INSERT_ONE, given))
     if any(task.key is not None for task in tasks):

@@ -116,7 +116,7 @@ class Turns:
             heappush(self._next, (self._remember(line), line))
 
     def _remember(self, line: str) -> int:
-        self._known[line] = self._popped.pop(line, None) or next(self._tickets)
+        self._known[line] = self._popped.pop(line, 0) or next(self._tickets)
         return self._known[line]
 
     def pop(self, most: int) -> list[str]:
