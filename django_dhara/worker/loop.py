@@ -185,10 +185,7 @@ class Worker:
     def _run_due_statements(self) -> None:
         """Send the statements that are due, the most urgent first; only settle and renew while leases cannot be renewed
         in time."""
-        for action in (self._settle, self._renew):
-            self._attempt(action)
-        if self._leases.is_late:
-            return
+        self._attempt(self._settle)
         for action in (
             self._write_resources,
             self._report,
@@ -201,6 +198,10 @@ class Worker:
             self._write_draining,
             self._check_burst,
         ):
+            if monotonic() >= self._leases.due_at:  # each statement before may have waited until its deadline
+                self._attempt(self._renew)
+            if self._leases.is_late:
+                return
             self._attempt(action)
 
     def _attempt(self, action: Callable[[], None]) -> None:
