@@ -70,7 +70,8 @@ def test_sessions_of_the_pooler_are_left_as_they_were(crew, database, pooler):  
         assert {settings[2] for settings in before.values()} == {"serializable"}
         workers = [crew.start("--concurrency", "4", **pooler.env) for _ in range(2)]
         tasks = [database.add("count", f"task {n}") for n in range(200)]
-        locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"
+        locks = """SELECT count(*) FROM pg_locks JOIN pg_database ON oid = database
+                   WHERE locktype = 'advisory' AND datname = current_database()"""
         until(lambda: database.value(locks) > 0 or database.states(*tasks) == ["COMPLETED"] * 200, 60)
         assert database.value(locks) == 0
         for worker in workers:
