@@ -42,8 +42,13 @@ def left(database):
     return database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'")
 
 
-def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, database, load):
-    worker = crew.start()
+def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, database):
+    database.rows(INSERT, 250)
+    with database.connection.transaction():  # the first settle waits, so that it or the second has many runs
+        database.rows("LOCK dhara_attempt IN SHARE MODE")
+        flags = ("--concurrency", "250", "--async-concurrency", "250", "--no-reap", "--no-prune")
+        worker = crew.run("dhara_worker", *flags, DHARA_LEASE_SECONDS=60)
+        until(lambda: worker.log.count("state=RUNNING") >= 250)
     all_completed_once(database, worker)
     assert len(database.sessions("dhara settle%")) == 1
     assert database.value(MOST_AT_ONCE) >= 100
