@@ -16,7 +16,7 @@
 These rules make concurrent statements safe:
 
 - The WHERE clause checks the state, and the returned rows say what was changed. No function reads a row, checks it and
-  then writes it.
+  then writes it. Where a decision needs an earlier read, as in `take`, the statement checks that it is still true.
 - Every write of a run contains the number of its lease. Each claim increases that number, so the writes of a run that
   has lost its task match no row.
 - A statement that changes many rows first locks them (`held`) in the order of their ids. It skips rows that another
