@@ -17,7 +17,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from django_dhara import conf, registry
+from django_dhara import conf, registry, routes
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
 from django_dhara.dependencies import inputs
 from django_dhara.dependencies.after import after_of
@@ -81,6 +81,14 @@ class QueueBackend(BaseTaskBackend):
         """The options. They are read at first use, so a mistake is reported by a system check and breaks no import."""
         return conf.read(self.alias, self.options)
 
+    def route(self, name: str) -> dict[str, Any]:
+        """The options that `ROUTES` gives to the function with this name."""
+        return routes.options_for(name, self._routes)
+
+    @cached_property
+    def _routes(self) -> tuple[routes.Route, ...]:
+        return conf.usable(self.alias, self.options).routes
+
     def validate_task(self, task: DjangoTask) -> None:
         """Check Django's rules, that a worker can import the function, and that PostgreSQL can store the queue's name.
 
@@ -103,7 +111,7 @@ class QueueBackend(BaseTaskBackend):
     def _validate(self, task: DjangoTask) -> None:
         self._check_known(task.queue_name)
         super().validate_task(task)
-        if not registry.is_reachable(task.module_path):
+        if not getattr(task, "stored_name", None) and not registry.is_reachable(task.module_path):
             raise InvalidTask(
                 f"{task.module_path} cannot be found by a worker: "
                 "give the function a name, in a module that is imported and not run."

@@ -54,7 +54,8 @@ _BACKOFF = "Use backoff, with a policy from django_dhara.retry."
 _OPTIONS = {
     **dict.fromkeys(("run_after", "idempotency_key", "metadata", "after", "when", "expires"), _FOR_ONE_CALL),
     **dict.fromkeys(("countdown", "eta"), _RUN_AFTER),
-    **dict.fromkeys(("time_limit", "soft_time_limit"), "Use timeout, in seconds."),
+    "time_limit": "Use timeout, in seconds.",
+    "soft_time_limit": "Use soft_timeout, in seconds.",
     **dict.fromkeys(("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter"), _BACKOFF),
     **dict.fromkeys(("link", "link_error"), "Enqueue the next task with using(after=result, when=...)."),
     "bind": "Use takes_context=True: the function's first parameter must then be called context.",
@@ -65,7 +66,7 @@ _OPTIONS = {
         "every exception is retried except Discard and those for which backoff returns None"
     ),
     "acks_late": _LEAVE_OUT.format("a task whose worker dies runs again"),
-    "name": _LEAVE_OUT.format("the name of a task is the path of its function"),
+    "name": "Pass it to the @task of django_dhara.",
     "task_id": _LEAVE_OUT.format("the result has the id. To enqueue only once, use idempotency_key"),
     "serializer": _LEAVE_OUT.format("arguments are JSON"),
     **dict.fromkeys(("ignore_result", "track_started"), _LEAVE_OUT.format("results and states are always stored")),

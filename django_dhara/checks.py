@@ -24,11 +24,12 @@ import django
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.utils.module_loading import import_string
 from psycopg import IsolationLevel
 
-from django_dhara import conf, project
+from django_dhara import conf, hooks, project
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -59,6 +60,7 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
         return
     yield from _check_keys(backend)
     yield from _check_queues(backend)
+    yield from _check_hooks(backend)
     for problem in conf.problems(backend.alias, backend.options):
         yield Error(
             f"{problem.where} {problem.message}", hint=_option_hint(problem), id=_PROBLEM_IDS[problem.kind], obj=None
@@ -94,6 +96,14 @@ def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
         reason = _unfit_queue(name)
         if reason:
             yield Error(f"{where}: {reason}.", hint=hint, id="dhara.E006")
+
+
+def _check_hooks(backend: DharaBackend) -> Iterator[CheckMessage]:
+    for path in conf.usable(backend.alias, backend.options).hooks:
+        try:
+            hooks.load(path)
+        except ImproperlyConfigured as error:
+            yield Error(f"TASKS[{backend.alias!r}]: {error}", hint="See docs/hooks.md.", id="dhara.E004")
 
 
 def _unfit_queue(name: object) -> str:

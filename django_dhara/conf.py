@@ -15,6 +15,9 @@ from typing import Any, Literal, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara.routes import Route
+from django_dhara.routes import parse as parse_routes
+
 _DAY = 86_400.0
 
 
@@ -95,6 +98,11 @@ class Options:
     notify: bool = True
     #: A connection string for LISTEN that bypasses a transaction pooler. Empty: connect as DATABASES says.
     listen_dsn: str = ""
+
+    #: The queue and the priority of functions by patterns, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
+    routes: tuple[Route, ...] = ()
+    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first is the outermost around a run.
+    hooks: tuple[str, ...] = ()
 
     @property
     def slots(self) -> int:
@@ -209,7 +217,9 @@ def parse(name: str, raw: Any) -> Any:
     Raises:
         ValueError: says what the value must be.
     """
-    return parsed(OPTIONS[name], raw)
+    if name == "routes":
+        return parse_routes(raw)
+    return _paths(raw) if name == "hooks" else parsed(OPTIONS[name], raw)
 
 
 def parsed(option: Field[Any], raw: Any) -> Any:
@@ -239,6 +249,13 @@ def _string(raw: Any) -> str:
     if not isinstance(raw, str):
         raise ValueError("must be a string")
     return raw
+
+
+def _paths(raw: Any) -> tuple[str, ...]:
+    paths = raw.replace(",", " ").split() if isinstance(raw, str) else raw
+    if not isinstance(paths, (list, tuple)) or not all(isinstance(path, str) for path in paths):
+        raise ValueError("must be a list of dotted paths")
+    return tuple(paths)
 
 
 def _whole(raw: Any) -> int:

@@ -7,10 +7,12 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from django_dhara import hooks
 from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.conf import Options
 from django_dhara.dependencies import inputs
 from django_dhara.dependencies.after import After
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import NewTask
 from django_dhara.limiting.lines import line_of
@@ -89,7 +91,6 @@ def check(backend: QueueBackend, call: Call) -> Row:
     unique = dhara_task.unique if dhara_task else None
     if dhara_task and unique and (input_ids or dhara_task.after):
         raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
-    metadata = dhara_task.metadata if dhara_task else None
     row = Row(
         task=task,
         encoded=encoded,
@@ -97,7 +98,7 @@ def check(backend: QueueBackend, call: Call) -> Row:
         function=task.module_path,
         key=key,
         hash=payload.canonical_hash(encoded) if key is not None else None,
-        metadata=None if metadata is None else payload.encode_metadata(metadata, max_bytes=options.max_payload_bytes),
+        metadata=_metadata(task, options),
         max_attempts=(dhara_task and dhara_task.max_attempts) or options.max_attempts,
         timeout=dhara_task.timeout if dhara_task else None,
         delay_seconds=dhara_task.delay.total_seconds() if dhara_task and dhara_task.delay else None,
@@ -110,6 +111,12 @@ def check(backend: QueueBackend, call: Call) -> Row:
     if dhara_task and dhara_task.limits:
         row.line = _line(dhara_task, row)
     return row
+
+
+def _metadata(task: DjangoTask, options: Options) -> str | None:
+    given = hooks.metadata_of(task, options.hooks) if options.hooks else getattr(task, "metadata", None)
+    text = None if given is None else payload.encode_metadata(given, max_bytes=options.max_payload_bytes)
+    return rare_options.added(text, task)
 
 
 def _add_upstreams(row: Row, input_ids: tuple[str, ...]) -> None:

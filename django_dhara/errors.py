@@ -17,6 +17,7 @@ DharaError
 ├── Discard                            raise it in a task: no retry, the task is DEAD
 ├── Retry                              raise it in a task: a failure that chooses the delay of the retry
 ├── Snooze                             raise it in a task: run again later, without using an attempt
+├── SoftTimeout                        raised in a function that has exceeded its `soft_timeout`
 └── Recorded                           in the history, for runs that did not return or raise
     ├── WorkerLost                     the worker died or lost its lease
     ├── ChildDied                      the child process died
@@ -45,6 +46,7 @@ __all__ = [
     "Retry",
     "ScheduleError",
     "Snooze",
+    "SoftTimeout",
     "TaskCanceled",
     "TaskFailed",
     "TaskInterrupted",
@@ -151,6 +153,13 @@ class Retry(_Later):
 
     def __init__(self, after: float | timedelta = 0, message: str = "") -> None:
         super().__init__(after, message)
+
+
+class SoftTimeout(DharaError):
+    """Raised in a function that has exceeded its `soft_timeout`. Catch it to save the work so far."""
+
+    def __str__(self) -> str:
+        return super().__str__() or "the function has exceeded its soft timeout"
 
 
 class Recorded(DharaError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from inspect import iscoroutinefunction
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.module_loading import autodiscover_modules
 
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.errors import UnknownFunction
 
 if TYPE_CHECKING:
@@ -26,6 +26,10 @@ plain_paths: set[str] = set()
 followers: dict[tuple[str, str], dict[str, Task]] = {}
 #: The tasks that have limits, by path.
 limited: dict[str, Task] = {}
+#: The current name for each alias.
+_aliases: dict[str, str] = {}
+#: They create tasks that no decorator could create at its import. Each search calls them, so they must be idempotent.
+loaders: list[Callable[[], None]] = []
 _discovery = Lock()
 _discovered = False
 #: Why a module could not be imported.
@@ -33,21 +37,44 @@ _problem = ""
 
 
 def register(task: Task) -> None:
-    """Add a decorated task. A copy made by `using()` does not replace it."""
+    """Add a decorated task. A copy made by `using()` does not replace it.
+
+    Raises:
+        InvalidTask: (Django's) another function has its name or one of its aliases.
+    """
     path = task.module_path
     known = _tasks.get(path)
     if known is None or known.func is not task.func:
+        _check_names_are_free(task)
         _remember(path, task)
+        _aliases.update(dict.fromkeys(task.aliases, path))
         limited.pop(path, None)
         if task.limits:
             limited[path] = task
 
 
+def path_of(task: DjangoTask) -> str:
+    """Where the function of a task is, whatever its name."""
+    return f"{task.func.__module__}.{task.func.__qualname__}"
+
+
+def names_of(task: DjangoTask) -> list[str]:
+    """All names that rows of this task may have."""
+    return [task.module_path, *getattr(task, "aliases", ())]
+
+
+def _check_names_are_free(task: Task) -> None:
+    for name in names_of(task):
+        other = known(name)
+        if other is not None and name in names_of(other) and path_of(other) != path_of(task):
+            raise InvalidTask(f"{path_of(other)} and {path_of(task)} both have the name {name!r}: change one of them.")
+
+
 def _remember(path: str, task: DjangoTask) -> None:
     _tasks[path] = task
     kind, other = (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
-    kind.add(path)
-    other.discard(path)
+    kind.update([path, *names_of(task)])
+    other.difference_update([path, *names_of(task)])
 
 
 def paths() -> Iterator[str]:
@@ -58,7 +85,7 @@ def paths() -> Iterator[str]:
 
 def known(path: str) -> DjangoTask | None:
     """The task at `path` if its module is already imported, else None. It imports nothing."""
-    task = _tasks.get(path)
+    task = _tasks.get(path) or _tasks.get(_aliases.get(path, ""))
     return task and _as_bound(task)
 
 
@@ -94,6 +121,11 @@ def imported(backend: str) -> list[str]:
     return [path for path, task in list(_tasks.items()) if task.backend == backend]
 
 
+def aliases(backend: str) -> list[str]:
+    """The aliases of these tasks."""
+    return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
+
+
 def discover() -> None:
     """Import the `tasks` module of every installed app, once per process."""
     global _discovered, _problem
@@ -105,6 +137,12 @@ def discover() -> None:
             except Exception as error:
                 _problem = f"{type(error).__name__}: {error}"
                 raise
+    _load()
+
+
+def _load() -> None:
+    for loader in loaders:
+        loader()
 
 
 def discover_all() -> None:
@@ -148,6 +186,9 @@ def _imported(path: str) -> DjangoTask:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise  # the module exists, but something that it imports does not
         raise UnknownFunction(f"{path}: there is no module {error.name!r} in this process.") from None
+    _load()
+    if (task := known(path)) is not None:
+        return task
     found = getattr(module, name, None)
     if not isinstance(found, DjangoTask):  # type: ignore[misc]  # a plain class at run time
         raise UnknownFunction(f"{path}: {module_name} has no task {name!r} in this process.")

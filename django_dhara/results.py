@@ -291,6 +291,8 @@ def missing_task(path: str) -> DjangoTask:
         "backend": "default",
         "run_after": None,
         "delay": NoDelay(),
+        "stored_name": path,
+        "aliases": (),
     }
     for f in fields(Task):
         object.__setattr__(task, f.name, values.get(f.name, False if f.type == "bool" else None))

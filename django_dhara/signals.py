@@ -38,6 +38,16 @@ task_rescued = Signal()
 lease_lost = Signal()
 #: Sent by a worker each minute and when it stops: `worker` (its name), `settled`, `failed` (runs since the last one).
 summed_up = Signal()
+#: A worker starts: `worker` (its name). It claims nothing until the receivers have returned.
+worker_started = Signal()
+#: A worker claims nothing more, and waits for its running functions: `worker`.
+worker_stopping = Signal()
+#: A worker has settled its last run: `worker`. Its process exits when the receivers have returned.
+worker_stopped = Signal()
+#: Sent in a child process before its first run, with the sender None.
+child_started = Signal()
+#: Sent in a child process that ends in order, with the sender None. The receivers have one second.
+child_stopping = Signal()
 
 
 #: Modules whose receivers only write to the log, and the names of their loggers.
@@ -115,6 +125,6 @@ sums_up = threading.Event()
 facts: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
 
-def announce(signal: Signal, sender: type, **named: Any) -> None:
+def announce(signal: Signal, sender: type | None, **named: Any) -> None:
     """Send a signal. Django logs what receivers raise (logger `django.dispatch`)."""
     signal.send_robust(sender, **named)

@@ -41,10 +41,8 @@ class NoDelay(Delay):
 def check_options(task: Task) -> None:
     """Raises InvalidTask (Django's), which names the value."""
     _check_priority(task.priority)
-    if task.max_attempts is not None and (not _whole(task.max_attempts) or not 1 <= task.max_attempts <= 10_000):
-        raise InvalidTask(f"max_attempts must be a whole number between 1 and 10000, not {task.max_attempts!r}.")
-    if task.timeout is not None and not _seconds(task.timeout):
-        raise InvalidTask(f"timeout must be a positive number of seconds, not {task.timeout!r}.")
+    _check_budgets(task)
+    _check_names(task)
     if task.backoff is not None and not callable(task.backoff):
         raise InvalidTask(f"backoff must be callable as backoff(exception, task_result), not {task.backoff!r}.")
     if task.atomic and iscoroutinefunction(task.func):
@@ -52,11 +50,32 @@ def check_options(task: Task) -> None:
     if task.metadata is not None and not isinstance(task.metadata, Mapping):
         raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
     if task.idempotency_key is not None:
-        _check_key(task.idempotency_key)
+        _check_text(task.idempotency_key, "idempotency_key")
     if task.unique is not None:
         _check_unique(task)
     _check_time(task)
     _check_waiting(task)
+
+
+def _check_budgets(task: Task) -> None:
+    for option, count in (("max_attempts", task.max_attempts), ("max_lost", task.max_lost)):
+        if count is not None and not (_whole(count) and 1 <= count <= 10_000):
+            raise InvalidTask(f"{option} must be a whole number between 1 and 10000, not {count!r}.")
+    for option, seconds in (("timeout", task.timeout), ("soft_timeout", task.soft_timeout)):
+        if seconds is not None and not _seconds(seconds):
+            raise InvalidTask(f"{option} must be a positive number of seconds, not {seconds!r}.")
+    if task.soft_timeout and task.timeout and task.soft_timeout > task.timeout:
+        raise InvalidTask(f"soft_timeout ({task.soft_timeout:g} s) must not exceed timeout ({task.timeout:g} s).")
+
+
+def _check_names(task: Task) -> None:
+    if task.stored_name is not None:
+        _check_text(task.stored_name, "name")
+    given: object = task.aliases
+    if not isinstance(given, (list, tuple, set)):
+        raise InvalidTask(f"aliases must be a list of names, not {given!r}.")
+    for alias in given:
+        _check_text(alias, "each of aliases")
 
 
 def _check_waiting(task: Task) -> None:
@@ -91,9 +110,9 @@ def _check_unique(task: Task) -> None:
         raise InvalidTask(str(error)) from None
 
 
-def _check_key(key: str) -> None:
+def _check_text(text: str, option: str) -> None:
     try:
-        check_text(key, "idempotency_key", max_length=MAX_KEY_LENGTH)
+        check_text(text, option, max_length=MAX_KEY_LENGTH)
     except ValueError as error:
         raise InvalidTask(str(error)) from None
 

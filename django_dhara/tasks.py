@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature, isfunction, signature
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, overload
 from weakref import WeakKeyDictionary
 
@@ -49,12 +49,16 @@ class Task(DjangoTask):
     None means the value in the backend's OPTIONS.
     """
 
-    #: Number of failed runs after which the task is DEAD. A lost run counts only if this is 1.
+    #: Number of failed runs after which the task is DEAD. If it is 1, so is the default of `max_lost`.
     max_attempts: int | None = field(default=None, compare=False)
     #: `backoff(exception, task_result)` returns the seconds until the next attempt, or None for no retry. See `retry`.
     backoff: Backoff | None = field(default=None, compare=False)
     #: How long one run may take, in seconds.
     timeout: float | None = field(default=None, compare=False)
+    #: Seconds after which `SoftTimeout` is raised in the function. None: never.
+    soft_timeout: float | None = field(default=None, compare=False)
+    #: Number of lost runs after which the task is DEAD. With 1, an interrupted run is not repeated either.
+    max_lost: int | None = field(default=None, compare=False)
     #: Run the function and settle the task in one transaction on the queue's database.
     atomic: bool = field(default=False, compare=False)
     #: A JSON object for your own use. The context and the admin show it.
@@ -75,6 +79,12 @@ class Task(DjangoTask):
     when: When | None = field(default=None, compare=False)
     #: If it has not started by then, it is CANCELED. A timedelta counts from the enqueue.
     expires: datetime | timedelta | None = field(default=None, compare=False)
+    #: The `name` of `@task`, which rows have instead of the function's path.
+    stored_name: str | None = field(default=None, compare=False)
+    #: Earlier names or paths. Rows that have one of them run this function.
+    aliases: Sequence[str] = field(default=(), compare=False)
+    # Set in copies, in which `ROUTES` must not undo what `using()` has changed.
+    _is_routed: bool = field(default=False, compare=False, repr=False)
 
     if not TYPE_CHECKING:  # type checkers must report unknown names
 
@@ -88,6 +98,8 @@ class Task(DjangoTask):
     def __post_init__(self) -> None:
         check_options(self)
         object.__setattr__(self, "delay", _callable(self.delay))
+        if not self._is_routed:
+            _route(self)
         # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
         DjangoTask.__post_init__(self)
         if self.schedule:
@@ -95,6 +107,11 @@ class Task(DjangoTask):
         if self.limits and not isinstance(self.limits, TaskLimits):
             object.__setattr__(self, "limits", _limits(self))
         registry.register(self)
+
+    @property
+    def module_path(self) -> str:
+        """What rows, logs and the admin call the function: its dotted path, unless `@task` has given it a name."""
+        return self.stored_name or f"{self.func.__module__}.{self.func.__qualname__}"
 
     @celery_names.explained
     def using(
@@ -107,6 +124,8 @@ class Task(DjangoTask):
         idempotency_key: str | None = None,
         max_attempts: int | None = None,
         timeout: float | None = None,
+        soft_timeout: float | None = None,
+        max_lost: int | None = None,
         metadata: Mapping[str, Any] | None = None,
         unique: Unique | None = None,
         after: Any = None,
@@ -120,7 +139,7 @@ class Task(DjangoTask):
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task and adds none. A finished task exists for at least RETAIN_KEYED_SECONDS.
                 Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
-            timeout: in seconds.
+            timeout, soft_timeout: in seconds.
             unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
             after: the tasks to wait for: a result, its id, what `enqueue_many` has returned, or a list of these.
             when: "succeeded", the default: all of them have. "ended": all have ended, in any way. "dead": one is DEAD.
@@ -137,6 +156,8 @@ class Task(DjangoTask):
             "idempotency_key": idempotency_key,
             "max_attempts": max_attempts,
             "timeout": timeout,
+            "soft_timeout": soft_timeout,
+            "max_lost": max_lost,
             "metadata": metadata,
             "unique": unique,
             "after": None if after is None else after_of(after),
@@ -153,7 +174,7 @@ class Task(DjangoTask):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the function's path, as Django 6.1 does. `backoff` and `limits` may have lambdas, and are left."""
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
-        return _unpickled, (self.module_path, options)
+        return _unpickled, (registry.path_of(self), options)
 
     def bind(self, *args: Any, **kwargs: Any) -> Call:
         """Combine this task with arguments for `enqueue_many`, which checks them.
@@ -162,6 +183,13 @@ class Task(DjangoTask):
             args, kwargs: the function's arguments, without the context.
         """
         return Call(self, args, kwargs)
+
+
+def _route(task: Task) -> None:
+    route = getattr(task.get_backend(), "route", None)
+    options = route(task.module_path) if route and isfunction(task.func) else {}
+    for name, value in {**options, "_is_routed": True}.items():
+        object.__setattr__(task, name, value)
 
 
 def _callable(delay: timedelta | None) -> Delay:
@@ -203,6 +231,10 @@ def task(
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
     timeout: float | None = None,
+    soft_timeout: float | None = None,
+    max_lost: int | None = None,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
     atomic: bool = False,
     schedule: Recurrence | Sequence[Recurrence] = (),
     unique: Unique | None = None,
@@ -222,6 +254,10 @@ def task(
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
     timeout: float | None = None,
+    soft_timeout: float | None = None,
+    max_lost: int | None = None,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
     atomic: bool = False,
     schedule: Recurrence | Sequence[Recurrence] = (),
     unique: Unique | None = None,
@@ -233,7 +269,9 @@ def task(
         priority: -100 to 100; larger runs sooner.
         backend: an alias in TASKS.
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
-        max_attempts, backoff, timeout, atomic: see `Task`.
+        name: what rows call the function, instead of its path. It can then be moved or renamed.
+        aliases: earlier names or paths, which waiting tasks may still have.
+        max_attempts, max_lost, backoff, timeout, soft_timeout, atomic: see `Task`.
         schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them.
         unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
         limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
@@ -253,6 +291,10 @@ def task(
             max_attempts=max_attempts,
             backoff=backoff,
             timeout=timeout,
+            soft_timeout=soft_timeout,
+            max_lost=max_lost,
+            stored_name=name,
+            aliases=(aliases,) if isinstance(aliases, str) else aliases,
             atomic=atomic,
             schedule=(schedule,) if isinstance(schedule, Recurrence) else schedule,
             unique=unique,

@@ -111,7 +111,8 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
         if any(limit.per for limit in subscriber.limits):
             raise InvalidTask(f"{subscriber.module_path} gets only a result, so its limits cannot have per=...")
         for state in ENDS[when]:
-            registry.followers.setdefault((what.module_path, state), {})[subscriber.module_path] = subscriber
+            for name in registry.names_of(what):
+                registry.followers.setdefault((name, state), {})[subscriber.module_path] = subscriber
         return subscriber
 
     return decorate

@@ -408,7 +408,7 @@ BUGS = {
         ("AND task.lease = held.lease AND", "AND"),
     ],
     "a lost run does not count": [("lost = task.lost + 1 - held.free,", "")],
-    "losses have no end": [("OR lost + 1 >= %(max_lost)s AS is_last", "AS is_last")],
+    "losses have no end": [("OR held.lost + 1 >= %(max_lost)s::int", "")],
     "a lease is by the clock of a worker that is slow": [
         ("lease_until = statement_timestamp() +", "lease_until = now() - interval '1 hour' +")
     ],
@@ -431,6 +431,8 @@ BUGS = {
 @pytest.mark.thorough
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=pytest.mark.slow if bug in RARE else ()) for bug in BUGS])
 def test_a_planted_bug_is_noticed(stories, bug):
-    with pytest.raises((AssertionError, psycopg.IntegrityError)):
+    with pytest.raises((AssertionError, psycopg.IntegrityError, ExceptionGroup)) as raised:
         stories(times(20_000), BUGS[bug], phases=[Phase.generate], report_multiple_bugs=False)
+    # A claim takes lanes in random order. If a story does not fail at its replay, Hypothesis wraps the first failure.
+    assert isinstance(getattr(raised.value, "exceptions", [raised.value])[0], AssertionError | psycopg.IntegrityError)
     print(f"{bug}: after {Stories.steps} steps")

@@ -142,9 +142,9 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
     return fitting(compact(normalised(value, name, Walk(max_bytes))), name, max_bytes)
 
 
-#: Keys of the metadata that callers cannot use: tracers store their context there, and schedules the slot of a task.
-TRACE_KEY, SLOT_KEY = "dhara.trace", "dhara.slot"
-OWN_KEYS = {TRACE_KEY: "tracers", SLOT_KEY: "schedules"}
+#: Keys of the metadata that callers cannot use: for the context of tracers, the slot of a schedule, and `rare_options`.
+TRACE_KEY, SLOT_KEY, OPTIONS_KEY = "dhara.trace", "dhara.slot", "dhara.options"
+OWN_KEYS = {TRACE_KEY: "tracers", SLOT_KEY: "schedules", OPTIONS_KEY: "options"}
 
 
 def encode_metadata(metadata: Mapping[str, Any], *, max_bytes: int) -> str:

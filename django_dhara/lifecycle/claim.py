@@ -15,6 +15,7 @@ from uuid import UUID
 
 from django_dhara import _moved
 from django_dhara.database.sql import Execute, compiled, condition, number, text
+from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.lanes import IN_READY_INDEX, OF_ALL_QUEUES, OF_NAMED_QUEUES
@@ -215,8 +216,7 @@ _IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
     SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL)"""
 
 #: Must the run store its start? Only if its loss makes the task DEAD, since this costs a write.
-_TELLS_START = """(%(max_lost)s::int IS NOT NULL AND (
-            task.max_attempts = 1 OR task.lost + 1 >= %(max_lost)s::int))"""
+_TELLS_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 
 #: A view starts at least so many seconds before the scan that returned it. So the next claim also finds tasks that were
 #: enqueued in that time by a transaction that had not committed yet.

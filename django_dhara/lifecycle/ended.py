@@ -12,6 +12,7 @@ from typing import Any
 
 from django_dhara import registry
 from django_dhara.database.sql import array
+from django_dhara.encoding import rare_options
 
 #: Where a statement that ends tasks has room for what follows.
 MARK = "/* after the end */"
@@ -25,17 +26,17 @@ _NEW_ID = """encode(set_bit(set_bit(overlay(
 #: `ended` has the id and the new state of each task. The function of a task is read from its row, which no statement
 #: changes.
 _FOLLOW = """, followed AS (
-    INSERT INTO dhara_task (id, parent_id, backend, function, queue, priority, max_attempts, timeout, payload, state,
-                            enqueued_at, run_at)
+    INSERT INTO dhara_task (id, parent_id, backend, function, queue, priority, max_attempts, timeout, metadata,
+                            payload, state, enqueued_at, run_at)
     SELECT {new_id}, task.id, follower.backend, follower.function, follower.queue, follower.priority,
-           follower.max_attempts, follower.timeout,
+           follower.max_attempts, follower.timeout, follower.metadata,
            jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id),
            'PENDING', statement_timestamp(), statement_timestamp()
     FROM ({ended}) AS ended JOIN dhara_task AS task ON task.id = ended.id
     JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], %(follower)s::text[],
                 %(follower_queue)s::text[], %(follower_priority)s::smallint[], %(follower_attempts)s::int[],
-                %(follower_timeout)s::float8[])
-         AS follower(followed, state, backend, function, queue, priority, max_attempts, timeout)
+                %(follower_timeout)s::float8[], %(follower_metadata)s::text[]::jsonb[])
+         AS follower(followed, state, backend, function, queue, priority, max_attempts, timeout, metadata)
     ON follower.followed = task.function AND follower.state = ended.state
 )"""
 _PARAMETERS = (
@@ -47,6 +48,7 @@ _PARAMETERS = (
     "follower_priority",
     "follower_attempts",
     "follower_timeout",
+    "follower_metadata",
 )
 
 
@@ -64,7 +66,7 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     if not registry.followers:
         return statement, {}
     rows = [
-        (path, state, each.backend, each.module_path, each.queue_name, each.priority, _attempts(each), each.timeout)
+        (path, state, each.backend, each.module_path, each.queue_name, each.priority, *_budgets(each))
         for (path, state), followers in registry.followers.items()
         for each in followers.values()
         if hasattr(each.get_backend(), "settings")  # a system check reports the others
@@ -75,8 +77,8 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     return _extended(statement, ended), dict(zip(_PARAMETERS, columns, strict=True))
 
 
-def _attempts(task: Any) -> int:
-    return int(task.max_attempts or task.get_backend().settings.max_attempts)
+def _budgets(task: Any) -> tuple[int, float | None, str | None]:
+    return task.max_attempts or task.get_backend().settings.max_attempts, task.timeout, rare_options.added(None, task)
 
 
 @cache

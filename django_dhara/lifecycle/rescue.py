@@ -9,6 +9,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, compiled, condition, text
 from django_dhara.dependencies.links import IS_NEEDED, UNLINK
+from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
 from django_dhara.models import Task, TaskQuerySet
@@ -87,7 +88,7 @@ MOST_UNSTARTED = 20
 #: of the server, so that live workers can reconnect and renew first.
 #:
 #: A lost run may not be the fault of the task. So losses have their own limit, `max_lost`, and do not use up
-#: `max_attempts`, except where that is 1.
+#: `max_attempts`, except where that is 1 and the task has no `max_lost` of its own.
 #:
 #: `is_last`: another loss makes the task DEAD. Such a run stores its start; see `tells_start` in `claim.py`. If
 #: `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as interrupted and not as
@@ -100,8 +101,7 @@ decided AS MATERIALIZED (
            CASE WHEN cancel_requested_at IS NOT NULL THEN 'CANCELED'
                 WHEN is_last AND NOT is_free THEN 'DEAD'
                 ELSE 'PENDING' END AS next
-    FROM held CROSS JOIN LATERAL (
-        SELECT max_attempts = 1 OR lost + 1 >= %(max_lost)s AS is_last) AS budget
+    FROM held CROSS JOIN LATERAL (SELECT {is_last} AS is_last) AS budget
     CROSS JOIN LATERAL (
         SELECT is_last AND attempted_at IS NULL AND cancel_requested_at IS NULL AND interrupted < {most_unstarted}
                AS is_free) AS start
@@ -210,9 +210,15 @@ def _rescue(alias: str) -> str:
     up_long_enough = condition("statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)")
     in_time = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
     tasks = Task.objects.abandoned().filter(up_long_enough, in_time, condition(_HAS_NO_HEARTBEAT))
-    budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at")
+    budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at", "metadata")
     abandoned = _abandoned(alias, tasks, *budget)
-    return _RESCUE.format(abandoned=abandoned, most_unstarted=MOST_UNSTARTED, waits_as=WAITS_AS, after_the_end=MARK)
+    return _RESCUE.format(
+        abandoned=abandoned,
+        is_last=is_last_loss("held"),
+        most_unstarted=MOST_UNSTARTED,
+        waits_as=WAITS_AS,
+        after_the_end=MARK,
+    )
 
 
 def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:

@@ -26,7 +26,7 @@ from time import monotonic, sleep
 from typing import Any, NoReturn
 from uuid import UUID
 
-from django_dhara import __version__, registry
+from django_dhara import __version__, registry, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.errors import LeaseLost
@@ -64,9 +64,11 @@ def main(socket: int) -> None:
         signal.signal(number, lambda *_: None)
     registry.discover()
     isolation.watch()
+    signals.announce(signals.child_started, None)
     isolation.close_all()  # functions must not get connections that apps opened during setup
     os.set_inheritable(socket, False)  # programs that functions start must not inherit it
     Child(Connection(socket)).serve()
+    signals.announce(signals.child_stopping, None)
 
 
 def _die_with_parent() -> None:

@@ -15,6 +15,7 @@ from django_dhara.encoding import payload
 from django_dhara.limiting import tokens
 from django_dhara.operate.operations import checked_calls
 from django_dhara.results import in_django_time
+from django_dhara.run import soft_timeout
 from django_dhara.scheduling.slots import SlotOf, slot_of
 from django_dhara.states import State
 from django_dhara.tasks import Call
@@ -41,6 +42,16 @@ class Context(TaskContext):
     def attempt(self) -> int:
         """1 in the first run. Failed and lost runs count; snoozed and interrupted ones do not."""
         return self._run.claim.attempt
+
+    @property
+    def failures(self) -> int:
+        """The number of earlier runs that failed or timed out."""
+        return self._run.claim.failures
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """True if no attempt is left: if this run fails, the task is DEAD."""
+        return self.failures + 1 >= self._run.claim.max_attempts
 
     @property
     def lease(self) -> int:
@@ -105,6 +116,7 @@ class Context(TaskContext):
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         self._run.reporter.checkpoint(self._run, text)
         self._run.claim.checkpoint = text
+        soft_timeout.raise_if_due()
 
     async def asave_checkpoint(self, value: Any) -> None:
         """See `save_checkpoint()`."""
@@ -120,6 +132,7 @@ class Context(TaskContext):
         """
         text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
         self._run.reporter.progress(self._run, text)
+        soft_timeout.raise_if_due()
 
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
         """Enqueue calls as parts of this task: whoever waits for it, now or later, waits for them too.

@@ -10,6 +10,7 @@ import logging
 import os
 from asyncio import CancelledError
 from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from time import monotonic
@@ -20,12 +21,12 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_dhara import lifecycle, registry, retry
+from django_dhara import hooks, lifecycle, registry, retry
 from django_dhara.compat import DjangoTask, TaskError, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.dependencies import inputs
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import (
     Cancel,
     DharaError,
@@ -40,6 +41,7 @@ from django_dhara.errors import (
 )
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.limiting import lines
+from django_dhara.run import soft_timeout
 from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_task, is_heard
 from django_dhara.states import (
@@ -159,6 +161,15 @@ class Run:
         own = self.task.timeout if isinstance(self.task, Task) else None
         return self.claim.timeout or own or self.options.timeout_seconds
 
+    @property
+    def soft_timeout(self) -> float | None:
+        return rare_options.read(self.claim.metadata, "soft_timeout") or getattr(self.task, "soft_timeout", None)
+
+    @property
+    def survives_loss(self) -> bool:
+        """May the task run again if this run is cut off?"""
+        return rare_options.read(self.claim.metadata, "max_lost") != 1
+
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
     """Run a task: find its function, decode its arguments, check that it may start, call it, and judge how it ended.
@@ -229,9 +240,24 @@ def _execute(run: Run) -> Outcome:
     try:
         _announce_start(run)
         _read_results(run)
-        return _execute_atomic(run) if run.is_atomic else complete(run, begin(run)())
+        call = _execute_atomic if run.is_atomic else _execute_plain
+        return _within_hooks(run, call) if run.options.hooks else call(run)
     except BaseException as error:
         return judge(run, error)
+
+
+def _within_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
+    outcome = complete(run, None)  # if a hook suppresses the exception
+    with ExitStack() as stack:
+        for hook in map(hooks.load, run.options.hooks):
+            stack.enter_context(hook.around_run(Context(run)))
+        outcome = call(run)
+    return outcome
+
+
+def _execute_plain(run: Run) -> Outcome:
+    seconds = run.soft_timeout
+    return complete(run, soft_timeout.call(seconds, begin(run)) if seconds else begin(run)())
 
 
 def _execute_atomic(run: Run) -> Outcome:
@@ -242,7 +268,7 @@ def _execute_atomic(run: Run) -> Outcome:
     """
     alias = run.options.database
     with transaction.atomic(using=alias):
-        outcome = complete(run, begin(run)())
+        outcome = _execute_plain(run)
         ending = Ending(*run.key, outcome, run.seconds)
         state = lifecycle.settle_in_transaction(sql.on(alias), run.worker, ending)
         transaction.on_commit(lambda: setattr(run, "settled", state), using=alias)
@@ -269,7 +295,11 @@ async def _aexecute(run: Run) -> Outcome:
             _announce_start(run)
         if run.follows or run.inputs:
             await sync_to_async(_read_results)(run)
-        value = await begin(run)()
+        value, seconds = None, run.soft_timeout
+        async with AsyncExitStack() as stack:
+            for hook in map(hooks.load, run.options.hooks):
+                await stack.enter_async_context(hook.around_async_run(Context(run)))
+            value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
     except BaseException as error:
         return judge(run, error)
     return complete(run, value)
@@ -369,7 +399,8 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
 
 def interrupt(run: Run) -> Outcome:
     """Return the outcome of a run that a stopping worker interrupts."""
-    return Interrupted(describe(run, TaskInterrupted("the worker stopped before the function ended")))
+    error = describe(run, TaskInterrupted("the worker stopped before the function ended"))
+    return Interrupted(error) if run.survives_loss else Discarded(error)
 
 
 def describe(run: Run, error: BaseException) -> Error:

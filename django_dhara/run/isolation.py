@@ -23,6 +23,7 @@ from psycopg import Error as PsycopgError
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
+from django_dhara.run import soft_timeout
 from django_dhara.telemetry import log_lines
 
 #: Statements that change or may change the session beyond the transaction. DO and CALL may run anything. `SET LOCAL`
@@ -66,6 +67,8 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
 def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     # str() of a statement composed by psycopg, as for the name of a tenant's schema, is not its SQL.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
+    if "SAVEPOINT" not in text:  # `atomic()` must be able to clean up
+        soft_timeout.raise_if_due()
     if _ALTERS_SESSION.search(text):
         context["connection"].dhara_altered = True
     return execute(sql, params, many, context)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara import registry
 from django_dhara.compat import DjangoTask
 from django_dhara.database.sql import Execute, array
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError, ScheduleError
 from django_dhara.recurrence import Recurrence
@@ -80,7 +80,7 @@ def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, ma
 
 
 #: Options of a call that a schedule stores, and the field of the task that has each.
-OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata")
+OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rare_options.NAMES)
 
 
 def _options(task: DjangoTask) -> dict[str, Any]:
@@ -210,4 +210,5 @@ def write_declared(execute: Execute, backend: str) -> None:
     """
     schedules: Mapping[str, Definition] = declared(backend)
     define(execute, backend, list(schedules.values()))
-    execute(_END, {"backend": backend, "function": registry.imported(backend), "name": list(schedules)})
+    functions = [*registry.imported(backend), *registry.aliases(backend)]
+    execute(_END, {"backend": backend, "function": functions, "name": list(schedules)})

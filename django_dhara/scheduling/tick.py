@@ -16,7 +16,7 @@ from django_dhara import registry
 from django_dhara.compat import InvalidTask
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, array
-from django_dhara.encoding import payload
+from django_dhara.encoding import payload, rare_options
 from django_dhara.enqueue import new_id
 from django_dhara.lifecycle import twins
 from django_dhara.lifecycle.insert import INSERT_CALLS, NewTask, columns
@@ -191,7 +191,7 @@ def _twin_key(schedule: Due) -> _Key | None:
     if getattr(task, "unique", None) is None:
         return None
     args, kwargs = payload.decode(schedule.payload)
-    key = task.unique.key(schedule.function, task.func, [None, *args] if task.takes_context else args, kwargs)
+    key = task.unique.key(task.module_path, task.func, [None, *args] if task.takes_context else args, kwargs)
     return key, task.unique.until == "ended"
 
 
@@ -218,7 +218,7 @@ def new_task(schedule: Due, slot: SlotOf, options: Options) -> NewTask:
         task.get_backend().validate_task(task)
     return NewTask(
         id=str(new_id()),
-        function=schedule.function,
+        function=task.module_path,
         queue=task.queue_name,
         priority=task.priority,
         run_at=None,
@@ -228,5 +228,5 @@ def new_task(schedule: Due, slot: SlotOf, options: Options) -> NewTask:
         key=None,
         max_attempts=getattr(task, "max_attempts", None) or options.max_attempts,
         timeout=getattr(task, "timeout", None),
-        metadata=with_slot(getattr(task, "metadata", None), slot),
+        metadata=rare_options.added(with_slot(getattr(task, "metadata", None), slot), task),
     )

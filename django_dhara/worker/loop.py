@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
 import psycopg
+from django.dispatch import Signal
 
 from django_dhara import signals, stats
 from django_dhara.conf import Options
@@ -107,6 +108,7 @@ class Worker:
         self._settler.on_settled = self._releaser.settled
         self._settler.on_ended_aside = self._releaser.follow_up_aside
         self._burst = Burst(options, wanted, self._claimed, self._intake, self.fail) if burst else None
+        self._is_stopping = False
         self._report_at = self._check_at = 0.0
         self._unanswered_at: list[float] = []
 
@@ -115,6 +117,7 @@ class Worker:
     def run(self) -> int:
         """Run tasks until the worker is asked to stop; returns the exit code, 0 after a clean end."""
         isolation.watch()
+        self._announce(signals.worker_started)
         signals.sums_up.set()
         try:
             with self._waker.on_signals(self.on_signal), self._redirect_logs():
@@ -123,7 +126,18 @@ class Worker:
             signals.sums_up.clear()
             self.pulse.end()
             self._waker.close()
+            self._announce(signals.worker_stopped)
         return self.exit_code
+
+    def _announce(self, signal: Signal) -> None:
+        if signal.receivers:
+            signals.announce(signal, type(self.backend), worker=self.presence.name)
+            isolation.close_all()
+
+    def _announce_stopping(self) -> None:
+        if not self._is_stopping:
+            self._is_stopping = True
+            self.run_aside(lambda: self._announce(signals.worker_stopping))
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
         return log_queue.handed_on(self._claimed.tell, self._claimed.is_heard)
@@ -165,6 +179,8 @@ class Worker:
         self.pulse.beat()
         self._claimed.gather()
         self._check()
+        if self._drain.is_due:
+            self._announce_stopping()
         self._drain.follow(self._claimed)
         try:
             self._attempt(self._settler.take_in)
@@ -357,6 +373,7 @@ class Worker:
 
     def _shut_down(self) -> None:
         """Release the remaining runs, write their outcomes if the database answers, and close everything."""
+        self._announce_stopping()
         self._session.hurry()
         self._claimed.release()
         try:

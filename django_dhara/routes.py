@@ -1,0 +1,51 @@
+"""The option `ROUTES`: the queue and the priority of functions, by patterns of their names."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+_FORM = "must be a dict such as {'shop.tasks.send_*': {'queue_name': 'mail', 'priority': 5}}"
+
+
+class Route(NamedTuple):
+    """The options of the functions that match a pattern. None leaves an option as it is."""
+
+    pattern: str
+    queue_name: str | None = None
+    priority: int | None = None
+
+
+def parse(given: Any) -> tuple[Route, ...]:
+    """Read the option: a dict, or its JSON from the environment.
+
+    Raises:
+        ValueError: says what it must be.
+    """
+    try:
+        routes = dict(json.loads(given) if isinstance(given, str) else given)
+    except (RecursionError, TypeError, ValueError):
+        raise ValueError(_FORM) from None
+    return tuple(_route(pattern, options) for pattern, options in routes.items())
+
+
+def _route(pattern: object, given: object) -> Route:
+    if not isinstance(pattern, str) or not isinstance(given, Mapping | str):
+        raise ValueError(_FORM)
+    options = {"queue": given} if isinstance(given, str) else dict(given)
+    queue, priority = options.pop("queue_name", options.pop("queue", None)), options.pop("priority", None)
+    if options:
+        raise ValueError(f"must have only queue_name and priority for {pattern!r}")
+    if queue is not None and not (isinstance(queue, str) and queue):
+        raise ValueError(f"must have a name as the queue of {pattern!r}")
+    if priority is not None and not (type(priority) is int and -100 <= priority <= 100):
+        raise ValueError(f"must have a whole number between -100 and 100 as the priority of {pattern!r}")
+    return Route(pattern, queue, priority)
+
+
+def options_for(name: str, routes: tuple[Route, ...]) -> dict[str, Any]:
+    """The options that the first matching route sets."""
+    route = next((each for each in routes if fnmatchcase(name, each.pattern)), Route(name))
+    return {option: value for option, value in route._asdict().items() if option != "pattern" and value is not None}

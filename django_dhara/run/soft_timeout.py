@@ -1,0 +1,138 @@
+"""Raises `SoftTimeout` in a function that has run for too long, once, so that it can save what it has.
+
+A coroutine gets it at its `await`. The main thread, on which a child process runs functions, gets it by a signal, which
+also ends a wait. Other threads get it when they next run Python code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import signal
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from time import monotonic, sleep
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+from django_dhara.errors import SoftTimeout
+
+#: How often the alarms are checked while there are any.
+CHECK_SECONDS = 0.02
+#: An exception in these modules would leave a connection half used, which the function needs to save its work. So it
+#: waits until the function has left them, or enters them again; see `raise_if_due`.
+_FRAGILE = ("psycopg", "django.db.backends", "django.db.transaction", "django_dhara.run.context", "importlib")
+
+#: When each thread is due to get the exception, by the monotonic clock. Whoever removes an entry decides.
+_alarms: dict[int, float] = {}
+_lock = threading.Lock()
+_watcher: threading.Thread | None = None
+
+
+def call(seconds: float, function: Callable[[], Any]) -> Any:
+    """Call a plain function with a soft timeout."""
+    thread = threading.current_thread()
+    handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
+    try:
+        try:
+            _set_alarm(seconds)
+            return function()
+        finally:
+            with _lock:  # what the watcher has sent arrives here at the latest, and not in the next run
+                _alarms.pop(threading.get_ident(), None)
+    finally:
+        if handler is not None:
+            signal.signal(signal.SIGUSR1, handler)
+
+
+def raise_if_due() -> None:
+    """Call it before fragile work. A function that does little else is never found outside of that."""
+    if _alarms and _is_due(thread := threading.get_ident()) and _alarms.pop(thread, None):
+        raise SoftTimeout
+
+
+def _set_alarm(seconds: float) -> None:
+    global _watcher
+    with _lock:
+        _alarms[threading.get_ident()] = monotonic() + seconds
+        if _watcher is None or not _watcher.is_alive():
+            _watcher = threading.Thread(target=_watch, name="dhara-soft-timeout", daemon=True)
+            _watcher.start()
+
+
+def _watch() -> None:
+    global _watcher
+    while True:
+        sleep(CHECK_SECONDS)
+        with _lock:
+            if not _alarms:
+                _watcher = None
+                return
+            for thread in filter(_is_due, list(_alarms)):
+                _ring(thread)
+
+
+def _is_due(thread: int) -> bool:
+    return monotonic() >= _alarms.get(thread, float("inf"))
+
+
+def _ring(thread: int) -> None:
+    if thread == threading.main_thread().ident:
+        signal.pthread_kill(thread, signal.SIGUSR1)
+    elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None):  # noqa: SLF001
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))
+
+
+def _on_signal(number: int, frame: FrameType | None) -> None:
+    if _can_raise_in(frame):
+        raise_if_due()
+
+
+def _can_raise_in(frame: FrameType | None) -> bool:
+    """Is this frame inside the function, and in nothing fragile?"""
+    for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
+        if each.f_globals is globals():
+            return each.f_code is call.__code__ and depth > 0
+        if str(each.f_globals.get("__name__")).startswith(_FRAGILE):
+            break
+    return False
+
+
+async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await a coroutine with a soft timeout."""
+    timed = _Timed(coroutine)
+    timer = asyncio.get_running_loop().call_later(seconds, timed.ring)
+    try:
+        return await timed
+    finally:
+        timer.cancel()
+
+
+class _Timed:
+    """Stands in for a coroutine. Only a cancel ends a wait in asyncio, so it turns its own into the exception."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._coroutine = coroutine
+        self._task: Any = asyncio.current_task()
+        self._rings = False
+
+    def __await__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        return self._coroutine.send(None)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)
+
+    def ring(self) -> None:
+        self._rings = self._task.cancel()
+
+    def throw(self, error: BaseException) -> Any:
+        if self._rings and isinstance(error, asyncio.CancelledError):
+            self._rings = False
+            if not self._task.uncancel():  # otherwise somebody else has canceled it, too
+                error = SoftTimeout()
+        return self._coroutine.throw(error)
