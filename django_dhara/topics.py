@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import product
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -110,9 +111,8 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
             raise InvalidTask(f"{what.module_path} cannot follow its own end: it would never stop.")
         if any(limit.per for limit in subscriber.limits):
             raise InvalidTask(f"{subscriber.module_path} gets only a result, so its limits cannot have per=...")
-        for state in ENDS[when]:
-            for name in registry.names_of(what):
-                registry.followers.setdefault((name, state), {})[subscriber.module_path] = subscriber
+        for end in product(registry.names_of(what), ENDS[when]):
+            registry.followers.setdefault(end, {})[subscriber.module_path] = subscriber
         return subscriber
 
     return decorate

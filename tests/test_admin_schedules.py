@@ -52,7 +52,7 @@ def row_of(client, schedule):
 
 def test_a_line_tells_the_times_the_next_run_and_the_last_one(client):
     task = a_task(State.COMPLETED, enqueued_at=ago(7200))
-    schedule = a_schedule(last_task_id=task.pk, due_at=ahead(600.5))
+    schedule = a_schedule(last_task_id=task.pk, due_at=ahead(650))
     line = row_of(client, schedule)
     assert "report tests.app.tasks.add ✓ Active every day at 03:00 0 3 * * * Europe/Berlin in 10 min 20" in line
     assert "✓ Completed 2 h ago" in line

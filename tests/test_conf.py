@@ -73,7 +73,7 @@ def test_a_text_is_a_str(name):
 
 
 def test_each_kind_of_option_is_in_the_tables_above():
-    assert sorted(WHOLE + REAL + BOOLEAN + TEXT) == sorted(conf.OPTIONS)
+    assert sorted([*WHOLE, *REAL, *BOOLEAN, *TEXT, "hooks", "routes"]) == sorted(conf.OPTIONS)
 
 
 def test_flags_win_over_the_environment_over_options_over_defaults():

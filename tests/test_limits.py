@@ -139,7 +139,7 @@ def test_a_task_that_waits_again_is_held_and_has_no_slot(verb):
 
 def test_what_cannot_start_has_no_slot():
     pause("shut")
-    waiting = [render.using(queue_name="shut"), preview, render.using(run_after=timedelta(hours=1))]
+    waiting = [render.using(queue_name="shut"), preview, render.using(run_after=timedelta(seconds=3650))]
     results = enqueue_many(each.bind() for each in waiting * 2)
     enqueue_many([render.bind("free")] * 2)
     assert [each.waits_for() for each in results[:3]] == [

@@ -247,12 +247,11 @@ def _execute(run: Run) -> Outcome:
 
 
 def _within_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
-    outcome = complete(run, None)  # if a hook suppresses the exception
     with ExitStack() as stack:
         for hook in map(hooks.load, run.options.hooks):
             stack.enter_context(hook.around_run(Context(run)))
-        outcome = call(run)
-    return outcome
+        return call(run)
+    return complete(run, None)  # type: ignore[unreachable]  # a hook has suppressed the exception
 
 
 def _execute_plain(run: Run) -> Outcome:
