@@ -45,6 +45,8 @@ class Recurrence:
     name: str = ""
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
+    #: Options of its tasks, as in `Task.using`.
+    using: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         _ = self._timing

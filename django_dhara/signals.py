@@ -38,11 +38,11 @@ task_rescued = Signal()
 lease_lost = Signal()
 #: Sent by a worker each minute and when it stops: `worker` (its name), `settled`, `failed` (runs since the last one).
 summed_up = Signal()
-#: A worker starts: `worker` (its name). It claims nothing until the receivers have returned.
+#: A worker starts: `worker` (its name), `processes` (0 with threads). Its first claim waits for the receivers.
 worker_started = Signal()
-#: A worker claims nothing more, and waits for its running functions: `worker`.
+#: A worker claims nothing more, and waits for its running functions: `worker`, `processes`.
 worker_stopping = Signal()
-#: A worker has settled its last run: `worker`. Its process exits when the receivers have returned.
+#: A worker has settled its last run: `worker`, `processes`. It exits when the receivers have returned.
 worker_stopped = Signal()
 #: Sent in a child process before its first run, with the sender None.
 child_started = Signal()

@@ -121,7 +121,8 @@ def declared(backend: str) -> dict[str, Definition]:
         for each in task.schedule:
             name = f"{task.module_path} {each.name}".strip()
             plain = Recurrence(**{f: getattr(each, f) for f in _WITHOUT_CALL})
-            found[name] = definition(name, "CODE", plain, Call(task, tuple(each.args), each.kwargs))
+            call = Call(task.using(**each.using) if each.using else task, tuple(each.args), each.kwargs)
+            found[name] = definition(name, "CODE", plain, call)
     return found
 
 

@@ -131,7 +131,7 @@ class Worker:
 
     def _announce(self, signal: Signal) -> None:
         if signal.receivers:
-            signals.announce(signal, type(self.backend), worker=self.presence.name)
+            signals.announce(signal, type(self.backend), worker=self.presence.name, processes=self.options.processes)
             isolation.close_all()
 
     def _announce_stopping(self) -> None:
