@@ -1,0 +1,54 @@
+"""Celery's API on django_dhara: replace `from celery` by `from django_dhara.contrib.celery`.
+
+The public modules have the names of Celery's. The private ones translate, in the order of a call:
+
+    Task.apply_async -> _sending -> [task row] -> _native -> _running -> [task row] -> _lookup -> AsyncResult
+
+Projects import this package while their settings load, so its import reads no setting and loads no model.
+"""
+
+from django_dhara.contrib.celery import _checks, _loading, _relay, exceptions, result, schedules, signals, states
+from django_dhara.contrib.celery._stand_in import stand_in_for_celery
+from django_dhara.contrib.celery._state import current_app, current_task
+from django_dhara.contrib.celery.app import Celery, shared_task
+from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.canvas import (
+    Signature,
+    chain,
+    chord,
+    chunks,
+    group,
+    signature,
+    subtask,
+    xmap,
+    xstarmap,
+)
+from django_dhara.contrib.celery.utils import uuid
+
+__all__ = [
+    "Celery",
+    "Signature",
+    "Task",
+    "chain",
+    "chord",
+    "chunks",
+    "current_app",
+    "current_task",
+    "exceptions",
+    "group",
+    "result",
+    "schedules",
+    "shared_task",
+    "signals",
+    "signature",
+    "stand_in_for_celery",
+    "states",
+    "subtask",
+    "uuid",
+    "xmap",
+    "xstarmap",
+]
+
+_loading.install()
+_relay.install()
+_checks.install()

@@ -1,0 +1,126 @@
+"""System checks: what a project has told Celery that has no effect here, or probably never had one."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from difflib import get_close_matches
+from typing import Any
+
+from django.core.checks import CheckMessage, Error, Warning, register
+
+from django_dhara import registry
+from django_dhara.contrib.celery import _loading, _lookup, _sending, _state, signals
+from django_dhara.contrib.celery._unmapped import REMEDIES
+from django_dhara.contrib.celery.app import Celery
+from django_dhara.contrib.celery.app.settings import EFFECTIVE
+from django_dhara.contrib.celery.app.task import Task
+
+_OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
+_UNMAPPED_OPTIONS = ("rate_limit", "serializer", "pydantic", "exchange", "routing_key", "Request")
+_ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.NEEDLESS, "expire_seconds"}
+
+
+def install() -> None:
+    register(check_celery)
+
+
+def check_celery(**named: Any) -> list[CheckMessage]:
+    try:
+        registry.discover()
+        if not _loading.is_used():
+            return []
+        _lookup.backend()
+        problems = _loading.load()
+    except Exception as error:  # noqa: BLE001 - whatever the import of a module raises
+        message = f"Celery's tasks cannot be loaded: {type(error).__name__}: {error}"
+        hint = "Workers cannot run them until this is corrected."
+        return [Error(message, hint=hint, id="dhara.E101")] if _loading.is_used() else []
+    return [
+        *(Error(problem, hint="Correct it, or remove it.", id="dhara.E102") for problem in problems),
+        *(message for task in _state.declared.tasks.values() for message in _check_task(task)),
+        *(message for app in _state.apps() for message in _check_settings(app)),
+        *(
+            message
+            for _, name, entry in _loading.entries()
+            if isinstance(entry, Mapping)
+            for message in _check_entry(name, entry)
+        ),
+        *_check_extensions(),
+        *_check_names(),
+        *_check_left_behind(),
+    ]
+
+
+def _similar(name: str, known: Iterable[str]) -> str | None:
+    return next((f"Did you mean {each!r}?" for each in get_close_matches(name, list(known), cutoff=0.8)), None)
+
+
+def _check_task(task: Task) -> Iterator[CheckMessage]:
+    own = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
+    for name in sorted(name for name in own - {*dir(Task)} if not name.startswith("_")):
+        if hint := _similar(name, _OPTIONS):
+            yield Warning(f"{task.name} has the unknown option {name!r}.", hint=hint, id="dhara.W101")
+    for name in _UNMAPPED_OPTIONS:
+        if getattr(task, name, None) not in (None, False, "json"):
+            yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=REMEDIES[name], id="dhara.W102")
+
+
+def _check_settings(app: Celery) -> Iterator[CheckMessage]:
+    needless = []
+    for name, spelling in sorted(app.conf.given().items()):
+        if name in EFFECTIVE and (name != "task_serializer" or app.conf[name] == "json"):
+            continue
+        remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
+        if hint := remedy or (name != "task_queues" and _similar(name, EFFECTIVE)):
+            yield Warning(f"The setting {spelling} has no effect.", hint=hint, id="dhara.W103")
+        else:
+            needless.append(spelling)
+    if needless:
+        yield Warning(
+            f"django_dhara does not read these settings: {', '.join(needless)}.",
+            hint="Remove those that only Celery reads, once you no longer need the way back.",
+            id="dhara.W104",
+        )
+
+
+def _check_entry(name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
+    where, task, times = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
+    if task not in _state.declared.tasks:
+        remedy = "Name its module in CELERY_IMPORTS. A task of django_dhara takes @task(schedule=...) instead."
+        hint = f"{_similar(task, _state.declared.tasks) or ''} {remedy}".strip()
+        yield Warning(f"{where} never runs: no Celery task is called {task!r}.", hint=hint, id="dhara.W105")
+    if len(getattr(times, "minute", ())) == 60 and len(getattr(times, "hour", ())) < 24:
+        hint = "For one run in each of these hours, add minute=0."
+        yield Warning(f"{where} runs every minute of its hours, as in Celery: {times!r}.", hint=hint, id="dhara.W106")
+    for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
+        hint = REMEDIES.get(option) or _similar(option, _ENTRY_OPTIONS) or "Leave it out."
+        yield Warning(f"{where} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")
+
+
+def _check_extensions() -> Iterator[CheckMessage]:
+    unsent = [each for name, each in vars(signals).items() if name in REMEDIES]
+    unused = [(signal.name, receiver) for signal in unsent for receiver in signal.receivers.values()]
+    unused += [("steps", step) for app in _state.apps() for steps in app.steps.values() for step in steps]
+    for name, code in unused:
+        message = f"{getattr(code, '__qualname__', code)} is never called: workers have no {name}."
+        yield Warning(message, hint=REMEDIES[name], id="dhara.W107")
+
+
+def _check_names() -> Iterator[CheckMessage]:
+    for path, name in _state.declared.shadowed.items():
+        message = f"{path} never runs: another function is the task {name!r}."
+        yield Warning(message, hint="Give each task a name of its own.", id="dhara.W108")
+
+
+def _check_left_behind() -> Iterator[CheckMessage]:
+    """Tasks of Celery's own `shared_task` go to its default broker once the project has no app of Celery."""
+    theirs = getattr(sys.modules.get("celery"), "current_app", _state.current_app)
+    if theirs is _state.current_app or theirs.main != "default":
+        return
+    if names := sorted(name for name in theirs.tasks if not name.startswith("celery.")):
+        yield Warning(
+            f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
+            hint="Change their imports. For those of libraries, call stand_in_for_celery() before Celery is imported.",
+            id="dhara.W109",
+        )

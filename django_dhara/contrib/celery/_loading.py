@@ -1,0 +1,109 @@
+"""Gives the registry all of Celery's tasks, with the entries of `beat_schedule` as their schedules in code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from django.core.signals import setting_changed
+
+from django_dhara import registry
+from django_dhara.contrib.celery import _arguments, _native, _options, _sending, _state
+from django_dhara.contrib.celery.schedules import recurrence_of
+from django_dhara.contrib.celery.signals import logger
+from django_dhara.errors import ScheduleError, UnknownFunction
+from django_dhara.recurrence import Recurrence
+from django_dhara.scheduling.define import definition
+from django_dhara.tasks import Call
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app import Celery
+    from django_dhara.contrib.celery.app.task import Task
+
+
+def install() -> None:
+    registry.loaders.append(_load_changes)
+    setting_changed.connect(_note_change)
+
+
+def _note_change(**named: Any) -> None:
+    _state.declared.changes += 1
+
+
+def _load_changes() -> None:
+    if _state.declared.loaded != _state.declared.changes:
+        for problem in load():
+            logger.error("%s", problem)
+
+
+def is_used() -> bool:
+    """False if this package was only imported."""
+    return bool(_state.declared.tasks) or not all(app.is_implicit for app in _state.declared.apps)
+
+
+def task_named(name: str) -> Task:
+    """The task with this name, or a foreign one that can only be enqueued."""
+    from django_dhara.contrib.celery.app.task import Task
+
+    if name not in _state.declared.tasks:
+        with suppress(UnknownFunction):
+            registry.resolve(name)
+    return _state.declared.tasks.get(name) or type("Foreign", (Task,), {"name": name, "is_foreign": True})()
+
+
+def load() -> list[str]:
+    """Import and register all tasks. Returns what is wrong with those tasks and entries that had to be left out."""
+    declared, problems = _state.declared, list[str]()
+    for app in _state.apps() if is_used() else ():
+        app.import_modules()
+        app.finalize()
+    changes, schedules = declared.changes, dict[str, list[Recurrence]]()
+    for app, name, entry in entries():
+        with _noting(problems, f"The entry {name!r} of beat_schedule"):
+            if entry.get("task") in declared.tasks:  # a system check names the others
+                schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_recurrence(app, name, entry))
+    declared.schedules = schedules
+    for task in list(declared.tasks.values()):
+        with _noting(problems, f"The task {task.name}"):
+            _native.task_of(task)
+    declared.loaded = changes
+    return problems
+
+
+@contextmanager
+def _noting(problems: list[str], what: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - options may be anything, and routers are the project's code
+        problems.append(f"{what} cannot run: {error}")
+
+
+def entries() -> list[tuple[Celery, str, Any]]:
+    """The app, name and value of each entry of beat. Apps that read the same settings have each entry once."""
+    found = {}
+    for app in _state.apps() if is_used() else ():
+        for name, entry in {**(app.conf.beat_schedule or {}), **app.periodic_tasks}.items():
+            found[name] = app, name, entry
+    return list(found.values())
+
+
+def _recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
+    task, options = _state.declared.tasks[entry["task"]], _options.without_none(entry.get("options") or {})
+    given = entry.get("args") or (), entry.get("kwargs") or {}
+    args, kwargs = _arguments.encode(task, *given)
+    using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": _metadata(task, options)})
+    times = recurrence_of(entry.get("schedule"), timezone=app.conf.timezone, name=name)
+    # A mistake must cost this entry only, not its task or the other schedules.
+    definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
+    return replace(times, args=args, kwargs=kwargs, using=using)
+
+
+def _metadata(task: Task, options: Mapping[str, Any]) -> dict[str, Any] | None:
+    _sending.refuse_links(options)
+    if fixed := options.keys() & {"eta", "task_id"}:
+        raise ScheduleError(f"each of its tasks has its own {min(fixed)}: leave that option out.")
+    expires = options.get("expires") or options.get("expire_seconds") or task.expires
+    lasts, pause = _options.length(expires or 0, "expires"), _options.length(options.get("countdown", 0), "countdown")
+    return _sending.metadata(options, lasts=lasts.total_seconds(), pause=pause.total_seconds())

@@ -1,0 +1,58 @@
+"""The task of django_dhara behind each of Celery's. It is made at first use, when the settings can be read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from threading import RLock
+from typing import TYPE_CHECKING, Any
+
+from django_dhara import registry, results, tasks
+from django_dhara.contrib.celery import _arguments, _options, _state
+
+if TYPE_CHECKING:
+    from django_dhara.compat import DjangoTask
+    from django_dhara.contrib.celery.app.task import Task
+    from django_dhara.run.context import Context
+
+_making = RLock()
+
+
+def task_of(task: Task) -> tasks.Task:
+    """Make and register it, unless that was done with the same options.
+
+    Raises:
+        InvalidTask: (Django's) an option is not valid.
+    """
+    options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.of_task(task)}
+    with _making:
+        if vars(task).get("_native_options") != options:
+            made = tasks.task(takes_context=True, **options)(_function(task))
+            vars(task).update(_native=made, _native_options=options)
+        native: tasks.Task = vars(task)["_native"]
+    return native
+
+
+def using(task: Task, **options: Any) -> DjangoTask:
+    """The task for one call."""
+    if not task.is_foreign:
+        return task_of(task).using(**options)
+    options = _options.without_none(options)
+    if known := registry.known(task.name):
+        return known.using(**options)
+    # `using()` would register the name, and workers of this project would then take its tasks for theirs.
+    if isinstance(options.get("run_after"), timedelta):
+        options["delay"] = options.pop("run_after")
+    return results.changed(results.missing_task(task.name), stored_name=task.name, **_options.of_task(task) | options)
+
+
+def _function(task: Task) -> Callable[..., Any]:
+    from django_dhara.contrib.celery._running import in_worker
+
+    def function(context: Context, /, *args: Any, **kwargs: Any) -> Any:
+        return in_worker(task, context, args, kwargs)
+
+    function.__module__, function.__doc__ = task.__module__, task.__doc__
+    function.__name__ = function.__qualname__ = task.__name__
+    vars(function)["__signature__"] = _arguments.with_context(task)
+    return function

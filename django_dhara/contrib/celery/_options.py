@@ -1,0 +1,141 @@
+"""Translates Celery's options and routes into those of `@task` and `using()`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.utils import timezone
+
+from django_dhara.contrib.celery import _lookup, _retries, _state
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app.task import Task
+
+#: Between a soft limit and the hard one, if there is no other.
+GRACE_SECONDS = 60
+#: An `expires` that is over.
+_PAST = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+def of_task(task: Task) -> dict[str, Any]:
+    """The options for `@task`."""
+    conf, backend = task.app.conf, _lookup.backend()
+    defaults = {"queue": conf.task_default_queue, "priority": conf.task_default_priority}
+    return {
+        "name": task.name,
+        "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
+        "backend": backend.alias,
+        "backoff": _retries.backoff,
+        "max_attempts": _retries.max_attempts(task),
+        "max_lost": backend.settings.max_lost if setting(task, "acks_late") else 1,
+        **_placement(task, defaults | _route(task, None) | _own(task)),
+        **_time_limits(task, {}),
+        **(task.dhara or {}),
+    }
+
+
+def of_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """The queue, priority and time limits for `using()`, where a call has its own."""
+    routed = _route(task, (args, kwargs, given))
+    routed = {} if routed == _route(task, None) else routed | _own(task)
+    has_limits = given.get("time_limit") or given.get("soft_time_limit")
+    return _placement(task, routed | without_none(given)) | (_time_limits(task, given) if has_limits else {})
+
+
+def times(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
+    """`run_after` and `expires` for `using()`. Celery takes a call that expires before it is due, and drops it."""
+    countdown, eta, expires = given.get("countdown"), given.get("eta"), given.get("expires", task.expires)
+    delay = max(length(countdown or 0, "countdown"), timedelta())
+    if expires is not None and not isinstance(expires, (datetime, str)):
+        expires = length(expires, "expires")
+        expires = expires if expires > delay else _PAST
+    return {"run_after": delay or moment(eta), "expires": moment(expires)}
+
+
+def length(given: object, option: str) -> timedelta:
+    if not isinstance(given, (int, float, timedelta)):
+        raise TypeError(f"{option} must be a number of seconds, not {given!r}.")
+    return given if isinstance(given, timedelta) else timedelta(seconds=given)
+
+
+def moment(given: Any) -> Any:
+    """A time as the project's settings want it. A naive one is in UTC, as in Celery."""
+    when = datetime.fromisoformat(given) if isinstance(given, str) else given
+    if not isinstance(when, datetime):
+        return when
+    aware = when if when.tzinfo else when.replace(tzinfo=UTC)
+    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
+
+
+def setting(task: Task, name: str) -> Any:
+    """An option of the task, or else of its app. Celery's worker may have had another app, so that counts too."""
+    own = getattr(task, name)
+    configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
+    return next(filter(None, configured), None) if own is None else own
+
+
+def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def priority_sign(task: Task) -> int:
+    """-1 if low numbers are urgent, as they are on Redis."""
+    conf = task.app.conf
+    is_reversed = conf.dhara_low_priority_first
+    if is_reversed is None:
+        is_reversed = str(conf.broker_url).startswith(("redis", "sentinel", "valkey"))
+    return -1 if is_reversed else 1
+
+
+def _own(task: Task) -> dict[str, Any]:
+    return without_none({"queue": task.queue, "priority": task.priority})
+
+
+def _placement(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    if queue := given.get("queue"):
+        name = str.__str__(queue) if isinstance(queue, str) else getattr(queue, "name", queue)  # an enum, kombu's Queue
+        found["queue_name"] = "default" if name == "celery" else name
+    if (priority := given.get("priority")) is not None:
+        found["priority"] = priority_sign(task) * min(priority, 100) if isinstance(priority, int) else priority
+    return found
+
+
+def _time_limits(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
+    hard, soft = (given.get(name) or setting(task, name) for name in ("time_limit", "soft_time_limit"))
+    hard, soft = float(hard) if hard else None, float(soft) if soft else None
+    if soft and not hard:
+        hard = max(soft + GRACE_SECONDS, _lookup.backend().settings.timeout_seconds)
+    return {"timeout": hard, "soft_timeout": soft and min(soft, hard)}
+
+
+def _route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
+    """The first answer of `task_routes`. Functions are only asked about a call: its args, kwargs and options."""
+    routers = task.app.conf.task_routes or ()
+    for router in routers if isinstance(routers, (list, tuple)) else [routers]:
+        if isinstance(router, (Mapping, list, tuple)):
+            route = _listed_route(task.name, dict(router))
+        else:
+            route = call and _computed_route(task, router, *call)
+        if route:
+            return {"queue": route} if isinstance(route, str) else dict(route)
+    return {}
+
+
+def _listed_route(name: str, routes: Mapping[Any, Any]) -> Any:
+    fitting = (key for key in routes if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key)))
+    return routes.get(name) or routes.get(next(fitting, None))
+
+
+def _computed_route(task: Task, router: Any, args: Any, kwargs: Any, options: Any) -> Any:
+    router = resolve_name(router) if isinstance(router, str) else router
+    router = router() if isinstance(router, type) else router
+    if hasattr(router, "route_for_task"):
+        return router.route_for_task(task.name, args, kwargs)
+    return router(task.name, args, kwargs, options, task=task)

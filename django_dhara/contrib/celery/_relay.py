@@ -1,0 +1,66 @@
+"""Sends Celery's signals of workers, and `task_revoked`, when django_dhara sends its own."""
+
+from __future__ import annotations
+
+import os
+from types import SimpleNamespace
+from typing import Any
+
+from django_dhara import signals as ours
+from django_dhara.contrib.celery import _lookup, _running, _state, signals
+from django_dhara.results import TaskResult
+from django_dhara.states import EXPIRED
+
+
+def install() -> None:
+    ours.worker_started.connect(_started)
+    ours.worker_stopping.connect(_stopping)
+    ours.worker_stopped.connect(_stopped)
+    ours.child_started.connect(_process_started)
+    ours.child_stopping.connect(_process_stopping)
+    signals.task_revoked.on_connect = lambda: ours.task_canceled.connect(_canceled)
+
+
+def _started(worker: str, processes: int = 0, **named: Any) -> None:
+    instance = _instance(worker)
+    signals.celeryd_init.send(worker, instance=instance, conf=instance.app.conf, options={})
+    signals.worker_init.send(instance)
+    signals.celeryd_after_setup.send(worker, instance=instance, conf=instance.app.conf)
+    if not processes:
+        _process_started()
+    signals.beat_init.send(instance)
+    signals.worker_ready.send(instance)
+
+
+def _stopping(worker: str, **named: Any) -> None:
+    signals.worker_shutting_down.send(worker, sig="SIGTERM", how="Warm", exitcode=0)
+
+
+def _stopped(worker: str, processes: int = 0, **named: Any) -> None:
+    if not processes:
+        _process_stopping()
+    signals.worker_shutdown.send(_instance(worker))
+
+
+def _instance(worker: str) -> SimpleNamespace:
+    return SimpleNamespace(hostname=worker, app=_state.get_current_app())
+
+
+def _process_started(**named: Any) -> None:
+    signals.worker_process_init.send(None)
+
+
+def _process_stopping(**named: Any) -> None:
+    signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
+
+
+def _canceled(task_result: TaskResult, **named: Any) -> None:
+    task = _state.declared.tasks.get(task_result.task.module_path)
+    if task is None:
+        return
+    stored = _lookup.backend().get_result(task_result.id)  # the result of a run lacks the metadata
+    if stored.reason != _running.IGNORED:
+        request = _running.request_of(stored, getattr(stored.task, "metadata", None) or {})
+        expired = stored.reason == EXPIRED
+        terminated = stored.started_at is not None and not expired
+        signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)

@@ -1,0 +1,72 @@
+"""Celery's retries. There the function asks for each one; here a policy decides, so the exception carries the delay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from inspect import ismethod
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.contrib.celery.exceptions import Ignore, Retry
+from django_dhara.contrib.celery.utils.time import get_exponential_backoff_interval
+from django_dhara.errors import Cancel, Discard, Snooze
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app.task import Task
+
+#: The largest `max_attempts`.
+MOST_ATTEMPTS = 10_000
+_DELAY = "_dhara_retry_delay"
+
+
+def max_attempts(task: Task) -> int:
+    """The runs that the options of a task foresee. Further retries continue in a new row."""
+    if not (task.autoretry_for or ismethod(task.run)):
+        return 1
+    retries = (task.retry_kwargs or {}).get("max_retries")
+    retries = task.max_retries if retries is None else retries
+    return MOST_ATTEMPTS if retries is None else int(min(max(retries, 0) + 1, MOST_ATTEMPTS))
+
+
+def retrying(task: Task) -> Callable[..., Any]:
+    """The function of a task, with a retry after the exceptions of `autoretry_for`."""
+    function = task.run
+
+    @wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        except tuple(task.autoretry_for) as error:
+            if isinstance(error, (Retry, Ignore, Cancel, Discard, Snooze, *task.dont_autoretry_for)):
+                raise
+            raise task.retry(exc=error, **{**(task.retry_kwargs or {}), **_countdown(task)}) from error
+
+    return run
+
+
+def _countdown(task: Task) -> dict[str, int]:
+    if not task.retry_backoff:
+        return {}
+    first, longest = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
+    return {"countdown": get_exponential_backoff_interval(first, task.request.retries, longest, task.retry_jitter)}
+
+
+def check_allowed(task: Task, error: BaseException | None, max_retries: int | None) -> None:
+    """Raise what `Task.retry` raises if there is no retry."""
+    request = task.request
+    if request.called_directly:
+        raise error or Retry(f"{task.name} was called directly, so nothing retries it.")
+    if max_retries is not None and request.retries >= max_retries:
+        message = f"{task.name}[{request.id}] has used its {max_retries} retries."
+        raise error or task.MaxRetriesExceededError(message, task_args=request.args, task_kwargs=request.kwargs)
+
+
+def delayed(error: BaseException, seconds: float) -> BaseException:
+    vars(error)[_DELAY] = seconds
+    return error
+
+
+def backoff(exception: BaseException, task_result: object) -> float | None:
+    """The policy of all tasks: retry only what `delayed` has returned."""
+    seconds: float | None = vars(exception).pop(_DELAY, None)
+    return seconds

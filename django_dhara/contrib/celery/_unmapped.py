@@ -1,0 +1,60 @@
+"""What has no translation, and what to write instead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Never
+
+from django_dhara.contrib.celery.exceptions import NotSupported
+
+_REMEDIES = {
+    "link then": "Use a chain: first.s() | second.s().",
+    "link_error on_error": "Use on_failure of a task class, or a task with @django_dhara.on(task.native, 'dead').",
+    "chunks map starmap xmap xstarmap": "Use group(task.s(part) for part in parts).",
+    "rate_limit default_rate_limit": "Give the task dhara={'limits': Rate(10, seconds=60)}, for all workers together.",
+    "serializer": "Arguments are JSON, times, Decimals, UUIDs and bytes. Pass the id of any other object.",
+    "pydantic": "Pass model.model_dump(), and validate it in the function.",
+    "annotations": "Give these options to the decorator, or to a task class.",
+    "broadcast": "A task runs in one worker. To reach all, give each a queue of its own and enqueue a task in each.",
+    "exchange routing_key": "Name the queue: queue='mail'.",
+    "purge discard_all": "Cancel the tasks in the admin, or with django_dhara.cancel(ids).",
+    "add_consumer cancel_consumer": "Use django_dhara.pause(queue) and resume(queue), or dhara_worker --queues.",
+    "shutdown pool_restart": "Drain the worker in the admin, or send it SIGTERM.",
+    "start worker_main Worker Beat": "Run `manage.py dhara_worker`, which also runs the schedules.",
+    "concurrency pool_grow pool_shrink autoscale": "Use dhara_worker --concurrency or --processes.",
+    "max_tasks_per_child max_memory_per_child": "Use dhara_worker --processes with OPTIONS['MAX_TASKS_PER_CHILD'].",
+    "worker_pool": "Use dhara_worker --processes, or threads, which are the default.",
+    "result_expires": "Use OPTIONS['RETAIN_COMPLETED_SECONDS'].",
+    "beat_scheduler": "Move the rows of django-celery-beat with `manage.py dhara_import`.",
+    "amqp backend broker_connection connection connection_for_read connection_for_write connection_or_acquire pool": (
+        "There is only the database. Query django_dhara.models.Task, or use AsyncResult."
+    ),
+    "events send_event": "Use the signals in django_dhara.signals, or the admin.",
+    "save restore": "Store the ids of the members, and build GroupResult(results=[AsyncResult(id), ...]).",
+    "solar": "Let a daily task compute the time, and enqueue the work with eta=.",
+    "steps heartbeat_sent": "Use the signal worker_ready, or for a probe dhara_worker --heartbeat-file.",
+    "Request": "To hear of timeouts and lost workers, use a task with @django_dhara.on(task.native, 'dead').",
+    "setup_logging after_setup_logger after_setup_task_logger log": "Workers log as Django's LOGGING says.",
+    "task_received": "Use task_prerun.",
+    "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",
+}
+REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
+GUIDE = "The guide 'From Celery' lists what there is."
+
+
+def refuse(name: str) -> Never:
+    raise NotSupported(f"Celery's {name} is not supported. {REMEDIES[name]}")
+
+
+def refusing(name: str) -> Callable[..., Never]:
+    """A function in place of one of Celery's. It can be imported and patched, but not called."""
+
+    def function(*args: Any, **kwargs: Any) -> Never:
+        refuse(name)
+
+    return function
+
+
+def missing_attribute(thing: object, name: str) -> Any:
+    """Use it as `__getattr__` of a class."""
+    raise AttributeError(f"{type(thing).__name__!r} object has no attribute {name!r}. {REMEDIES.get(name, GUIDE)}")

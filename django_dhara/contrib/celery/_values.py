@@ -1,0 +1,96 @@
+"""Arguments and results as JSON. A value that JSON lacks is stored as `{"__type__": kind, "__value__": text}`."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from datetime import date, datetime, time
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from django.utils.functional import Promise
+
+from django_dhara.contrib.celery._unmapped import REMEDIES
+from django_dhara.errors import PayloadError, PayloadTypeError
+
+KIND, VALUE = "__type__", "__value__"
+#: The kind of the result of a task that others have replaced. Its value is an id, or lists of ids.
+REPLACED = "replaced"
+
+#: The class of each kind, and how to write and read it. A datetime is also a date, so it comes first.
+_KINDS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]] = {
+    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": (date, date.isoformat, date.fromisoformat),
+    "time": (time, time.isoformat, time.fromisoformat),
+    "decimal": (Decimal, str, Decimal),
+    "uuid": (UUID, str, UUID),
+    "base64": (bytes, lambda value: b64encode(value).decode(), b64decode),
+}
+
+
+def mark(kind: str, value: Any) -> dict[str, Any]:
+    return {KIND: kind, VALUE: value}
+
+
+def kind_of(stored: Any) -> str | None:
+    return str(stored[KIND]) if isinstance(stored, dict) and stored.keys() == {KIND, VALUE} else None
+
+
+def encode(value: Any, place: str) -> Any:
+    """A copy of the value that has only JSON's types.
+
+    Raises:
+        PayloadError: there is none. The message has the path of the wrong part, from `place` on.
+    """
+    try:
+        return json.loads(json.dumps(_marked(value, place)))
+    except RecursionError:
+        raise PayloadError(f"{place} contains itself, or is nested too deeply.") from None
+
+
+def _marked(value: Any, place: str) -> Any:
+    if value is None or issubclass(type(value), (str, int, float)):
+        return value
+    if isinstance(value, (list, tuple)):
+        return [_marked(each, f"{place}[{index}]") for index, each in enumerate(value)]
+    if isinstance(value, dict):
+        items = {_key(key, place): _marked(each, f"{place}[{key!r}]") for key, each in value.items()}
+        return items if kind_of(items) is None else mark("dict", [items[KIND], items[VALUE]])
+    return _marked_object(value, place)
+
+
+def _key(key: object, place: str) -> object:
+    if key is None or isinstance(key, (str, int, float)):
+        return key
+    raise PayloadTypeError(f"{place} has the key {key!r}, which JSON cannot hold. Use str(key).")
+
+
+def _marked_object(value: Any, place: str) -> Any:
+    if isinstance(value, Promise):
+        return str(value)
+    if hasattr(value, "__json__"):
+        return _marked(value.__json__(), place)
+    for kind, (cls, write, _) in _KINDS.items():
+        if isinstance(value, cls):
+            return mark(kind, write(value))
+    raise PayloadTypeError(f"{place} is a {type(value).__name__}, which JSON cannot hold. {REMEDIES['serializer']}")
+
+
+def decode(stored: Any, replaced: Callable[[Any], Any] = lambda ids: ids) -> Any:
+    """The value that `encode` was given.
+
+    Args:
+        replaced: returns the results of the tasks that have replaced one.
+    """
+    kind = kind_of(stored)
+    if kind in _KINDS:
+        return _KINDS[kind][2](stored[VALUE])
+    if kind == REPLACED:
+        return replaced(stored[VALUE])
+    if kind == "dict":
+        return mark(*decode(stored[VALUE], replaced))
+    if isinstance(stored, dict):
+        return {key: decode(each, replaced) for key, each in stored.items()}
+    return [decode(each, replaced) for each in stored] if isinstance(stored, list) else stored

@@ -1,0 +1,226 @@
+"""`Celery`, which holds settings and makes tasks, and `shared_task`."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, tzinfo
+from functools import cached_property, partial
+from importlib import import_module
+from pkgutil import resolve_name
+from socket import gethostname
+from threading import get_ident
+from types import SimpleNamespace
+from typing import Any
+
+from django.apps import apps
+
+from django_dhara.contrib.celery import _loading, _retries, _sending, _state, canvas, result
+from django_dhara.contrib.celery._unmapped import missing_attribute
+from django_dhara.contrib.celery.app.control import Control
+from django_dhara.contrib.celery.app.settings import Settings
+from django_dhara.contrib.celery.app.task import Task as AnyTask
+from django_dhara.contrib.celery.signals import Signal
+from django_dhara.recurrence import zone
+
+Packages = Iterable[str] | Callable[[], Iterable[str]] | None
+
+
+class Celery:
+    """An app. It reads no setting and imports nothing until it is used.
+
+    Args:
+        task_cls: the class of its tasks, or the path of the class.
+        settings: such as `include`, the modules that have tasks.
+    """
+
+    AsyncResult = result.AsyncResult
+    GroupResult = result.GroupResult
+    signature = staticmethod(canvas.signature)
+    task_cls: Any = AnyTask
+    #: It was made because the project had no app.
+    is_implicit = False
+
+    __getattr__ = missing_attribute
+
+    def __init__(
+        self,
+        main: str | None = None,
+        *,
+        task_cls: Any = None,
+        set_as_current: bool = True,
+        config_source: Any = None,
+        namespace: str | None = None,
+        strict_typing: bool = True,
+        **settings: Any,
+    ) -> None:
+        self.main, self.task_cls, self.strict_typing = main, task_cls or self.task_cls, strict_typing
+        self.conf, self.control = Settings(), Control(self)
+        self.conf.read_from(config_source or os.environ.get("CELERY_CONFIG_MODULE") or {}, namespace)
+        renamed = {"broker": "broker_url", "backend": "result_backend"}
+        self.conf.update({renamed.get(name, name): value for name, value in settings.items() if value is not None})
+        self.steps: defaultdict[str, set[type]] = defaultdict(set)
+        self.on_configure = getattr(self, "on_configure", None) or Signal("on_configure")
+        self.on_after_configure, self.on_after_finalize = Signal("on_after_configure"), Signal("on_after_finalize")
+        self.loader = SimpleNamespace(import_default_modules=self.import_modules)
+        self.finalized = False
+        #: The entries from `add_periodic_task`.
+        self.periodic_tasks: dict[str, dict[str, Any]] = {}
+        self._searches: list[tuple[Packages, str | None]] = []
+        _state.declared.apps.append(self)
+        if set_as_current:
+            self.set_current()
+
+    def __repr__(self) -> str:
+        return f"<Celery {self.main} on django_dhara>"
+
+    def set_current(self) -> None:
+        _state.declared.current = self
+
+    set_default = set_current
+
+    def config_from_object(
+        self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
+    ) -> None:
+        """Read settings from an object or its path, such as "django.conf:settings", when they are needed."""
+        self.conf.read_from(obj, namespace)
+
+    def autodiscover_tasks(
+        self, packages: Packages = None, related_name: str | None = "tasks", force: bool = False
+    ) -> None:
+        """Import this module of each package, by default of each installed app, when the tasks are needed."""
+        self._searches.append((packages, related_name))
+        _state.declared.changes += 1
+        if force:
+            self.import_modules()
+
+    def import_modules(self) -> None:
+        """Import the modules that have tasks."""
+        for names in (self.conf.imports, self.conf.include):
+            for name in [names] if isinstance(names, str) else names:
+                import_module(name)
+        for packages, module in self._searches:
+            given = packages() if callable(packages) else packages
+            for package in given or [config.name for config in apps.get_app_configs()]:
+                _import_if_present(f"{package}.{module}" if module else package)
+
+    def finalize(self) -> None:
+        """Send the signals of the app, once. Their receivers usually add periodic tasks."""
+        if not self.finalized:
+            self.finalized = True
+            self.on_configure() if callable(self.on_configure) else self.on_configure.send(self)
+            self.on_after_configure.send(self, source=self.conf)
+            self.on_after_finalize.send(self)
+
+    @cached_property
+    def Task(self) -> type[AnyTask]:  # noqa: N802 - Celery's name
+        """The class of tasks without `base=`."""
+        found: type[AnyTask] = resolve_name(self.task_cls) if isinstance(self.task_cls, str) else self.task_cls
+        return found
+
+    @property
+    def tasks(self) -> _state.Tasks:
+        """The tasks whose modules are imported, by name."""
+        return _state.declared.tasks
+
+    @property
+    def current_task(self) -> AnyTask | None:
+        return _state.get_current_task()
+
+    current_worker_task = current_task
+
+    @property
+    def timezone(self) -> tzinfo:
+        return zone(str(self.conf.timezone or ""))
+
+    @property
+    def oid(self) -> str:
+        """A name for this thread that no other has, on any machine."""
+        return f"{gethostname()}-{os.getpid()}-{get_ident()}"
+
+    def now(self) -> datetime:
+        return datetime.now(self.timezone)
+
+    def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
+        """Make a function a task. All options but `base` and `bind` become attributes of the task; see `Task`."""
+        if function is None:
+            return partial(self.task, **options)
+        return _decorate(self, function, **{"_app": self, **options})
+
+    def gen_task_name(self, name: str, module: str) -> str:
+        return f"{module}.{name}"
+
+    def register_task(self, task: AnyTask | type[AnyTask], **options: Any) -> AnyTask:
+        """Add a task that is a class with a method `run`."""
+        made = task() if isinstance(task, type) else task
+        vars(made).update(options)
+        made.name = made.name or self.gen_task_name(type(made).__name__, type(made).__module__)
+        if made.autoretry_for and "run" not in vars(made):
+            vars(made)["run"] = _retries.retrying(made)
+        self.tasks[made.name] = made
+        made.on_bound(self)
+        return made
+
+    def send_task(
+        self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> result.AsyncResult:
+        """Enqueue a task by its name, even if tasks are eager. It waits for a worker that has the function."""
+        return _sending.send(_loading.task_named(name), args or (), kwargs or {}, options)
+
+    def add_periodic_task(
+        self,
+        schedule: Any,
+        sig: canvas.Signature,
+        args: Any = (),
+        kwargs: Any = (),
+        name: str | None = None,
+        **options: Any,
+    ) -> str:
+        """Add an entry like those of `beat_schedule`. Returns its name."""
+        call = canvas.signature(sig).clone(args, dict(kwargs), **options)
+        name = name or repr(call)
+        self.periodic_tasks[name] = {
+            "schedule": schedule,
+            **{key: call[key] for key in ("task", "args", "kwargs", "options")},
+        }
+        _state.declared.changes += 1
+        return name
+
+
+def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
+    """Like `Celery.task`, for whichever app is current when the task is used."""
+    if function is None:
+        return partial(shared_task, **options)
+    return _decorate(_state.get_current_app(), function, **options)
+
+
+def _decorate(
+    app: Celery, function: Any, /, *, name: str | None = None, base: Any = None, bind: bool = False, **options: Any
+) -> AnyTask:
+    if not callable(function):
+        raise TypeError(f"A task needs a function, not {function!r}. Give options by name, such as name=...")
+    name = name or app.gen_task_name(function.__name__, function.__module__)
+    if known := app.tasks.get(name):  # as in Celery, the first one stays
+        if (known.__module__, known.__name__) != (function.__module__, function.__name__):
+            _state.declared.shadowed[f"{function.__module__}.{function.__name__}"] = name
+        return known
+    base = base or app.Task
+    if not (isinstance(base, type) and issubclass(base, AnyTask)):
+        raise TypeError(
+            f"The base of {name} must inherit from django_dhara.contrib.celery.Task, and {base!r} does not. "
+            "Change its import, too. In place of a lock, use dhara={'unique': Unique(...)} or {'limits': Limit(1)}."
+        )
+    run = function if bind else staticmethod(function)
+    described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
+    task = type(function.__name__, (base,), {"name": name, "run": run, **described, **options})()
+    task.__qualname__ = function.__qualname__
+    return app.register_task(task)
+
+
+def _import_if_present(name: str) -> None:
+    try:
+        import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):
+            raise

@@ -1,0 +1,113 @@
+"""`app.conf`. It reads its source at each use, so it can be made while settings load, and tests can override them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, MutableMapping
+from pkgutil import resolve_name
+from typing import Any
+
+from django_dhara.contrib.celery import _state
+
+#: The settings that have an effect: the default of each, and its name before Celery 4.
+EFFECTIVE: dict[str, tuple[Any, str]] = {
+    "beat_schedule": (None, "CELERYBEAT_SCHEDULE"),
+    "broker_url": (None, "BROKER_URL"),
+    "dhara_backend": ("default", "CELERY_DHARA_BACKEND"),
+    "dhara_low_priority_first": (None, "CELERY_DHARA_LOW_PRIORITY_FIRST"),
+    "imports": ((), "CELERY_IMPORTS"),
+    "include": ((), "CELERY_INCLUDE"),
+    "task_acks_late": (False, "CELERY_ACKS_LATE"),
+    "task_always_eager": (False, "CELERY_ALWAYS_EAGER"),
+    "task_default_priority": (None, "CELERY_DEFAULT_PRIORITY"),
+    "task_default_queue": ("celery", "CELERY_DEFAULT_QUEUE"),
+    "task_eager_propagates": (False, "CELERY_EAGER_PROPAGATES_EXCEPTIONS"),
+    "task_routes": (None, "CELERY_ROUTES"),
+    "task_serializer": ("json", "CELERY_TASK_SERIALIZER"),
+    "task_soft_time_limit": (None, "CELERYD_TASK_SOFT_TIME_LIMIT"),
+    "task_time_limit": (None, "CELERYD_TASK_TIME_LIMIT"),
+    "timezone": (None, "CELERY_TIMEZONE"),
+}
+_RENAMED = {old: name for name, (_, old) in EFFECTIVE.items()}
+#: Celery's other settings begin like this. They read as None unless they are set.
+_FAMILIES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
+_MISSING = object()
+
+
+class Settings(MutableMapping[str, Any]):
+    """The settings of an app, as items and as attributes."""
+
+    _source: Any
+    _prefix: str
+    _changes: dict[str, Any]
+    _defaults: dict[str, Any]
+
+    def __init__(self) -> None:
+        defaults = {name: default for name, (default, _) in EFFECTIVE.items()}
+        defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects add to these
+        vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
+
+    def read_from(self, source: Any, namespace: str | None) -> None:
+        """Use a mapping, an object or its path. Names begin with the namespace there, if there is one."""
+        vars(self).update(_source=source, _prefix=f"{namespace.rstrip('_')}_" if namespace else self._prefix)
+        _state.declared.changes += 1
+
+    def __getitem__(self, key: str) -> Any:
+        name = self._name(key)
+        if name in self._changes:
+            return self._changes[name]
+        source = self._loaded()
+        for each in (self._spelling(name), key):
+            value = source.get(each, _MISSING) if isinstance(source, Mapping) else getattr(source, each, _MISSING)
+            if value is not _MISSING:
+                return value
+        return self._defaults[name]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._changes[self._name(key)] = value
+        _state.declared.changes += 1
+
+    def __delitem__(self, key: str) -> None:
+        del self._changes[self._name(key)]
+        _state.declared.changes += 1
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._defaults | self.given())
+
+    def __len__(self) -> int:
+        return len(self._defaults | self.given())
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        value = self.get(name, None if name.startswith(_FAMILIES) else _MISSING)
+        if value is _MISSING:
+            raise AttributeError(f"There is no setting {name!r}.")
+        return value
+
+    __setattr__ = __setitem__
+    __delattr__ = __delitem__
+
+    def given(self) -> dict[str, str]:
+        """The names of the settings that the project has made, each with the project's spelling."""
+        source = self._loaded()
+        keys = source if isinstance(source, Mapping) else dir(source)
+        if self._prefix:
+            found = {key.removeprefix(self._prefix).lower(): key for key in keys if key.startswith(self._prefix)}
+        else:
+            found = {self._name(key): key for key in keys if key.startswith(("CELERY", "BROKER_", *_FAMILIES))}
+        return found | {name: name for name in self._changes}
+
+    def _loaded(self) -> Any:
+        if isinstance(self._source, str):
+            vars(self)["_source"] = resolve_name(self._source)
+        return self._source
+
+    def _name(self, key: str) -> str:
+        if self._prefix:
+            return key.removeprefix(self._prefix).lower() if key.startswith(self._prefix) else key
+        return _RENAMED.get(key, key)
+
+    def _spelling(self, name: str) -> str:
+        if self._prefix:
+            return self._prefix + (name.upper() if self._prefix.isupper() else name)
+        return EFFECTIVE[name][1] if name in EFFECTIVE else name

@@ -1,0 +1,257 @@
+"""`Task`, an ordinary object whose attributes are its options, and `Context`, its `request`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.db import transaction
+
+from django_dhara import tasks
+from django_dhara.contrib.celery import _loading, _native, _retries, _running, _sending, _state, _values, result, states
+from django_dhara.contrib.celery._request import Context
+from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery.canvas import Signature
+from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app import Celery
+
+__all__ = ["Context", "Task"]
+
+Args = Sequence[Any] | None
+Kwargs = Mapping[str, Any] | None
+
+
+class Task:
+    """A task with Celery's methods. One object serves all runs of a process. An option of None follows the app."""
+
+    MaxRetriesExceededError = MaxRetriesExceededError
+    AsyncResult = result.AsyncResult
+
+    name: str = ""
+    queue: Any = None
+    priority: int | None = None
+    expires: float | datetime | None = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    #: Run again if the worker is lost.
+    acks_late: bool | None = None
+    #: Check the arguments against the signature of the function before the enqueue.
+    typing: bool | None = None
+    #: Runs after the first one. None: no limit.
+    max_retries: int | None = 3
+    default_retry_delay: float = 180
+    autoretry_for: Sequence[type[BaseException]] = ()
+    dont_autoretry_for: Sequence[type[BaseException]] = ()
+    retry_kwargs: Kwargs = None
+    retry_backoff: float = False
+    retry_backoff_max: int = 600
+    retry_jitter: bool = True
+    #: Further options for `django_dhara.task`, such as `limits`, `unique` and `aliases`.
+    dhara: Kwargs = None
+
+    # Results, starts and failures are stored whatever these say.
+    ignore_result = False
+    track_started = False
+    throws: Sequence[type[BaseException]] = ()
+    # A system check says what to use in place of these.
+    rate_limit: str | None = None
+    serializer: str | None = None
+
+    #: It is only a name, as `send_task` takes it: another project has the function, or it is not Celery's.
+    is_foreign = False
+    _app: Celery | None = None
+
+    chunks, map, starmap = refusing("chunks"), refusing("map"), refusing("starmap")
+    __getattr__ = missing_attribute
+
+    def __class_getitem__(cls, types: Any) -> type[Task]:
+        return cls
+
+    def __repr__(self) -> str:
+        return f"<@task: {self.name}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _loading.task_named, (self.name,)
+
+    @property
+    def __name__(self) -> str:
+        return type(self).__name__
+
+    @property
+    def app(self) -> Celery:
+        return self._app or _state.get_current_app()
+
+    @app.setter
+    def app(self, app: Celery) -> None:
+        self._app = app
+
+    def _get_app(self) -> Celery:
+        """Task classes of libraries call it."""
+        return self.app
+
+    @property
+    def native(self) -> tasks.Task:
+        """The task of django_dhara that runs this one, for `@on`, `schedules.set()` and the assertions of tests."""
+        return _native.task_of(self)
+
+    def run(self, *args: Any, **kwargs: Any) -> Any:
+        """The function."""
+        raise NotImplementedError(f"The task {self.name or self.__name__} has no method run() in this project.")
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if not self.request.called_directly:
+            return self.run(*args, **kwargs)
+        self.push_request(args=args, kwargs=kwargs)
+        try:
+            return self.run(*args, **kwargs)
+        finally:
+            self.pop_request()
+
+    # ------------------------------------------------------------------------------------------------------ for callers
+
+    def delay(self, /, *args: Any, **kwargs: Any) -> result.AsyncResult:
+        return self.apply_async(args, kwargs)
+
+    def apply_async(  # noqa: PLR0917 - Celery's order
+        self,
+        args: Args = None,
+        kwargs: Kwargs = None,
+        task_id: str | None = None,
+        producer: None = None,
+        link: None = None,
+        link_error: None = None,
+        shadow: str | None = None,
+        **options: Any,
+    ) -> result.AsyncResult:
+        """Enqueue a call in the caller's transaction, or run it now if tasks are eager.
+
+        Args:
+            options: countdown, eta, expires, queue, priority, headers, time_limit and soft_time_limit.
+
+        Raises:
+            TypeError: the arguments do not fit the function, or cannot be stored.
+            NotSupported: an option has no translation.
+        """
+        options |= {"task_id": task_id, "link": link, "link_error": link_error}
+        if self.is_foreign or not self.app.conf.task_always_eager:
+            return _sending.send(self, args or (), kwargs or {}, options)
+        return self.apply(*_sending.as_received(self, args or (), kwargs or {}, options), **options)
+
+    def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+        """`delay()` is enough, and cannot lose the task after the commit."""
+        transaction.on_commit(partial(self.delay, *args, **kwargs))
+
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        transaction.on_commit(partial(self.apply_async, *args, **options))
+
+    def apply(self, args: Args = None, kwargs: Kwargs = None, **options: Any) -> result.EagerResult:
+        """Run now with hooks and signals, and retry without delay. An exception stays in the result unless `throw`."""
+        _sending.refuse_links(options)
+        return _running.eagerly(self, args or (), kwargs or {}, options)
+
+    def signature(self, args: Args = None, *more: Any, **options: Any) -> Signature:
+        return Signature(self, args, *more, **options)
+
+    subtask = signature
+
+    def s(self, /, *args: Any, **kwargs: Any) -> Signature:
+        """A call for later. In a chain it also gets the result of the step before it, as its first argument."""
+        return self.signature(args, kwargs)
+
+    def si(self, /, *args: Any, **kwargs: Any) -> Signature:
+        """A call for later, with exactly these arguments."""
+        return self.signature(args, kwargs, immutable=True)
+
+    # ------------------------------------------------------------------------------------------------- for the function
+
+    @property
+    def request(self) -> Context:
+        """The current run of this task in this thread. Outside of one, a lasting request that tests may write to."""
+        current = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
+        return current if current is not None else vars(self).setdefault("_default_request", Context())
+
+    def push_request(self, *values: Any, **named: Any) -> None:
+        request = Context(vars(self.request) | dict(*values, **named))
+        _state.calls.set((*_state.calls.get(), (self, request)))
+
+    def pop_request(self) -> None:
+        calls = _state.calls.get()
+        last = next((call for call in reversed(calls) if call[0] is self), None)
+        _state.calls.set(tuple(call for call in calls if call is not last))
+
+    def retry(  # noqa: PLR0917 - Celery's order
+        self,
+        args: Args = None,
+        kwargs: Kwargs = None,
+        exc: BaseException | None = None,
+        throw: bool = True,
+        eta: datetime | None = None,
+        countdown: float | None = None,
+        max_retries: int | None = None,
+        **options: Any,
+    ) -> Retry:
+        """End this run by raising `Retry`, and run again later.
+
+        Raises:
+            BaseException: `exc`, if no retry is left or the task was called directly.
+            MaxRetriesExceededError: no retry is left, and there is no `exc`.
+        """
+        request = self.request
+        _retries.check_allowed(self, exc, self.max_retries if max_retries is None else max_retries)
+        again = self.signature(
+            request.args if args is None else args, request.kwargs if kwargs is None else kwargs, options
+        )
+        when = eta or (self.default_retry_delay if countdown is None else countdown)
+        request.next_try = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=again)
+        if throw:
+            raise request.next_try
+        return request.next_try
+
+    def replace(self, sig: Signature) -> Any:
+        """End this run. Whoever waits for the task waits for `sig`, and gets its result."""
+        if self.request.is_eager:
+            return sig.apply().get()
+        if self.request.dhara is None:
+            sig.delay()
+        else:
+            self.request.replaced_by = _running.hand_over(self.request.dhara, sig)
+        raise Ignore(f"Replaced by {sig!r}.")
+
+    def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
+        """Report progress: `AsyncResult` has this `state`, and `meta` as its `info`, until the run ends.
+
+        Raises:
+            NotSupported: it is a final state, or that of another task.
+        """
+        if state in states.READY_STATES or task_id not in (None, self.request.id):
+            raise NotSupported(
+                f"update_state(state={state!r}) of {self.name}: a task can only report its own progress. "
+                "Return a value or raise an exception to end it, and keep lasting states in a model."
+            )
+        if self.request.dhara is not None:
+            self.request.dhara.progress({"state": state, "meta": _values.encode(meta, "meta")})
+
+    # ------------------------------------------------------------------------------------------------------------ hooks
+
+    @classmethod
+    def on_bound(cls, app: Celery) -> None:
+        """Called when the task is registered."""
+
+    def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
+        """Called before each run. What it raises counts as raised by the function."""
+
+    def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
+        """Called when the function has returned."""
+
+    def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
+        """Called when the function has asked for a retry."""
+
+    def on_failure(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
+        """Called when the function has raised, and is not retried."""
+
+    def after_return(self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
+        """Called after `on_success` and `on_failure`."""

@@ -1,0 +1,81 @@
+"""Celery's exceptions. Where django_dhara has one with the same meaning, both names are the same class."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from django.core import exceptions
+from django.db import utils
+
+from django_dhara import errors
+
+SoftTimeLimitExceeded = errors.SoftTimeout
+TimeLimitExceeded = errors.TaskTimeout
+WorkerLostError = errors.WorkerLost
+TaskRevokedError = Terminated = errors.TaskCanceled
+TimeoutError = errors.WaitTimeout  # noqa: A001 - Celery's name
+EncodeError = errors.PayloadError
+ImproperlyConfigured = exceptions.ImproperlyConfigured
+#: The database is the broker.
+OperationalError = utils.OperationalError
+
+
+class CeleryError(errors.DharaError):
+    """The base class of the exceptions below."""
+
+
+class NotSupported(CeleryError, NotImplementedError):
+    """A feature of Celery has no translation. The message says what to write instead."""
+
+
+class TaskError(CeleryError):
+    """A task cannot run. It also stands for a stored exception whose class this process cannot build."""
+
+
+class NotRegistered(TaskError, KeyError):
+    """No task has this name."""
+
+
+class ChordError(TaskError):
+    """For `except` clauses: a chord raises the exception of its failed member."""
+
+
+class MaxRetriesExceededError(TaskError):
+    """`retry()` was called without an exception, and no retry is left."""
+
+    def __init__(self, *args: Any, task_args: Any = (), task_kwargs: Any = None) -> None:
+        super().__init__(*args)
+        self.task_args, self.task_kwargs = task_args, task_kwargs or {}
+
+
+class TaskPredicate(CeleryError):
+    """An exception by which a function decides what becomes of its task."""
+
+
+class Retry(TaskPredicate):
+    """Raised by `Task.retry`: the call `sig` runs at `when`, a datetime or seconds from now."""
+
+    def __init__(
+        self,
+        message: str | None = None,
+        exc: BaseException | None = None,
+        when: float | datetime | None = None,
+        is_eager: bool = False,
+        sig: Any = None,
+    ) -> None:
+        time = f"at {when}" if isinstance(when, datetime) else f"in {when or 0}s"
+        super().__init__(message or f"Retry {time}" + (f": {exc!r}" if exc else ""))
+        self.message, self.exc, self.when, self.is_eager, self.sig = message, exc, when, is_eager, sig
+
+
+class Ignore(TaskPredicate):
+    """Raise it to end a task without a result. It is CANCELED, and so is the rest of its chain."""
+
+
+class Reject(TaskPredicate):
+    """Raise it to refuse a task. It is DEAD, or with `requeue` and `acks_late` it runs again."""
+
+    def __init__(self, reason: object = None, requeue: bool = False) -> None:
+        super().__init__(reason)
+        self.reason, self.requeue = reason, requeue

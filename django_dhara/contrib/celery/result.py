@@ -1,0 +1,324 @@
+"""Results with Celery's states, read from the rows of their tasks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext, suppress
+from datetime import datetime
+from math import inf
+from time import monotonic, sleep
+from typing import Any, NamedTuple
+
+from django_dhara.compat import TaskError as StoredError
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.contrib.celery import _arguments, _lookup, states
+from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery.exceptions import NotSupported, TaskError, TaskRevokedError
+from django_dhara.errors import TaskFailed, WaitTimeout
+from django_dhara.operate import operations
+from django_dhara.results import TaskResult
+from django_dhara.states import QUEUED, State
+
+__all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result"]
+
+#: A task may always wait for another one.
+allow_join_result = nullcontext
+#: How often `get()` looks for what wakes nobody: the failure of an earlier step, and a task that does not exist yet.
+POLL_SECONDS = 0.5
+
+
+class _Status(NamedTuple):
+    state: str
+    value: Any = None
+    traceback: str | None = None
+    #: The task that decides it.
+    source: TaskResult | None = None
+
+
+class AsyncResult:
+    """The task with this id. Each attribute reads it anew; an unknown id is PENDING."""
+
+    TimeoutError = WaitTimeout
+    #: What the enqueue has returned, if this result comes from one.
+    enqueued: TaskResult | None = None
+
+    __getattr__ = missing_attribute
+
+    def __init__(self, id: str, backend: Any = None, app: Any = None, parent: Any = None) -> None:
+        self.id, self.parent = id, parent
+
+    def __str__(self) -> str:
+        return str(self.id)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.id}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, (AsyncResult, str)) and str(self) == str(other)
+
+    def __hash__(self) -> int:
+        return hash(str(self))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"enqueued": None}
+
+    @property
+    def task_id(self) -> str:
+        return self.id
+
+    @property
+    def native(self) -> TaskResult | None:
+        """The result of django_dhara; None if there is no such task."""
+        return _lookup.find(self.id)
+
+    @property
+    def state(self) -> str:
+        return str(self._get_task_meta()["status"])
+
+    @property
+    def result(self) -> Any:
+        """What the function has returned or raised, or its progress."""
+        return self._get_task_meta()["result"]
+
+    status, info = state, result
+
+    @property
+    def traceback(self) -> str | None:
+        return self._status().traceback
+
+    @property
+    def date_done(self) -> datetime | None:
+        return getattr(self._status().source, "finished_at", None)
+
+    @property
+    def name(self) -> str | None:
+        return found.task.module_path if (found := self.native) else None
+
+    @property
+    def args(self) -> list[Any] | None:
+        return _arguments.decode(found.args, {})[0] if (found := self.native) else None
+
+    @property
+    def kwargs(self) -> dict[str, Any] | None:
+        return _arguments.decode((), found.kwargs)[1] if (found := self.native) else None
+
+    def as_list(self) -> list[str]:
+        """Its id, and those of the steps before it."""
+        return [self.id, *([] if self.parent is None else self.parent.as_list())]
+
+    def ready(self) -> bool:
+        return self.state in states.READY_STATES
+
+    def successful(self) -> bool:
+        return self.state == states.SUCCESS
+
+    def failed(self) -> bool:
+        return self.state == states.FAILURE
+
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,
+        interval: float = POLL_SECONDS,
+        disable_sync_subtasks: bool = True,
+    ) -> Any:
+        """Wait for the end of the task, and return its value or raise its exception.
+
+        Raises:
+            TimeoutError: it has not ended within `timeout` seconds.
+            NotCommitted: it was enqueued in the transaction that is still open.
+        """
+        status = self._final_status(inf if timeout is None else timeout, interval)
+        if propagate and status.state in states.PROPAGATE_STATES:
+            raise status.value
+        return status.value if status.state in states.READY_STATES else None
+
+    wait = get
+
+    def maybe_throw(self) -> None:
+        if self.ready():
+            self.get()
+
+    def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
+        """Cancel the task if it waits; with `terminate` also if it runs.
+
+        Args:
+            delivery: how Celery would reach its workers, such as `signal`. There is only one way here.
+        """
+        found = self.native
+        chosen = [each for each in _lookup.successors(found) if terminate or each.state in QUEUED] if found else []
+        if chosen:
+            operations.cancel(chosen, backend=chosen[0].backend)
+
+    def forget(self) -> None:
+        """Delete the task if it has ended."""
+        if (found := self.native) and found.is_finished:
+            database = operations.our_backend(found.backend).settings.database
+            operations.change("delete", [operations.id_of(found)], database=database)
+
+    def _get_task_meta(self) -> dict[str, Any]:
+        """Private in Celery too, but the tests of projects patch it."""
+        status = self._status()
+        return {"task_id": self.id, "status": status.state, "result": status.value, "traceback": status.traceback}
+
+    def _status(self) -> _Status:
+        with suppress(TaskResultDoesNotExist):  # a successor was pruned
+            if found := self.native:
+                return _status_of(found)
+        return _Status(states.PENDING)
+
+    def _final_status(self, timeout: float, interval: float) -> _Status:
+        end = monotonic() + timeout
+        while (status := self._status()).state not in states.READY_STATES:
+            if (left := end - monotonic()) <= 0:
+                found = status.state if status.source else "unknown"
+                raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
+            _wait(status.source, left, interval)
+        return status
+
+
+def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
+    if source is None:
+        sleep(min(seconds, interval))
+    elif not _lookup.has_rows():
+        source.wait()  # it raises that no worker runs tasks in memory
+    else:
+        with suppress(TaskFailed, WaitTimeout):
+            source.wait(min(seconds, interval) if source.state == State.HELD else seconds)
+
+
+def _status_of(result: TaskResult) -> _Status:
+    successors = list(_lookup.successors(result))
+    source = next((each for each in successors if each.state != State.COMPLETED), None)
+    if source is None:
+        return _Status(states.SUCCESS, _lookup.decode(result.return_value), source=[result, *successors][-1])
+    source = _lookup.dead_upstream(source) or source
+    if source.state == State.CANCELED:
+        return _Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
+    if source.state == State.RUNNING:
+        progress = source.progress if isinstance(source.progress, dict) else {}
+        return _Status(progress.get("state") or states.STARTED, _lookup.decode(progress.get("meta")), source=source)
+    if source.errors:
+        state = states.FAILURE if source.state == State.DEAD else states.RETRY
+        return _Status(state, _exception(source.errors[-1]), source.errors[-1].traceback, source)
+    return _Status(states.PENDING, source=source)
+
+
+def _exception(error: StoredError) -> Exception:
+    """Build an exception from its stored class and text. A row never causes an import."""
+    parts = error.exception_class_path.split(".")
+    shown = error.exception_class_path.removeprefix("builtins.")
+    message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
+    kind: Any = None
+    for count, name in enumerate(parts, 1):
+        kind = sys.modules.get(".".join(parts[:count])) or getattr(kind, name, None)
+    if isinstance(kind, type) and issubclass(kind, Exception):
+        with suppress(Exception):  # it needs other arguments
+            return kind(message)
+    return TaskError(f"{shown}: {message}")
+
+
+class EagerResult(AsyncResult):
+    """The result of a task that has run in the caller. It has no row."""
+
+    def __init__(
+        self, id: str, ret_value: Any, state: str, traceback: str | None = None, name: str | None = None
+    ) -> None:
+        super().__init__(id)
+        self._known, self._name = _Status(state, ret_value, traceback), name
+
+    @property
+    def native(self) -> None:
+        return None
+
+    @property
+    def name(self) -> str | None:
+        return self._name
+
+    def ready(self) -> bool:
+        return True
+
+    def _status(self) -> _Status:
+        return self._known
+
+    def _final_status(self, timeout: float, interval: float) -> _Status:
+        return self._known
+
+
+class ResultSet:
+    """Several results as one."""
+
+    __getattr__ = missing_attribute
+
+    def __init__(self, results: Iterable[Any]) -> None:
+        self.results = self.children = list(results)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.results)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.results[index]
+
+    def add(self, result: AsyncResult) -> None:
+        if result not in self.results:
+            self.results.append(result)
+
+    def ready(self) -> bool:
+        return all(each.ready() for each in self)
+
+    def waiting(self) -> bool:
+        return not self.ready()
+
+    def successful(self) -> bool:
+        return self.completed_count() == len(self)
+
+    def failed(self) -> bool:
+        return any(each.failed() for each in self)
+
+    def completed_count(self) -> int:
+        return sum(each.successful() for each in self)
+
+    def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
+        """The values in their order; see `AsyncResult.get`. The timeout is for all together."""
+        end = monotonic() + (inf if timeout is None else timeout)
+        return [each.get(max(end - monotonic(), 0), propagate, **options) for each in self]
+
+    join = join_native = get
+
+    def revoke(self, **options: Any) -> None:
+        for each in self:
+            each.revoke(**options)
+
+    def forget(self) -> None:
+        for each in self:
+            each.forget()
+
+
+class GroupResult(ResultSet):
+    """The results of a group. The group itself is not stored."""
+
+    save, restore = refusing("save"), refusing("restore")
+
+    def __init__(self, id: str | None = None, results: Iterable[Any] = (), parent: Any = None) -> None:
+        super().__init__(results)
+        self.id, self.parent = id, parent
+
+    def as_list(self) -> list[str]:
+        """The ids of its members, and of the steps before it."""
+        return [id_ for each in (*self, self.parent) if each is not None for id_ in each.as_list()]
+
+
+def enqueued_by(result: object) -> Any:
+    """The result of django_dhara in what `apply_async` has returned; a list for a group."""
+    if isinstance(result, ResultSet):
+        return [enqueued_by(each) for each in result]
+    if isinstance(result, AsyncResult) and (found := result.enqueued or result.native):
+        return found
+    raise NotSupported(
+        f"A step has to wait for a task whose apply_async() has returned {result!r}. "
+        "Let it return super().apply_async(...) at once: the task commits with the transaction anyway."
+    )

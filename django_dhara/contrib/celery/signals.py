@@ -1,0 +1,89 @@
+"""Celery's signals. What a receiver raises is logged, and has no other effect."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
+
+logger = logging.getLogger("django_dhara.celery")
+
+Receiver = Callable[..., Any]
+
+
+class Signal:
+    """Unlike Django's signals, it has `connect` as a decorator, and compares senders by value: some are names."""
+
+    def __init__(self, name: str = "") -> None:
+        self.name = name
+        self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
+        #: Turns on the source of a signal that costs queries.
+        self.on_connect: Callable[[], object] = lambda: None
+
+    def connect(
+        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
+    ) -> Any:
+        """Call `receiver` for this sender, or for all, until `disconnect`. The reference is never weak."""
+        if receiver is None:
+            return partial(self.connect, sender=sender, dispatch_uid=dispatch_uid)
+        self.receivers.setdefault((dispatch_uid or receiver, sender), receiver)
+        self.on_connect()
+        return receiver
+
+    def disconnect(
+        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
+    ) -> bool:
+        return self.receivers.pop((dispatch_uid or receiver, sender), None) is not None
+
+    def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
+        """Call the receivers. Returns each with what it has returned or raised."""
+        chosen = [receiver for (_, wanted), receiver in list(self.receivers.items()) if wanted in (None, sender)]
+        return [(receiver, self._answer(receiver, sender, named)) for receiver in chosen]
+
+    def _answer(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
+        try:
+            return receiver(signal=self, sender=sender, **named)
+        except Exception as error:
+            logger.exception("The receiver %r of %s failed.", receiver, self.name)
+            return error
+
+
+# Around an enqueue. The sender is the name of the task.
+before_task_publish = Signal("before_task_publish")
+after_task_publish = Signal("after_task_publish")
+
+# Around a run, in its thread. The sender is the task.
+task_prerun = Signal("task_prerun")
+task_success = Signal("task_success")
+task_retry = Signal("task_retry")
+task_failure = Signal("task_failure")
+task_postrun = Signal("task_postrun")
+
+# In the process that cancels a task.
+task_revoked = Signal("task_revoked")
+
+# When a worker starts, in this order. Each worker also does the work of beat.
+celeryd_init = Signal("celeryd_init")
+worker_init = Signal("worker_init")
+celeryd_after_setup = Signal("celeryd_after_setup")
+beat_init = Signal("beat_init")
+worker_ready = Signal("worker_ready")
+
+# When it stops.
+worker_shutting_down = Signal("worker_shutting_down")
+worker_shutdown = Signal("worker_shutdown")
+
+# In each process that runs functions: the children, or else the worker itself.
+worker_process_init = Signal("worker_process_init")
+worker_process_shutdown = Signal("worker_process_shutdown")
+
+# Never sent. A system check names their receivers, and what to use instead.
+setup_logging = Signal("setup_logging")
+after_setup_logger = Signal("after_setup_logger")
+after_setup_task_logger = Signal("after_setup_task_logger")
+heartbeat_sent = Signal("heartbeat_sent")
+task_received = Signal("task_received")
+task_rejected = Signal("task_rejected")
+task_unknown = Signal("task_unknown")
+task_internal_error = Signal("task_internal_error")
