@@ -67,6 +67,9 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
+    for old, new in app.conf.outdated().items():
+        message = f"The setting {old} counts here and in Celery 5.7, but Celery 5.6 ignores it."
+        yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
     needless = []
     for name, spelling in sorted(app.conf.given().items()):
         if name in EFFECTIVE and (name != "task_serializer" or app.conf[name] == "json"):
@@ -99,7 +102,7 @@ def _check_entry(name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
 
 
 def _check_extensions() -> Iterator[CheckMessage]:
-    unsent = [each for name, each in vars(signals).items() if name in REMEDIES]
+    unsent = [each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES]
     unused = [(signal.name, receiver) for signal in unsent for receiver in signal.receivers.values()]
     unused += [("steps", step) for app in _state.apps() for steps in app.steps.values() for step in steps]
     for name, code in unused:

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara import registry
-from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.contrib.celery import _state, _values
 from django_dhara.dependencies import links
 from django_dhara.encoding import payload
-from django_dhara.results import TaskResult
 from django_dhara.states import QUEUED, State
 
 if TYPE_CHECKING:
+    from django_dhara.backend import QueueBackend
     from django_dhara.models import TaskQuerySet
+    from django_dhara.results import TaskResult
 
 
 def backend() -> QueueBackend:
@@ -27,6 +27,8 @@ def backend() -> QueueBackend:
     Raises:
         ImproperlyConfigured: it is not one of ours.
     """
+    from django_dhara.backend import QueueBackend  # its import reads the settings
+
     alias = _state.get_current_app().conf.dhara_backend
     found = task_backends[alias]
     if not isinstance(found, QueueBackend):
@@ -39,7 +41,7 @@ def backend() -> QueueBackend:
 
 def has_rows() -> bool:
     """False for the backends of tests, which keep their tasks in memory."""
-    return isinstance(backend(), DharaBackend)
+    return not hasattr(backend(), "memory")
 
 
 def rows() -> TaskQuerySet:

@@ -7,7 +7,7 @@ from datetime import timedelta
 from threading import RLock
 from typing import TYPE_CHECKING, Any
 
-from django_dhara import registry, results, tasks
+from django_dhara import registry, tasks
 from django_dhara.contrib.celery import _arguments, _options, _state
 
 if TYPE_CHECKING:
@@ -35,6 +35,8 @@ def task_of(task: Task) -> tasks.Task:
 
 def using(task: Task, **options: Any) -> DjangoTask:
     """The task for one call."""
+    from django_dhara import results
+
     if not task.is_foreign:
         return task_of(task).using(**options)
     options = _options.without_none(options)

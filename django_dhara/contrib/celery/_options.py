@@ -31,9 +31,7 @@ def of_task(task: Task) -> dict[str, Any]:
         "name": task.name,
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
         "backend": backend.alias,
-        "backoff": _retries.backoff,
-        "max_attempts": _retries.max_attempts(task),
-        "max_lost": backend.settings.max_lost if setting(task, "acks_late") else 1,
+        **_budgets(task, backend.settings.max_lost),
         **_placement(task, defaults | _route(task, None) | _own(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
@@ -91,6 +89,13 @@ def priority_sign(task: Task) -> int:
     if is_reversed is None:
         is_reversed = str(conf.broker_url).startswith(("redis", "sentinel", "valkey"))
     return -1 if is_reversed else 1
+
+
+def _budgets(task: Task, max_lost: int) -> dict[str, Any]:
+    attempts, is_late = _retries.max_attempts(task), setting(task, "acks_late")
+    if is_late and setting(task, "reject_on_worker_lost"):  # the death of a child uses an attempt
+        return {"backoff": _retries.backoff_or_death, "max_attempts": max(attempts, max_lost), "max_lost": max_lost}
+    return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if is_late else 1}
 
 
 def _own(task: Task) -> dict[str, Any]:

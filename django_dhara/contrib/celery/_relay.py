@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django_dhara import signals as ours
 from django_dhara.contrib.celery import _lookup, _running, _state, signals
-from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
 
 
 def install() -> None:

@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from django_dhara.contrib.celery.exceptions import Ignore, Retry
 from django_dhara.contrib.celery.utils.time import get_exponential_backoff_interval
-from django_dhara.errors import Cancel, Discard, Snooze
+from django_dhara.errors import Cancel, ChildDied, Discard, Snooze
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
 
 #: The largest `max_attempts`.
 MOST_ATTEMPTS = 10_000
+#: Until a rejected task runs again.
+REQUEUE_SECONDS = 1.0
 _DELAY = "_dhara_retry_delay"
 
 
@@ -67,6 +69,11 @@ def delayed(error: BaseException, seconds: float) -> BaseException:
 
 
 def backoff(exception: BaseException, task_result: object) -> float | None:
-    """The policy of all tasks: retry only what `delayed` has returned."""
+    """The usual policy: retry only what `delayed` has returned."""
     seconds: float | None = vars(exception).pop(_DELAY, None)
     return seconds
+
+
+def backoff_or_death(exception: BaseException, task_result: object) -> float | None:
+    """The policy for `reject_on_worker_lost`."""
+    return REQUEUE_SECONDS if isinstance(exception, ChildDied) else backoff(exception, task_result)

@@ -36,8 +36,6 @@ if TYPE_CHECKING:
 
 #: The reason of a task that is CANCELED by its function.
 IGNORED = "The function raised Ignore."
-#: Until a rejected task runs again.
-REQUEUE_SECONDS = 1.0
 
 # --------------------------------------------------------------------------------------------------------- in a worker
 
@@ -59,7 +57,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     if isinstance(value, Ignore):
         raise Cancel(IGNORED)
     if isinstance(value, Reject) and value.requeue and _options.setting(task, "acks_late"):
-        raise Snooze(REQUEUE_SECONDS)
+        raise Snooze(_retries.REQUEUE_SECONDS)
     raise value
 
 

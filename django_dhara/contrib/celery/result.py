@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
 from time import monotonic, sleep
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.compat import TaskError as StoredError
 from django_dhara.compat import TaskResultDoesNotExist
@@ -17,8 +17,10 @@ from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.exceptions import NotSupported, TaskError, TaskRevokedError
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.operate import operations
-from django_dhara.results import TaskResult
 from django_dhara.states import QUEUED, State
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
 
 __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result"]
 

@@ -21,13 +21,15 @@ EFFECTIVE: dict[str, tuple[Any, str]] = {
     "task_default_priority": (None, "CELERY_DEFAULT_PRIORITY"),
     "task_default_queue": ("celery", "CELERY_DEFAULT_QUEUE"),
     "task_eager_propagates": (False, "CELERY_EAGER_PROPAGATES_EXCEPTIONS"),
+    "task_reject_on_worker_lost": (False, "CELERY_REJECT_ON_WORKER_LOST"),
     "task_routes": (None, "CELERY_ROUTES"),
     "task_serializer": ("json", "CELERY_TASK_SERIALIZER"),
     "task_soft_time_limit": (None, "CELERYD_TASK_SOFT_TIME_LIMIT"),
     "task_time_limit": (None, "CELERYD_TASK_TIME_LIMIT"),
     "timezone": (None, "CELERY_TIMEZONE"),
 }
-_RENAMED = {old: name for name, (_, old) in EFFECTIVE.items()}
+_OLD = {name: old for name, (_, old) in EFFECTIVE.items()}
+_RENAMED = {old: name for name, old in _OLD.items()}
 #: Celery's other settings begin like this. They read as None unless they are set.
 _FAMILIES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
 _MISSING = object()
@@ -56,7 +58,8 @@ class Settings(MutableMapping[str, Any]):
         if name in self._changes:
             return self._changes[name]
         source = self._loaded()
-        for each in (self._spelling(name), key):
+        prefixed = (self._prefix + name.upper(), self._prefix + name) if self._prefix else ()
+        for each in (*prefixed, name, _OLD.get(name, key)):
             value = source.get(each, _MISSING) if isinstance(source, Mapping) else getattr(source, each, _MISSING)
             if value is not _MISSING:
                 return value
@@ -91,11 +94,14 @@ class Settings(MutableMapping[str, Any]):
         """The names of the settings that the project has made, each with the project's spelling."""
         source = self._loaded()
         keys = source if isinstance(source, Mapping) else dir(source)
-        if self._prefix:
-            found = {key.removeprefix(self._prefix).lower(): key for key in keys if key.startswith(self._prefix)}
-        else:
-            found = {self._name(key): key for key in keys if key.startswith(("CELERY", "BROKER_", *_FAMILIES))}
+        found = {self._name(key): key for key in keys if key.startswith((self._prefix or "CELERY", *_FAMILIES))}
         return found | {name: name for name in self._changes}
+
+    def outdated(self) -> dict[str, str]:
+        """The old names that are read in spite of a namespace, each with its new one."""
+        source, new = self._loaded(), {old: self._prefix + name.upper() for name, old in _OLD.items()}
+        keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
+        return {old: new[old] for old in sorted(keys & new.keys()) if new[old] not in keys}
 
     def _loaded(self) -> Any:
         if isinstance(self._source, str):
@@ -103,11 +109,5 @@ class Settings(MutableMapping[str, Any]):
         return self._source
 
     def _name(self, key: str) -> str:
-        if self._prefix:
-            return key.removeprefix(self._prefix).lower() if key.startswith(self._prefix) else key
-        return _RENAMED.get(key, key)
-
-    def _spelling(self, name: str) -> str:
-        if self._prefix:
-            return self._prefix + (name.upper() if self._prefix.isupper() else name)
-        return EFFECTIVE[name][1] if name in EFFECTIVE else name
+        has_prefix = self._prefix and key.startswith(self._prefix)
+        return _RENAMED.get(key) or (key.removeprefix(self._prefix).lower() if has_prefix else key)

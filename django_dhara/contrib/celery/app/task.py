@@ -39,6 +39,8 @@ class Task:
     soft_time_limit: float | None = None
     #: Run again if the worker is lost.
     acks_late: bool | None = None
+    #: With `acks_late`: also if only the child process dies.
+    reject_on_worker_lost: bool | None = None
     #: Check the arguments against the signature of the function before the enqueue.
     typing: bool | None = None
     #: Runs after the first one. None: no limit.

@@ -1,0 +1,64 @@
+"""Settings of workers, with an app and tasks that are made while these settings load."""
+
+import os
+import signal
+from threading import Event
+
+from django_dhara.contrib.celery import Celery, chord, signals
+from django_dhara.contrib.celery.exceptions import SoftTimeLimitExceeded
+from tests.settings import *  # noqa: F403
+
+CELERY_BEAT_SCHEDULE = {"tick": {"task": "total", "schedule": 1, "args": [[40, 2]], "options": {"queue": "beat"}}}
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+prepared = []
+
+
+@signals.worker_process_init.connect
+def prepare(**named):
+    prepared.append(os.getpid())
+
+
+@signals.worker_ready.connect
+@signals.worker_process_init.connect
+@signals.worker_shutting_down.connect
+@signals.worker_process_shutdown.connect
+@signals.worker_shutdown.connect
+def say(signal, **named):
+    print(f"heard {signal.name}.", flush=True)
+
+
+@app.task(name="total")
+def total(numbers):
+    assert prepared == [os.getpid()]
+    return sum(numbers)
+
+
+@app.task(name="spread", bind=True)
+def spread(self, numbers):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return self.replace(chord([total.s([each, each]) for each in numbers], total.s()))
+
+
+@app.task(name="linger", bind=True)
+def linger(self):
+    try:
+        self.update_state(state="WAITING", meta={"for": "you"})
+        while not self.request.dhara.canceled:
+            Event().wait(0.01)
+    except SoftTimeLimitExceeded:
+        return "saved"
+    raise OSError("stopped")
+
+
+def die_once(self):
+    if self.request.dhara.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return "again"
+
+
+early = app.task(die_once, name="early", bind=True)
+late = app.task(die_once, name="late", bind=True, acks_late=True)
+stubborn = app.task(die_once, name="stubborn", bind=True, acks_late=True, reject_on_worker_lost=True)

@@ -1,0 +1,78 @@
+"""Entries of beat as schedules in code."""
+
+from datetime import timedelta
+from decimal import Decimal
+
+import pytest
+from django.db.models import F
+
+from django_dhara import registry, schedules
+from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries, schedule
+from django_dhara.database import sql
+from django_dhara.errors import ScheduleError
+from django_dhara.models import Schedule
+from django_dhara.models import Task as Row
+from django_dhara.scheduling.define import write_declared
+from django_dhara.testing import run_all
+
+
+@pytest.mark.parametrize(
+    ("times", "line"),
+    [
+        (crontab(hour=4), "* 4 * * *"),
+        (crontab("*/15", "22-2", "mon-wed,Sunday"), "*/15 0-2,22-23 * * 0-3"),
+        (crontab([5, 7], 0, day_of_month="2-6/2", month_of_year="*/3"), "5,7 0 2,4,6 */3 *"),
+        (crontab.from_string("0 9 1-7,15-21 dec mon"), "0 9 * 12 1#1,1#3"),
+    ],
+)
+def test_a_crontab_becomes_a_cron_line(times, line):
+    assert recurrence_of(times).line == line
+
+
+@pytest.mark.parametrize("given", [90, timedelta(seconds=90), schedule(90)])
+def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
+    assert (recurrence_of(given).interval, recurrence_of(given).overlaps) == (timedelta(seconds=90), True)
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (lambda: crontab(day_of_month=13, day_of_week="fri"), "cron runs when either does"),
+        (lambda: crontab(hour=24), "hour=24.*from 0 to 23"),
+        (lambda: crontab("*/0"), "minute="),
+        (lambda: type("Holidays", (crontab,), {"is_due": lambda *_: True})(), "its own is_due"),
+        (lambda: "daily", "'daily' is no crontab"),
+    ],
+)
+def test_times_without_a_translation_say_why(make, reason):
+    with pytest.raises(ScheduleError, match=reason):
+        recurrence_of(make())
+
+
+def write():
+    registry.discover()
+    write_declared(sql.on("default"), "default")
+
+
+def test_entries_run_with_their_arguments_and_options_until_they_are_removed(app, add, settings, db):
+    entry = {"task": "add", "schedule": crontab(0, 3), "args": [Decimal(1), 2], "options": {"queue": "night"}}
+    settings.CELERY_BEAT_SCHEDULE = {"nightly": entry, "unknown": entry | {"task": "gone"}}
+    settings.CELERY_TIMEZONE = "Asia/Tokyo"
+    app.on_after_finalize.connect(lambda sender, **named: sender.add_periodic_task(60, add.s(1, 1)))
+    write()
+    assert running_entries() == {"nightly", "add(1, 1)"}
+    result = app.AsyncResult(schedules.run_now("add nightly"))
+    run_all(queues=["night"])
+    assert (result.result, schedules.get("add nightly").time_zone) == (Decimal(3), "Asia/Tokyo")
+    settings.CELERY_BEAT_SCHEDULE = {}
+    write()
+    assert Schedule.objects.get(function="add").name == "add add(1, 1)"
+
+
+def test_the_task_of_an_entry_expires(app, echo, db):
+    app.add_periodic_task(60, echo.s(), name="often", expires=600)
+    write()
+    late, punctual = (app.AsyncResult(schedules.run_now("echo often")) for _ in range(2))
+    Row.objects.filter(id=late.id).update(enqueued_at=F("enqueued_at") - timedelta(seconds=601))
+    run_all()
+    assert (late.state, punctual.state) == ("REVOKED", "SUCCESS")

@@ -1,0 +1,114 @@
+"""Settings, discovery and system checks."""
+
+import subprocess
+import sys
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from django_dhara import registry
+from django_dhara.contrib.celery import Celery, bootsteps, signals, stand_in_for_celery
+from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery.schedules import crontab, running_entries
+
+EARLY = """
+import sys
+from django.conf import settings
+import django_dhara.contrib.celery as ours
+assert "celery" not in sys.modules
+ours.stand_in_for_celery()
+from celery import Celery, shared_task
+from celery.app.task import Task
+from celery.schedules import crontab
+from celery.utils.log import get_task_logger
+
+shared_task(name="first")(lambda: 1)
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks(lambda: settings.INSTALLED_APPS)
+app.conf.beat_schedule = {"nightly": {"task": "first", "schedule": crontab(0, 3)}}
+app.task(bind=True)(lambda self: 2)
+assert Task is ours.Task and get_task_logger("shop").parent.name == "celery.task"
+assert not settings.configured and "django_dhara.models" not in sys.modules
+"""
+
+
+@pytest.mark.thorough
+def test_an_app_and_its_tasks_can_be_made_before_the_settings_under_either_name():
+    subprocess.run([sys.executable, "-c", EARLY], check=True)
+
+
+def test_tasks_that_stay_with_celery_are_named(app, monkeypatch):
+    theirs = SimpleNamespace(main="default", tasks=["celery.chord", "library.send"])
+    monkeypatch.setitem(sys.modules, "celery", SimpleNamespace(current_app=theirs))
+    assert [(each.id, each.msg.split(": ")[1]) for each in check_celery()] == [("dhara.W109", "library.send.")]
+    with pytest.raises(ImproperlyConfigured, match="imported already"):
+        stand_in_for_celery()
+
+
+def test_old_names_of_settings_count_unless_there_is_a_new_one(app, settings):
+    settings.CELERY_ALWAYS_EAGER = True
+    assert app.conf.task_always_eager
+    assert Celery(config_source="django.conf:settings").conf.task_always_eager
+    assert [each.id for each in check_celery()] == ["dhara.W110"]
+    settings.CELERY_TASK_ALWAYS_EAGER = False
+    assert not app.conf.task_always_eager
+
+
+def test_a_setting_can_be_patched(app):
+    with mock.patch.object(app.conf, "task_always_eager", True):
+        assert app.conf["CELERY_TASK_ALWAYS_EAGER"]
+    assert not app.conf.task_always_eager
+
+
+def test_discovery_passes_over_missing_packages_but_not_over_broken_ones(app, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "broken_jobs.py").write_text("import missing_library")
+    app.autodiscover_tasks(["no.such.package", "json"])
+    assert check_celery() == []
+    app.autodiscover_tasks(["broken_jobs"], related_name=None)
+    assert [(each.id, "missing_library" in each.msg) for each in check_celery()] == [("dhara.E101", True)]
+
+
+def test_an_unknown_option_is_an_attribute_and_no_mistake(app):
+    assert app.task(verbose_name="Report", ignore_result=True)(lambda: None).verbose_name == "Report"
+    assert check_celery() == []
+
+
+def test_a_base_that_is_not_ours_is_refused(app):
+    with pytest.raises(TypeError, match="Change its import"):
+        app.task(base=dict)(lambda: None)
+
+
+def test_a_wrong_entry_costs_no_other(app, add):
+    app.add_periodic_task(60, add.s(1), name="wrong")
+    app.add_periodic_task(60, add.s(1, 2), name="right")
+    assert (running_entries(), registry.known("add")) == ({"right"}, add.native)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "id_", "text"),
+    [
+        (lambda app: app.conf.update(dhara_backend="nowhere"), "E101", "nowhere"),
+        (lambda app: app.task(time_limit=-1)(lambda: 1), "E102", "timeout must be"),
+        (lambda app: app.add_periodic_task(0.1, app.signature("echo")), "E102", "between a second"),
+        (lambda app: app.task(max_retry=1)(lambda: 1), "W101", "Did you mean 'max_retries'"),
+        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W102", "Rate("),
+        (lambda app: app.add_periodic_task(5, app.signature("echo"), qeue="a"), "W102", "'queue'"),
+        (lambda app: app.conf.update(task_serializer="pickle"), "W103", "Pass the id"),
+        (lambda app: app.conf.update(always_eager=True), "W103", "task_always_eager"),
+        (lambda app: app.conf.update(result_backend="django-db"), "W104", "result_backend"),
+        (lambda app: app.add_periodic_task(5, app.signature("eccho")), "W105", "Did you mean 'echo'"),
+        (lambda app: app.add_periodic_task(crontab(hour=4), app.signature("echo")), "W106", "minute=0"),
+        (lambda app: signals.setup_logging.connect(print), "W107", "LOGGING"),
+        (lambda app: app.steps["worker"].add(bootsteps.Step), "W107", "--heartbeat-file"),
+        (lambda app: app.task(name="echo")(lambda: 1), "W108", "another function"),
+    ],
+)
+def test_a_check_names_the_mistake_and_the_remedy(app, echo, mistake, id_, text):
+    mistake(app)
+    [message] = check_celery()
+    assert message.id == f"dhara.{id_}"
+    assert text in str(message)
