@@ -9,7 +9,7 @@ import pytest
 from django_dhara import revive
 from django_dhara.contrib.celery import chain, chord, group, signature
 from django_dhara.contrib.celery.exceptions import NotSupported
-from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
 
@@ -76,3 +76,9 @@ def test_all_steps_are_enqueued_or_none(add, echo):
     with mock.patch.object(add, "apply_async", return_value=None), pytest.raises(NotSupported, match="returned None"):
         (echo.s() | add.s(1) | echo.s()).delay()
     assert not Row.objects.exists()
+
+
+def test_a_step_that_a_lock_declines_ends_its_chain(add, echo):
+    with mock.patch.object(add, "apply_async", return_value=EagerResult(None, None, "REJECTED")):
+        assert (echo.s() | add.s(1) | echo.s()).delay().state == "REJECTED"
+    assert Row.objects.count() == 1

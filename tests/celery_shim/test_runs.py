@@ -59,9 +59,10 @@ def test_a_retry_that_its_row_cannot_hold_keeps_id_queue_and_chain(app, echo, ch
         seen.append((self.request.retries, self.request.id, self.request.delivery_info["routing_key"]))
         return page if self.request.retries == 5 else self.retry(countdown=0, **changes)
 
-    result = (fetch.s().set(queue="slow") | echo.s()).delay()
+    result = (fetch.s().set(queue="slow", time_limit=9) | echo.s()).delay()
     run_all()
     assert seen == [(number, result.parent.id, "slow") for number in range(6)]
+    assert {row.timeout for row in Row.objects.filter(queue="slow")} == {9}
     assert result.get() == result.parent.get() == (2 if "kwargs" in changes else 1)
 
 

@@ -1,7 +1,9 @@
 """Settings, discovery and system checks."""
 
+import re
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,9 +11,10 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara import registry
-from django_dhara.contrib.celery import Celery, bootsteps, signals, stand_in_for_celery
+from django_dhara.contrib.celery import Celery, Task, bootsteps, signals, stand_in_for_celery
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.schedules import crontab, running_entries
+from django_dhara.testing import run_all
 
 EARLY = """
 import sys
@@ -112,3 +115,25 @@ def test_a_check_names_the_mistake_and_the_remedy(app, echo, mistake, id_, text)
     [message] = check_celery()
     assert message.id == f"dhara.{id_}"
     assert text in str(message)
+
+
+def test_a_class_can_be_a_task(app, db):
+    class Double(Task):
+        def run(self, number):
+            return 2 * number
+
+    app.register_task(Double)
+    result = app.signature(f"{__name__}.Double", [4]).delay()
+    run_all()
+    assert result.get() == 8
+
+
+def test_the_examples_of_the_guide_run(db):
+    page, names = Path(__file__).parents[2] / "docs/moving/celery.md", {"__name__": "guide"}
+    for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
+        if "stand_in" not in example:  # it would change this process
+            exec(example, names)
+    assert (check_celery(), running_entries()) == ([], {"nightly"})
+    assert names["sync"].delay(7).native.state == "HELD"
+    with mock.patch.object(names["sync"], "run", side_effect=OSError):
+        assert [each.task.name for each in run_all()] == ["sync", "tell_support"]

@@ -52,6 +52,7 @@ def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop)
     assert isinstance(late.get(timeout=60, propagate=False), ChildDied)
 
 
+@pytest.mark.slow
 def test_only_a_task_with_acks_late_runs_again_when_its_worker_dies(crew, shop):
     results = []
     for task in (shop.early, shop.late):

@@ -98,7 +98,8 @@ def _retry(task: Task, request: Context, retry: Retry, received: tuple[Any, Any]
     if is_same and seconds <= MAX_DELAY and not context.is_last_attempt:
         raise _retries.delayed(retry.exc if isinstance(retry.exc, Exception) else retry, seconds)
     delivery = request.delivery_info
-    options = {"queue": delivery["routing_key"], "priority": delivery["priority"], "headers": request.headers}
+    options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
+    options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit")}
     options |= call.options | {"countdown": seconds, "retries": request.retries + 1}
     options["dhara_place"] = _sending.Place(part_of=context, continues=request.id)
     return _pointer(_sending.send(task, call.args, call.kwargs, options))
@@ -140,7 +141,8 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
 
 def _run(task: Task, request: Context, *, propagates: bool = False) -> tuple[str, Any]:
     """Returns Celery's state, and what the function has returned or raised."""
-    request.update(called_directly=False, hostname=gethostname(), timelimit=(task.time_limit, task.soft_time_limit))
+    limits = [request.get(name, getattr(task, name)) for name in ("time_limit", "soft_time_limit")]
+    request.update(called_directly=False, hostname=gethostname(), timelimit=limits)
     named = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
     token = _state.calls.set((*_state.calls.get(), (task, request)))
     state = value = None

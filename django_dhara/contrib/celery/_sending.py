@@ -113,7 +113,7 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Pl
 
 def metadata(options: Mapping[str, Any], **facts: Any) -> dict[str, Any] | None:
     """The metadata of a row: what its request needs, and no column has."""
-    facts |= {name: options.get(name) for name in ("headers", "retries")}
+    facts |= {name: options.get(name) for name in ("headers", "retries", "time_limit", "soft_time_limit")}
     kept = {name: _values.encode(value, name) for name, value in facts.items() if value}
     return {"celery": kept} if kept else None
 

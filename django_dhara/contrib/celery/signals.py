@@ -22,7 +22,7 @@ class Signal:
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
-        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
+        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Any = None
     ) -> Any:
         """Call `receiver` for this sender, or for all, until `disconnect`. The reference is never weak."""
         if receiver is None:
@@ -32,7 +32,7 @@ class Signal:
         return receiver
 
     def disconnect(
-        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
+        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Any = None
     ) -> bool:
         return self.receivers.pop((dispatch_uid or receiver, sender), None) is not None
 

@@ -155,7 +155,7 @@ class Celery:
         """Add a task that is a class with a method `run`."""
         made = task() if isinstance(task, type) else task
         vars(made).update(options)
-        made.name = made.name or self.gen_task_name(type(made).__name__, type(made).__module__)
+        made.name = made.name or self.gen_task_name(made.__name__, made.__module__)
         if made.autoretry_for and "run" not in vars(made):
             vars(made)["run"] = _retries.retrying(made)
         self.tasks[made.name] = made
@@ -209,7 +209,7 @@ def _decorate(
     if not (isinstance(base, type) and issubclass(base, AnyTask)):
         raise TypeError(
             f"The base of {name} must inherit from django_dhara.contrib.celery.Task, and {base!r} does not. "
-            "Change its import, too. In place of a lock, use dhara={'unique': Unique(...)} or {'limits': Limit(1)}."
+            "Change its import, or if it takes a lock, replace it by dhara={'limits': Limit(1, per=...)}."
         )
     run = function if bind else staticmethod(function)
     described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -66,6 +66,8 @@ class Task:
     #: It is only a name, as `send_task` takes it: another project has the function, or it is not Celery's.
     is_foreign = False
     _app: Celery | None = None
+    #: The decorated function. A task that is written as a class has none.
+    __wrapped__: Callable[..., Any]
 
     chunks, map, starmap = refusing("chunks"), refusing("map"), refusing("starmap")
     __getattr__ = missing_attribute
@@ -81,7 +83,7 @@ class Task:
 
     @property
     def __name__(self) -> str:
-        return type(self).__name__
+        return str(type(self).__name__)
 
     @property
     def app(self) -> Celery:
