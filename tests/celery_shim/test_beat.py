@@ -7,6 +7,7 @@ import pytest
 from django.db.models import F
 
 from django_dhara import registry, schedules
+from django_dhara.contrib.celery import Celery
 from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries, schedule
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
@@ -76,3 +77,8 @@ def test_the_task_of_an_entry_expires(app, echo, db):
     Row.objects.filter(id=late.id).update(enqueued_at=F("enqueued_at") - timedelta(seconds=601))
     run_all()
     assert (late.state, punctual.state) == ("REVOKED", "SUCCESS")
+
+
+def test_djangos_time_zone_counts_only_for_an_app_that_reads_djangos_settings(app, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    assert (str(app.timezone), str(Celery().timezone)) == ("Asia/Tokyo", "UTC")

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from django_dhara import revive
-from django_dhara.contrib.celery import chain, chord, group, signature
+from django_dhara.contrib.celery import Task, chain, chord, group, signature
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult
 from django_dhara.models import Task as Row
@@ -82,3 +82,12 @@ def test_a_step_that_a_lock_declines_ends_its_chain(add, echo):
     with mock.patch.object(add, "apply_async", return_value=EagerResult(None, None, "REJECTED")):
         assert (echo.s() | add.s(1) | echo.s()).delay().state == "REJECTED"
     assert Row.objects.count() == 1
+
+
+def test_a_task_class_that_drops_options_cannot_break_the_order(app, echo):
+    class Forgetful(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            return super().apply_async(args, kwargs)
+
+    with pytest.raises(NotSupported, match="out of turn"):
+        (echo.s() | app.task(base=Forgetful)(lambda: None).si()).delay()

@@ -94,7 +94,7 @@ def _recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
     given = entry.get("args") or (), entry.get("kwargs") or {}
     args, kwargs = _arguments.encode(task, *given)
     using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": _metadata(task, options)})
-    times = recurrence_of(entry.get("schedule"), timezone=app.conf.timezone, name=name)
+    times = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # A mistake must cost this entry only, not its task or the other schedules.
     definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
     return replace(times, args=args, kwargs=kwargs, using=using)

@@ -49,7 +49,7 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapp
         _lookup.free(options["task_id"])
     [enqueued] = _lookup.backend().enqueue_many([call]) if place.part_of is None else place.part_of.add(call)
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
-    result.enqueued = enqueued
+    result.enqueued, result.is_placed = enqueued, "dhara_place" in given
     message["headers"]["id"] = result.id
     signals.after_task_publish.send(task.name, **message)
     return result

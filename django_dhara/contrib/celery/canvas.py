@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 from django_dhara.contrib.celery import _loading, _lookup, _state, states
 from django_dhara.contrib.celery._sending import Place, refuse_links
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.dependencies.after import after_of
@@ -114,7 +115,10 @@ class Signature(dict[str, Any]):
         """Enqueue it as a step of a flow."""
         if place == Place():
             return self.apply_async()
-        return self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
+        result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
+        if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
+            raise NotSupported(f"{self.task} would run out of turn: let its apply_async() pass on all **options.")
+        return result
 
 
 class _Compound(Signature):

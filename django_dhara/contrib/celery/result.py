@@ -44,6 +44,8 @@ class AsyncResult:
     TimeoutError = WaitTimeout
     #: What the enqueue has returned, if this result comes from one.
     enqueued: TaskResult | None = None
+    #: That enqueue knew its place in a flow.
+    is_placed = False
 
     __getattr__ = missing_attribute
 

@@ -132,7 +132,8 @@ class Celery:
 
     @property
     def timezone(self) -> tzinfo:
-        return zone(str(self.conf.timezone or ""))
+        """Django's TIME_ZONE counts only for an app that reads Django's settings."""
+        return zone(str(self.conf.timezone or self.conf.get("TIME_ZONE") or "UTC"))
 
     @property
     def oid(self) -> str:
