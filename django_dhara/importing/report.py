@@ -1,0 +1,62 @@
+"""Says what comes of each row. Rows with the same outcome share an entry."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+from django_dhara.encoding.payload import plain
+
+Kind = Literal["schedule", "task", "stays"]
+
+#: More entries, or more ids of one entry, are not kept in memory: they are written in several parts.
+MOST_KEPT = 1000
+#: How many rows an entry names, unless all are asked for.
+MOST_NAMED = 10
+
+
+class Report:
+    """Collects entries, and writes them line by line.
+
+    Args:
+        names_all: name every row that stays.
+    """
+
+    def __init__(self, write: Callable[[str], object], *, names_all: bool) -> None:
+        self._write, self._names_all = write, names_all
+        self.totals: Counter[Kind] = Counter()
+        self._counts: Counter[tuple[str, ...]] = Counter()
+        self._rows: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+
+    def add(self, kind: Kind, row: object, text: str, notes: Sequence[str] = ()) -> None:
+        entry = (kind, text, *notes)
+        self.totals[kind] += 1
+        self._counts[entry] += 1
+        rows = self._rows[entry]
+        if kind == "stays" and (self._names_all or len(rows) < MOST_NAMED):
+            rows.append(str(row))
+        if max(len(self._counts), len(rows)) >= MOST_KEPT:
+            self.flush()
+
+    def flush(self) -> None:
+        for entry in sorted(self._counts, key=lambda entry: (entry[0] == "stays", entry)):
+            (kind, text, *notes), count = entry, self._counts[entry]
+            self._write(f"{staying(count) if kind == 'stays' else counted(count, kind):>17}  {plain(text)}")
+            for line in [_named(self._rows[entry], count)] if kind == "stays" else notes:
+                self._write(f"{'':21}{plain(line)}")
+        self._counts.clear()
+        self._rows.clear()
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def staying(count: int) -> str:
+    return "1 row stays" if count == 1 else f"{count:,} rows stay"
+
+
+def _named(rows: Sequence[str], count: int) -> str:
+    more = f" and {count - len(rows):,} more, which -v 2 shows" if count > len(rows) else ""
+    return f"id {', '.join(rows)}{more}"

@@ -1,0 +1,73 @@
+from __future__ import annotations
+
+from typing import Any
+
+from django.core.management.base import CommandError, CommandParser
+from django.db import transaction
+
+from django_dhara import registry
+from django_dhara.database import sql
+from django_dhara.importing import SOURCES
+from django_dhara.importing.move import Move
+from django_dhara.importing.report import Report, counted, staying
+from django_dhara.importing.tables import Table
+from django_dhara.importing.undo import Undo
+from django_dhara.management import flags
+
+#: Workers lock a row only for a moment. While the import waits for one, it keeps them from the others.
+LOCK_TIMEOUT = "10s"
+
+
+class Command(flags.Command):
+    help = "Move the waiting tasks and the schedules of another queue to Dhara. Without --apply it only shows them."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        flags.one_line_errors(parser)
+        parser.add_argument("source", type=flags.one_of(*SOURCES), help=f"One of {', '.join(SOURCES)}.")
+        flags.add_backend(parser)
+        parser.add_argument("--apply", action="store_true", help="Do it, in one transaction.")
+        parser.add_argument("--undo", action="store_true", help="Move imported schedules and waiting tasks back.")
+        parser.add_argument(
+            "--owner", type=flags.one_of("admin", "program"), default="admin",
+            help="Who edits the imported schedules: admin (the default), or program, by schedules.set().",
+        )  # fmt: skip
+        parser.add_argument(
+            "--beat-stopped", action="store_true", help="Confirm that beat is stopped. celery-beat needs it to apply."
+        )
+
+    def handle(self, *args: Any, source: str, apply: bool, undo: bool, **given: Any) -> None:
+        if source == "celery-beat" and apply and not undo and not given["beat_stopped"]:
+            raise CommandError(
+                "A running beat takes no locks and records its runs late, so a slot could run twice. "
+                "Stop it, then add --beat-stopped. Celery's workers may go on."
+            )
+        backend = flags.backend(given["backend"])
+        database = backend.settings.database
+        registry.discover_all()
+        report = Report(self.stdout.write, names_all=given["verbosity"] > 1)
+        action = Undo(backend, report, apply) if undo else Move(backend, report, apply, given["owner"].upper())
+        with transaction.atomic(using=database):
+            sql.on(database)(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'", {})
+            for table in _tables(source, database):
+                self.stdout.write(self.style.MIGRATE_HEADING(table.name))
+                action.table(table)
+                report.flush()
+        self.stdout.write(f"\n{_summary(report, f'back to {source}' if undo else 'to Dhara', applied=apply)}")
+
+
+def _tables(source: str, database: str) -> list[Table]:
+    tables = [table for table in SOURCES[source] if table.exists(database)]
+    if not tables:
+        raise CommandError(
+            f"DATABASES[{database!r}] has no table {SOURCES[source][0].name}. One transaction needs both queues in "
+            f"one database: if {source} uses another, let its workers drain it."
+        )
+    return tables
+
+
+def _summary(report: Report, whither: str, *, applied: bool) -> str:
+    moved = " and ".join(counted(count, kind) for kind, count in sorted(report.totals.items()) if kind != "stays")
+    rest = f"; {staying(report.totals['stays'])}" if report.totals["stays"] else ""
+    if not moved:
+        return f"Nothing to move{rest}."
+    return f"Moved {moved} {whither}{rest}." if applied else f"With --apply this moves {moved} {whither}{rest}."

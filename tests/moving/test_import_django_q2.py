@@ -1,0 +1,144 @@
+"""What the rows of django-q2 become."""
+
+import pickle
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from django.core import signing
+
+from django_dhara import cron, schedules
+from django_dhara.models import Schedule, Task
+from tests.moving.tables import ORMQ, SCHEDULES, add, column, create, dhara_import, mail, sql
+
+FIRST = datetime(2090, 1, 31, 2, 15, tzinfo=UTC)
+
+
+@pytest.fixture(autouse=True)
+def _theirs(db, settings):
+    settings.Q_CLUSTER = {"time_zone": "Europe/Berlin"}
+    create(ORMQ, SCHEDULES)
+
+
+def apply(*words):
+    return dhara_import("django-q2", "--apply", *words)
+
+
+def signed(key=None, dumps=pickle.dumps, **package):
+    package = {"func": mail.module_path, "args": (), "kwargs": {}} | package
+    return signing.dumps(package, key=key, salt="default", serializer=lambda: SimpleNamespace(dumps=dumps))
+
+
+def test_a_task_keeps_its_cluster_and_timeout():
+    add(ORMQ, key="slow", payload=signed(args=(1,), timeout=9, group="news"))
+    assert "missing from its group" in apply()
+    assert Task.objects.values_list("queue", "timeout", "payload__args").get() == ("slow", 9, [1])
+
+
+def test_a_pickled_function_is_found_by_its_alias():
+    def dumps(package):
+        return pickle.dumps(package, 0).replace(b"tests.moving.tables\nadd", b"gone.tasks\nmail")
+
+    add(ORMQ, payload=signed(func=add, dumps=dumps))
+    apply()
+    assert Task.objects.get().function == mail.module_path
+
+
+class Loud:
+    def __reduce__(self):
+        return print, ("loaded",)
+
+
+def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, settings):
+    add(ORMQ, payload=signed(key="another", args=(Loud(),)))
+    assert "signature is wrong" in apply()
+    assert capsys.readouterr().out == ""
+    settings.SECRET_KEY_FALLBACKS = ["another"]
+    apply()
+    assert capsys.readouterr().out == "loaded\n"
+
+
+@pytest.mark.parametrize(
+    ("table", "values", "reason"),
+    [
+        (ORMQ, {"payload": signed(), "lock": FIRST}, "A cluster runs it"),
+        (ORMQ, {"payload": signed(chain=[("next",)])}, "part of a chain"),
+        (ORMQ, {"payload": signed(args=(FIRST,))}, "datetime"),
+        (ORMQ, {"payload": signed(dumps=lambda _: b"?")}, "cannot be unpickled"),
+        (SCHEDULES, {"args": "len('a')"}, "no Python literals"),
+        (SCHEDULES, {"kwargs": "to=len('a')"}, "no Python literals"),
+        (SCHEDULES, {"hook": "shop.done"}, "has a hook"),
+        (SCHEDULES, {"intended_date_kwarg": "to"}, "context.slot"),
+        (SCHEDULES, {"schedule_type": "C", "cron": "* * * * * 5"}, "6 fields"),
+        (SCHEDULES, {"next_run": None}, "no next run"),
+        (SCHEDULES, {"repeats": 10**9}, "Set them to -1"),
+    ],
+)
+def test_what_stays(table, values, reason):
+    add(table, **values)
+    output = apply()
+    assert reason in output
+    assert "Nothing to move; 1 row stays." in output
+
+
+@pytest.mark.parametrize(
+    ("kind", "times"),
+    [
+        ("I", "every 0:07:00"),
+        ("H", "every 1:00:00"),
+        ("BW", "every 14 days"),
+        ("D", "15 3 * * * in Europe/Berlin, next at 2090-01-31 03:15 CET"),
+        ("W", "15 3 * * 2 in"),
+        ("M", "15 3 28 * * in"),
+        ("Q", "15 3 30 1,4,7,10 * in"),
+        ("Y", "15 3 31 1 * in"),
+        ("C", "15 3 1-31/2 * mon in"),
+    ],
+)
+def test_a_schedule_continues_with_its_next_run(kind, times):
+    add(SCHEDULES, schedule_type=kind, minutes=7, cron="15 3 */2 * mon")
+    assert times in apply()
+    assert Schedule.objects.get().next_slot.replace(second=0) == FIRST
+
+
+@pytest.mark.parametrize("kwargs", ["subject='a', timeout=5", "{'subject': 'a', 'q_options': {'timeout': 5}}"])
+def test_arguments_and_options_are_told_apart(kwargs):
+    add(SCHEDULES, args="[1]", kwargs=kwargs, cluster="slow")
+    apply()
+    ours = Schedule.objects.get()
+    assert ours.payload == {"args": [[1]], "kwargs": {"subject": "a"}}
+    assert ours.options == {"timeout": 5, "queue_name": "slow"}
+
+
+def test_namesakes_become_two_schedules():
+    for _ in range(2):
+        add(SCHEDULES, name="news")
+    apply()
+    assert sorted(column("dhara_schedule", "name")) == ["news 1", "news 2"]
+
+
+def test_an_edited_schedule_is_not_overwritten_even_if_theirs_is_switched_on_again():
+    add(SCHEDULES, name="news")
+    apply("--owner", "program")
+    schedules.set("news", cron("0 9 * * *"), mail.bind())
+    assert "Nothing to move." in apply("--owner", "program")
+    sql(f"UPDATE {SCHEDULES} SET repeats = -1")
+    assert "a schedule with its name already" in apply("--owner", "program")
+    assert Schedule.objects.get().cron == "0 9 * * *"
+
+
+@pytest.mark.parametrize(("repeats", "paused_at", "left"), [(-1, None, -1), (3, None, 2), (3, FIRST, 0)])
+def test_a_schedule_returns_without_the_slots_that_have_run(repeats, paused_at, left):
+    add(SCHEDULES, repeats=repeats)
+    apply()
+    Schedule.objects.update(next_slot=FIRST + timedelta(days=1), paused_at=paused_at)
+    apply("--undo")
+    assert sql(f"SELECT repeats, next_run FROM {SCHEDULES}") == [(left, FIRST + timedelta(days=1))]
+    assert not Schedule.objects.exists()
+
+
+def test_a_task_that_has_returned_can_move_again():
+    add(ORMQ, payload=signed())
+    for words in ((), ("--undo",), ()):
+        assert "Moved 1 task" in apply(*words)
+    assert column("dhara_task", "state") == ["CANCELED", "PENDING"]
