@@ -21,7 +21,7 @@ from django_dhara.database import sql
 from django_dhara.errors import DharaError
 from django_dhara.importing.report import Report
 from django_dhara.importing.tables import Table
-from django_dhara.importing.translation import Repeat, Stays, Translation
+from django_dhara.importing.translation import Needless, Repeat, Stays, Translation
 from django_dhara.lifecycle.insert import NewTask, insert
 from django_dhara.models import Schedule
 from django_dhara.operate.operations import wake_at_commit
@@ -54,7 +54,8 @@ class Move:
     def table(self, table: Table) -> None:
         database = self.backend.settings.database
         for rows in table.read(database, lock=self.applies):
-            if taken := self._batch(table, rows):
+            taken = self._batch(table, rows)
+            if taken and table.take:
                 moved = {"id": sql.array([*taken]), "schedule": sql.array([*taken.values()])}
                 sql.on(database)(_TAKE.format(table=table), moved)
 
@@ -76,16 +77,19 @@ class Move:
         return taken
 
     def _checked(self, table: Table, row: Any) -> NewTask | tuple[Definition, Repeat] | None:
-        """Translate and report a row. None: it stays."""
+        """Translate and report a row. None: it is not moved."""
+        label = f"{row.id} ({row.name})" if getattr(row, "name", None) else row.id
         try:
             found = table.translate(row)
             self._check_backend(found.task)
             return self._schedule(row, found, found.repeat) if found.repeat else self._task(table, row, found)
+        except Needless as error:
+            self.report.add("needless", label, str(error))
         except (Stays, DharaError, InvalidTask) as error:
-            reason = str(error)
+            self.report.add("stays", label, str(error))
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             reason = f"It cannot be read ({type(error).__name__}: {error}). Correct the row, or leave it to its queue."
-        self.report.add("stays", f"{row.id} ({row.name})" if getattr(row, "name", None) else row.id, reason)
+            self.report.add("stays", label, reason)
         return None
 
     def _check_backend(self, task: Task) -> None:

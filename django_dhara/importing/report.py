@@ -8,7 +8,8 @@ from typing import Literal
 
 from django_dhara.encoding.payload import plain
 
-Kind = Literal["schedule", "task", "stays"]
+Kind = Literal["schedule", "task", "needless", "stays"]
+MOVED: tuple[Kind, ...] = ("schedule", "task")
 
 #: More entries, or more ids of one entry, are not kept in memory: they are written in several parts.
 MOST_KEPT = 1000
@@ -34,27 +35,25 @@ class Report:
         self.totals[kind] += 1
         self._counts[entry] += 1
         rows = self._rows[entry]
-        if kind == "stays" and (self._names_all or len(rows) < MOST_NAMED):
+        if kind not in MOVED and (self._names_all or len(rows) < MOST_NAMED):
             rows.append(str(row))
         if max(len(self._counts), len(rows)) >= MOST_KEPT:
             self.flush()
 
     def flush(self) -> None:
-        for entry in sorted(self._counts, key=lambda entry: (entry[0] == "stays", entry)):
+        for entry in sorted(self._counts, key=lambda entry: (entry[0] not in MOVED, entry)):
             (kind, text, *notes), count = entry, self._counts[entry]
-            self._write(f"{staying(count) if kind == 'stays' else counted(count, kind):>17}  {plain(text)}")
-            for line in [_named(self._rows[entry], count)] if kind == "stays" else notes:
+            self._write(f"{counted(count, kind):>17}  {plain(text)}")
+            for line in notes if kind in MOVED else [_named(self._rows[entry], count)]:
                 self._write(f"{'':21}{plain(line)}")
         self._counts.clear()
         self._rows.clear()
 
 
-def counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def staying(count: int) -> str:
-    return "1 row stays" if count == 1 else f"{count:,} rows stay"
+def counted(count: int, kind: str) -> str:
+    words = {"stays": ("row stays", "rows stay"), "needless": ("not needed", "not needed")}
+    one, many = words.get(kind, (kind, f"{kind}s"))
+    return f"{count:,} {one if count == 1 else many}"
 
 
 def _named(rows: Sequence[str], count: int) -> str:

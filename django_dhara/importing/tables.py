@@ -38,6 +38,8 @@ class Table:
     #: the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
     schedule_id: str = ""
     resume: str = ""
+    #: A statement that ends the way back.
+    after_undo: str = ""
 
     def exists(self, database: str) -> bool:
         [[found]] = sql.on(database)("SELECT to_regclass(%(name)s) IS NOT NULL", {"name": self.name})

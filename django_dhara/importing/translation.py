@@ -18,6 +18,10 @@ class Stays(Exception):
     """A row is not moved. The message has the reason, and what to do."""
 
 
+class Needless(Exception):
+    """A row is not moved, and nothing is lost by that. The message says why."""
+
+
 @dataclass(frozen=True)
 class Repeat:
     """What a schedule has beside its call."""

@@ -51,6 +51,8 @@ class Undo:
                     self._schedule(table, schedule)
         for tasks in batches(database, self._locking(_TASKS, "ours"), given):
             self._tasks(table, tasks)
+        if self.applies and table.after_undo:
+            self._execute(table.after_undo, {})
 
     @property
     def _execute(self) -> sql.Execute:

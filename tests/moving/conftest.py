@@ -5,6 +5,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
+from django_dhara import registry
 from tests.moving.shop import Shop
 from tests.workers import harness
 
@@ -36,3 +37,10 @@ def redis_url(tmp_path):
             yield f"redis://127.0.0.1:{port}/0"
         finally:
             server.kill()
+
+
+@pytest.fixture
+def own_registry(monkeypatch):
+    """Other tests do not see the tasks that this one makes."""
+    for name in ("_tasks", "limited", "plain_paths"):
+        monkeypatch.setattr(registry, name, getattr(registry, name).copy())

@@ -82,7 +82,9 @@ class Shop:
     def follow(self, guide):
         """Read the commands of a guide, and its examples by the name of their file."""
         page = (ROOT / f"docs/moving/{guide}.md").read_text(encoding="utf-8")
-        self.commands = "".join(re.findall(r"^```console\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)).splitlines()
+        self.commands = "".join(
+            re.findall(r"^```console\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)
+        ).splitlines()
         self.examples = dict(re.findall(r"^```python\n# (\S+)\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL))
 
     def release(self, name, settings, tasks, **modules):

@@ -8,7 +8,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import connection
 
-from django_dhara import Limit, Unique, cancel, registry, task
+from django_dhara import Limit, Unique, cancel, task
 from django_dhara.enqueue import Row
 from django_dhara.importing import report, tables
 from django_dhara.management.commands import dhara_import as command
@@ -39,10 +39,7 @@ def sync(customer=1): ...
 
 
 @pytest.fixture
-def locked(monkeypatch):
-    """The path of a function with a limit, which other tests do not see."""
-    for name in ("_tasks", "limited", "plain_paths"):
-        monkeypatch.setattr(registry, name, getattr(registry, name).copy())
+def locked(own_registry):
     return task(limits=Limit(1, per="customer", fifo=True), unique=Unique("customer"))(sync).module_path
 
 

@@ -9,7 +9,7 @@ from django_dhara import registry
 from django_dhara.database import sql
 from django_dhara.importing import SOURCES
 from django_dhara.importing.move import Move
-from django_dhara.importing.report import Report, counted, staying
+from django_dhara.importing.report import MOVED, Report, counted
 from django_dhara.importing.tables import Table
 from django_dhara.importing.undo import Undo
 from django_dhara.management import flags
@@ -66,8 +66,8 @@ def _tables(source: str, database: str) -> list[Table]:
 
 
 def _summary(report: Report, whither: str, *, applied: bool) -> str:
-    moved = " and ".join(counted(count, kind) for kind, count in sorted(report.totals.items()) if kind != "stays")
-    rest = f"; {staying(report.totals['stays'])}" if report.totals["stays"] else ""
+    moved = " and ".join(counted(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
+    rest = f"; {counted(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
     if not moved:
         return f"Nothing to move{rest}."
     return f"Moved {moved} {whither}{rest}." if applied else f"With --apply this moves {moved} {whither}{rest}."

@@ -1,0 +1,134 @@
+"""A shop goes from Celery to Dhara and back by the commands of the guide, while it takes 100 orders a second."""
+
+import os
+
+import pytest
+
+from tests.moving.shop import PATIENCE, needs
+from tests.workers.harness import until
+
+pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
+
+#: The "orders" of schedules: due before the switch, during it, while Dhara runs, and after the way back.
+BEFORE, DURING, IN_CODE, AFTER = SCHEDULED = range(-4, 0)
+
+SETTINGS = f"""
+CELERY_WORKER_CONCURRENCY = 2
+CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
+CELERY_BEAT_MAX_LOOP_INTERVAL = 0.2
+CELERY_BEAT_SCHEDULE = dict(code=dict(task="shop.tasks.send_receipt", schedule=10**8, args=[{IN_CODE}]))
+"""
+APP = """
+from {} import Celery
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+"""
+TASKS = "from shop.celery import app\n@app.task\ndef send_receipt(order_id): ..."
+ROWS = f"""
+from django_celery_beat.models import *
+def add(order, **times):
+    PeriodicTask.objects.create(name=order, task=send_receipt.name, args=[order], **times)
+daily = IntervalSchedule.objects.create(every=1, period="days")
+add({BEFORE}, interval=daily, last_run_at=later - timedelta(days=3))
+add({DURING}, crontab=CrontabSchedule.objects.create(minute=0, hour="1-1", day_of_month=1, month_of_year=1))
+add({AFTER}, clocked=ClockedSchedule.objects.create(clocked_time=later), one_off=True)
+"""
+#: A web process. All of them share the orders that are due; every tenth receipt has a countdown.
+WEB = """
+import signal, time
+from django.db import connection
+stopped = []
+signal.signal(signal.SIGTERM, lambda *_: stopped.append(True))
+print("serving", flush=True)
+while not stopped:
+    due = connection.cursor().execute('''
+        UPDATE orders SET count = count + 1, first = coalesce(first, now()), last = now(),
+                          pause = greatest(pause, now() - last)
+        WHERE first IS NULL OR count < 100 * extract(epoch FROM now() - first) RETURNING count - 1''').fetchone()
+    if due:
+        send_receipt.apply_async(due, countdown=None if due[0] % 10 else 1)
+    else:
+        time.sleep(0.01)
+"""
+OVERDUE = "UPDATE django_celery_beat_periodictask SET last_run_at = '2001-01-01' WHERE name = %s"
+
+
+def orders(shop):
+    return shop.sql("SELECT count FROM orders").fetchone()[0]
+
+
+def serve(shop, release, count, previous=None):
+    """Replace the web process, as a rolling deploy does, and wait for `count` further orders."""
+    web = shop.python(release, WEB)
+    until(lambda: "serving" in web.log.read_text(), PATIENCE)
+    if previous:
+        previous.stop()
+    goal = orders(shop) + count
+    until(lambda: orders(shop) >= goal, PATIENCE)
+    return web
+
+
+def switch(shop, beat):
+    shop.step("migrate").output()
+    assert "moves 2 schedules and 1 task to Dhara." in shop.step("dhara_import").output()
+    shop.wait_for([BEFORE])
+    beat.stop()
+    shop.sql(OVERDUE, [str(DURING)])
+    shop.step("--apply").output()
+    ours = shop.step("dhara_worker")
+    shop.wait_for([DURING])
+    shop.sql(OVERDUE, ["code"])
+    shop.sql("UPDATE dhara_schedule SET next_slot = now(), due_at = now() WHERE source = 'CODE'")
+    return ours
+
+
+def drain(shop, theirs):
+    count, scheduled = shop.command("unacked"), shop.step("inspect scheduled")
+    until(lambda: count().output() == "0 0\n", PATIENCE)
+    assert scheduled.child.wait(PATIENCE) in (0, os.EX_UNAVAILABLE)  # it gives a worker only a second to answer
+    theirs.stop()
+
+
+def go_back(shop, ours):
+    shop.wait_for([IN_CODE])
+    ours.stop()
+    assert "2 schedules and 1 task back" in shop.step("--undo").output()
+    shop.sql("UPDATE django_celery_beat_clockedschedule SET clocked_time = now()")
+    burst, beat = shop.command("--burst"), shop.step("beat")
+    until(lambda: burst().output() and not shop.unfinished_in_dhara(), PATIENCE)
+    shop.wait_for([AFTER])
+    beat.stop()
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("count", [30, pytest.param(1500, marks=pytest.mark.slow)])
+def test_every_order_gets_one_receipt(redis_url, shop, count):
+    shop.follow("celery-switch")
+    settings = f"{SETTINGS}CELERY_BROKER_URL = {redis_url!r}\n"
+    shop.release("old", settings + "INSTALLED_APPS += ['django_celery_beat']", TASKS, celery=APP.format("celery"))
+    shop.release("new", settings, TASKS, celery=APP.format("django_dhara.contrib.celery"))
+    shop.sql("CREATE TABLE orders (count int, first timestamptz, last timestamptz, pause interval)")
+    shop.sql("INSERT INTO orders VALUES (0)")
+    start_celery = shop.command("worker")
+    theirs = start_celery()
+    shop.python("old", ROWS, migrate=True).output()
+    beat, web = shop.start("old", "celery", "-A", "shop", "beat"), serve(shop, "old", count)
+
+    ours = switch(shop, beat)
+    web = serve(shop, "new", count, web)
+    drain(shop, theirs)
+    shop.wait_for(range(orders(shop)))
+
+    theirs, web = start_celery(), serve(shop, "old", count, web)
+    go_back(shop, ours)
+    web.stop()
+    shop.wait_for(range(orders(shop)))
+    theirs.stop()
+
+    assert shop.receipts() == [*SCHEDULED, *range(orders(shop))]
+    assert shop.receipts("old")[:2] == [BEFORE, AFTER]
+    assert len(shop.receipts("new")) >= count
+    assert shop.commands == []
+    took, pause = shop.sql("SELECT last - first, pause FROM orders").fetchone()
+    print(f"{orders(shop)} orders in {took}, longest pause {pause}; {len(shop.receipts('new')) - 2} through Dhara")

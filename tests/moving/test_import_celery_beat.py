@@ -1,0 +1,126 @@
+"""What the rows of django-celery-beat and the entries of `beat_schedule` become."""
+
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+import pytest
+from django.core.management import CommandError
+from django_dhara.contrib.celery import Celery, _arguments, _state
+from django_dhara.contrib.celery.schedules import crontab
+
+from django_dhara.models import Schedule, Task
+from tests.moving.tables import BEAT, COLUMNS, add, column, create, dhara_import, mail, sql
+
+PAST, LATER = datetime(2020, 1, 1, 0, 7, tzinfo=UTC), datetime(2090, 1, 1, 0, 7, tzinfo=UTC)
+
+
+def report(*args, **kwargs): ...
+
+
+@pytest.fixture(autouse=True)
+def app(db, own_registry, monkeypatch):
+    for field in _state.Declared.__slots__:
+        monkeypatch.setattr(_state.declared, field, getattr(_state.Declared(), field))
+    create(*[table for table in COLUMNS if "beat" in table])
+    app = Celery("shop", broker="redis://")
+    app.task(name="shop.report")(report)
+    return app
+
+
+def times(kind, **values):
+    return {f"{kind}_id": add(f"django_celery_beat_{kind}schedule", **values)}
+
+
+def hourly():
+    return times("interval", every=1, period="hours")
+
+
+def apply(*words):
+    return dhara_import("celery-beat", "--apply", "--beat-stopped", *words)
+
+
+def test_beat_must_be_stopped():
+    with pytest.raises(CommandError, match="Stop it, then add --beat-stopped"):
+        dhara_import("celery-beat", "--apply")
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"minute": "0", "hour": "4", "timezone": "Asia/Tokyo"}, "0 4 * * * in Asia/Tokyo, next at 2020-01-02 04:00"),
+        ({"hour": "4"}, "every minute of its hours"),
+        ({"day_of_month": "8-14", "day_of_week": "mon"}, "cron * * * * 1#2"),
+        ({"day_of_month": "13", "day_of_week": "fri"}, "needs both day_of_month and day_of_week"),
+        ({"minute": "61"}, "1 row stays  crontab(minute='61')"),
+    ],
+)
+def test_a_crontab_keeps_its_meaning_or_stays(fields, said):
+    add(BEAT, last_run_at=PAST, **times("crontab", **fields))
+    assert said in apply()
+
+
+@pytest.mark.parametrize(("start", "first"), [(None, PAST + timedelta(hours=1)), (LATER, LATER)])
+def test_an_interval_continues_where_beat_has_stopped(start, first):
+    add(BEAT, last_run_at=PAST, start_time=start, expires=LATER + timedelta(days=1), **hourly())
+    apply()
+    ours = Schedule.objects.get()
+    assert (ours.next_slot, ours.starts_at, ours.ends_at) == (first, first, LATER + timedelta(days=1))
+
+
+def test_a_task_of_celery_keeps_its_arguments_and_options():
+    args = f'[{{"__type__": "uuid", "__value__": {{"hex": "{7:032}"}}}}, {{"__type__": "bytes", "__value__": "a"}}]'
+    options = {"queue": "slow", "priority": 3, "headers": '{"tenant": 1}', "expire_seconds": 9, "exchange": "x"}
+    add(BEAT, task="shop.report", args=args, kwargs='{"context": 1}', **options, **hourly())
+    assert "Its option exchange is dropped." in apply()
+    ours, facts = Schedule.objects.get(), {"headers": {"tenant": 1}, "lasts": 9}
+    assert _arguments.decode(**ours.payload) == ([UUID(int=7), b"a"], {"context": 1})
+    assert ours.options == {"queue_name": "slow", "priority": -3, "metadata": {"celery": facts}}
+
+
+def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
+    add(BEAT, task="shop.report", one_off=True, expire_seconds=9, **times("clocked", clocked_time=LATER))
+    apply()
+    ours = Task.objects.get()
+    assert (ours.run_at, ours.expires_at) == (LATER, LATER + timedelta(seconds=9))
+    assert "celery" not in ours.metadata
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"one_off": True, "total_run_count": 1}, "its last run"),
+        ({"expires": PAST}, "its last run"),
+        ({"expires": LATER, "last_run_at": LATER}, "expires before"),
+        ({"solar_id": 1}, "follows the sun"),
+        ({"args": "['a']"}, "JSONDecodeError"),
+        ({"name": "code"}, "1 not needed  Workers run this entry"),
+        ({"name": "code", "enabled": False}, "It is disabled here"),
+    ],
+)
+def test_what_is_not_moved(app, values, reason):
+    app.conf.beat_schedule = {"code": {"task": "shop.report", "schedule": 60}}
+    add(BEAT, **values, **hourly())
+    assert reason in apply()
+    assert (Schedule.objects.count(), Task.objects.count()) == (0, 0)
+
+
+def test_rows_move_once_and_return_with_their_last_run():
+    add(BEAT, name="on", description="Ask Ann", **hourly())
+    add(BEAT, name="off", enabled=False, **hourly())
+    apply()
+    assert column("dhara_schedule", "paused_at IS NULL") == [True, False]
+    assert column(BEAT, "enabled") == [False, False]
+    assert "Nothing to move." in apply()
+    Schedule.objects.filter(name="on").update(last_slot=PAST)
+    apply("--undo")
+    rows = sql(f"SELECT enabled, last_run_at, description FROM {BEAT} ORDER BY id")
+    assert rows == [(True, PAST, "Ask Ann"), (False, None, "")]
+
+
+def test_an_entry_is_imported_if_its_task_is_ours(app):
+    sql(f"DROP TABLE {BEAT}")
+    app.conf.timezone = "Asia/Tokyo"
+    app.conf.beat_schedule = {"news": {"task": mail.module_path, "schedule": crontab(hour=4), "args": [1]}}
+    assert "every minute of its hours" in apply()
+    assert "Nothing to move" in apply()
+    assert Schedule.objects.values_list("cron", "time_zone", "payload__args").get() == ("* 4 * * *", "Asia/Tokyo", [1])
