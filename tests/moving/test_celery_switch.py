@@ -17,6 +17,7 @@ CELERY_WORKER_CONCURRENCY = 2
 CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 0.2
 CELERY_BEAT_SCHEDULE = dict(code=dict(task="shop.tasks.send_receipt", schedule=10**8, args=[{IN_CODE}]))
+CELERY_BEAT_SCHEDULE["often"] = dict(task="shop.tasks.idle", schedule=1)  # so that workers notice changes soon
 """
 APP = """
 from {} import Celery
@@ -24,7 +25,7 @@ app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
 """
-TASKS = "from shop.celery import app\n@app.task\ndef send_receipt(order_id): ..."
+TASKS = "from shop.celery import app\n@app.task\ndef send_receipt(order_id): ...\n@app.task\ndef idle(): pass"
 ROWS = f"""
 from django_celery_beat.models import *
 def add(order, **times):
