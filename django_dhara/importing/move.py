@@ -138,9 +138,9 @@ def _described(task: Task) -> str:
 
 
 def _times(repeat: Repeat) -> str:
-    when, where = repeat.when, zone(repeat.when.tz)
+    when, where, now = repeat.when, zone(repeat.when.tz), utc(timezone.now())
     rule = f"cron {when.line} in {where}" if when.line else f"every {when.interval}".removesuffix(", 0:00:00")
-    first = repeat.first or when.after(utc(timezone.now()))
+    first = repeat.first or when.after(now)
     if repeat.is_paused or first is None:
         return f"{rule}, {'paused' if first else 'ended'}"
-    return f"{rule}, next at {first.astimezone(where):%Y-%m-%d %H:%M %Z}"
+    return f"{rule}, {'next at' if first > now else 'due since'} {first.astimezone(where):%Y-%m-%d %H:%M %Z}"

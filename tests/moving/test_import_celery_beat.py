@@ -8,7 +8,10 @@ from django.core.management import CommandError
 from django_dhara.contrib.celery import Celery, _arguments, _state
 from django_dhara.contrib.celery.schedules import crontab
 
+from django_dhara import registry
+from django_dhara.database.sql import on
 from django_dhara.models import Schedule, Task
+from django_dhara.scheduling.define import write_declared
 from tests.moving.tables import BEAT, COLUMNS, add, column, create, dhara_import, mail, sql
 
 PAST, LATER = datetime(2020, 1, 1, 0, 7, tzinfo=UTC), datetime(2090, 1, 1, 0, 7, tzinfo=UTC)
@@ -47,7 +50,7 @@ def test_beat_must_be_stopped():
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({"minute": "0", "hour": "4", "timezone": "Asia/Tokyo"}, "0 4 * * * in Asia/Tokyo, next at 2020-01-02 04:00"),
+        ({"minute": "0", "hour": "4", "timezone": "Asia/Tokyo"}, "0 4 * * * in Asia/Tokyo, due since 2020-01-02 04:00"),
         ({"hour": "4"}, "every minute of its hours"),
         ({"day_of_month": "8-14", "day_of_week": "mon"}, "cron * * * * 1#2"),
         ({"day_of_month": "13", "day_of_week": "fri"}, "needs both day_of_month and day_of_week"),
@@ -124,3 +127,13 @@ def test_an_entry_is_imported_if_its_task_is_ours(app):
     assert "every minute of its hours" in apply()
     assert "Nothing to move" in apply()
     assert Schedule.objects.values_list("cron", "time_zone", "payload__args").get() == ("* 4 * * *", "Asia/Tokyo", [1])
+
+
+def test_on_the_way_back_beat_learns_the_last_slot_of_an_entry(app):
+    app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
+    add(BEAT, task="shop.report", last_run_at=PAST, **hourly())
+    registry.discover()
+    write_declared(on("default"), "default")
+    Schedule.objects.update(last_slot=LATER)
+    apply("--undo")
+    assert column(BEAT, "last_run_at") == [LATER]
