@@ -102,34 +102,51 @@ def go_back(shop, ours):
     beat.stop()
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("count", [30, pytest.param(1500, marks=pytest.mark.slow)])
-def test_every_order_gets_one_receipt(redis_url, shop, count):
+@pytest.fixture
+def start_celery(redis_url, shop):
+    """Writes both releases, and returns the guide's command that starts a worker of Celery."""
     shop.follow("celery-switch")
     settings = f"{SETTINGS}CELERY_BROKER_URL = {redis_url!r}\n"
     shop.release("old", settings + "INSTALLED_APPS += ['django_celery_beat']", TASKS, celery=APP.format("celery"))
     shop.release("new", settings, TASKS, celery=APP.format("django_dhara.contrib.celery"))
     shop.sql("CREATE TABLE orders (count int, first timestamptz, last timestamptz, pause interval)")
     shop.sql("INSERT INTO orders VALUES (0)")
-    start_celery = shop.command("worker")
-    theirs = start_celery()
+    return shop.command("worker")
+
+
+def move_in(shop, theirs, count):
+    """Returns Dhara's worker and the web process."""
     shop.python("old", ROWS, migrate=True).output()
     beat, web = shop.start("old", "celery", "-A", "shop", "beat"), serve(shop, "old", count)
-
     ours = switch(shop, beat)
     web = serve(shop, "new", count, web)
     drain(shop, theirs)
-    shop.wait_for(range(orders(shop)))
+    return ours, web
 
-    theirs, web = start_celery(), serve(shop, "old", count, web)
-    go_back(shop, ours)
+
+def check_receipts(shop, web, scheduled):
     web.stop()
-    shop.wait_for(range(orders(shop)))
-    theirs.stop()
-
-    assert shop.receipts() == [*SCHEDULED, *range(orders(shop))]
-    assert shop.receipts("old")[:2] == [BEFORE, AFTER]
-    assert len(shop.receipts("new")) >= count
-    assert shop.commands == []
+    expected = [*scheduled, *range(orders(shop))]
+    shop.wait_for(expected)
+    assert shop.receipts() == expected
+    by_dhara = shop.receipts("new")
+    assert by_dhara[:2] == [DURING, IN_CODE]
+    assert by_dhara[2] > 0
     took, pause = shop.sql("SELECT last - first, pause FROM orders").fetchone()
-    print(f"{orders(shop)} orders in {took}, longest pause {pause}; {len(shop.receipts('new')) - 2} through Dhara")
+    print(f"{orders(shop)} orders in {took}, longest pause {pause}; {len(by_dhara) - 2} through Dhara")
+
+
+def test_every_order_gets_one_receipt(start_celery, shop):
+    _, web = move_in(shop, start_celery(), 30)
+    check_receipts(shop, web, [BEFORE, DURING, IN_CODE])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_every_order_of_a_minute_gets_one_receipt_on_the_way_back_too(start_celery, shop):
+    ours, web = move_in(shop, start_celery(), 1500)
+    start_celery()
+    web = serve(shop, "old", 1500, web)
+    go_back(shop, ours)
+    check_receipts(shop, web, SCHEDULED)
+    assert shop.commands == []

@@ -5,10 +5,10 @@ from uuid import UUID
 
 import pytest
 from django.core.management import CommandError
-from django_dhara.contrib.celery import Celery, _arguments, _state
-from django_dhara.contrib.celery.schedules import crontab
 
 from django_dhara import registry
+from django_dhara.contrib.celery import Celery, _arguments, _state
+from django_dhara.contrib.celery.schedules import crontab
 from django_dhara.database.sql import on
 from django_dhara.models import Schedule, Task
 from django_dhara.scheduling.define import write_declared
