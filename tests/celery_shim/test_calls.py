@@ -1,5 +1,6 @@
 """What a call of a task becomes, and what its function gets."""
 
+import asyncio
 import pickle
 import re
 from datetime import UTC, date, datetime, time, timedelta
@@ -194,3 +195,16 @@ def test_an_unknown_option_of_a_call_warns_at_the_call(echo):
     with pytest.warns(UserWarning, match="'count_down' of a call of echo has no effect") as caught:
         echo.apply_async(count_down=1)
     assert caught[0].filename == __file__
+
+
+@pytest.mark.django_db(transaction=True)
+def test_calls_work_in_async_functions(app, echo):
+    async def view():
+        single, steps = echo.delay(), (echo.s(1) | echo.s()).delay()
+        single.revoke()
+        assert (single.state, app.control.ping()) == ("REVOKED", [])
+        return steps
+
+    steps = asyncio.run(view())
+    run_all()
+    assert steps.get() == 1

@@ -72,7 +72,8 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
         yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
     needless = []
     for name, spelling in sorted(app.conf.given().items()):
-        if name in EFFECTIVE and (name != "task_serializer" or app.conf[name] == "json"):
+        value = app.conf.get(name)
+        if value is None or (name in EFFECTIVE and (name != "task_serializer" or value == "json")):
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
         if hint := remedy or (name != "task_queues" and _similar(name, EFFECTIVE)):

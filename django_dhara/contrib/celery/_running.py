@@ -21,6 +21,7 @@ from django_dhara.contrib.celery import (
     states,
 )
 from django_dhara.contrib.celery._request import Context, ExceptionInfo
+from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import EagerResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
@@ -31,7 +32,6 @@ from django_dhara.states import EXPIRED
 if TYPE_CHECKING:
     from django_dhara.compat import TaskResult
     from django_dhara.contrib.celery.app.task import Task
-    from django_dhara.contrib.celery.canvas import Signature
     from django_dhara.run.context import Context as RunContext
 
 #: The reason of a task that is CANCELED by its function.
@@ -107,8 +107,7 @@ def _retry(task: Task, request: Context, retry: Retry, received: tuple[Any, Any]
 
 def hand_over(context: RunContext, replacement: Signature) -> dict[str, Any]:
     """Enqueue calls as parts of a run. Returns the result of that run, which points to theirs."""
-    with _lookup.backend().atomic():
-        return _pointer(replacement.enqueue(_sending.Place(part_of=context)))
+    return _pointer(enqueue_whole(replacement, _sending.Place(part_of=context)))
 
 
 def _pointer(result: object) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.contrib.celery import _arguments, _lookup, _native, _options, _state, _values, signals
+from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES, refuse
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils import uuid
@@ -38,6 +39,7 @@ class Place:
     continues: str | None = None
 
 
+@blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> AsyncResult:
     """Enqueue a call with Celery's options."""
     options = _options.without_none(given)
@@ -79,7 +81,7 @@ def _check(task: Task, options: Mapping[str, Any]) -> None:
     refuse_links(options)
     for name in sorted(options.keys() - {*OPTIONS, *NEEDLESS, "retries"}):
         remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}.")
-        warnings.warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}", stacklevel=4)
+        warnings.warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}", stacklevel=5)
 
 
 def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> dict[str, Any]:

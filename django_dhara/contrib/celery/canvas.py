@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from django_dhara.contrib.celery import _loading, _lookup, _state, states
+from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._sending import Place, refuse_links
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.exceptions import NotSupported
@@ -138,11 +139,9 @@ class _Compound(Signature):
         return self.apply_async(args, kwargs)
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Enqueue all tasks, or none."""
         if _state.get_current_app().conf.task_always_eager:
             return self.apply(args, kwargs, **options)
-        with _lookup.backend().atomic():
-            return self.clone(args, kwargs, **options).enqueue(Place())
+        return enqueue_whole(self.clone(args, kwargs, **options), Place())
 
     def _options_without(self, *names: str) -> dict[str, Any]:
         refuse_links(self.options)
@@ -226,6 +225,13 @@ class chord(chain):  # noqa: N801 - Celery's name
     def __call__(self, body: Any = None, **options: Any) -> Any:
         whole = self if body is None else chord(self.tasks[0], body, **self.options)
         return whole.apply_async(**options)
+
+
+@blocking
+def enqueue_whole(flow: Signature, place: Place) -> Any:
+    """Enqueue all tasks of a signature, or none."""
+    with _lookup.backend().atomic():
+        return flow.enqueue(place)
 
 
 def _ends_chain(result: object) -> bool:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django_dhara.compat import TaskError as StoredError
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _lookup, states
+from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.exceptions import NotSupported, TaskError, TaskRevokedError
 from django_dhara.errors import TaskFailed, WaitTimeout
@@ -72,6 +73,7 @@ class AsyncResult:
         return self.id
 
     @property
+    @blocking
     def native(self) -> TaskResult | None:
         """The result of django_dhara; None if there is no such task."""
         return _lookup.find(self.id)
@@ -144,6 +146,7 @@ class AsyncResult:
         if self.ready():
             self.get()
 
+    @blocking
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
         """Cancel the task if it waits; with `terminate` also if it runs.
 
@@ -155,6 +158,7 @@ class AsyncResult:
         if chosen:
             operations.cancel(chosen, backend=chosen[0].backend)
 
+    @blocking
     def forget(self) -> None:
         """Delete the task if it has ended."""
         if (found := self.native) and found.is_finished:
@@ -166,12 +170,14 @@ class AsyncResult:
         status = self._status()
         return {"task_id": self.id, "status": status.state, "result": status.value, "traceback": status.traceback}
 
+    @blocking
     def _status(self) -> _Status:
         with suppress(TaskResultDoesNotExist):  # a successor was pruned
             if found := self.native:
                 return _status_of(found)
         return _Status(states.PENDING)
 
+    @blocking
     def _final_status(self, timeout: float, interval: float) -> _Status:
         end = monotonic() + timeout
         while (status := self._status()).state not in states.READY_STATES:

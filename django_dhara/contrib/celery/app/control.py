@@ -7,6 +7,7 @@ from typing import Any
 
 from django_dhara import registry
 from django_dhara.contrib.celery import _arguments, _lookup
+from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.result import AsyncResult
 
@@ -50,11 +51,13 @@ class Inspect:
         """No task: those that a worker has claimed are `active`, and the others are in their queue."""
         return self._ask(lambda worker: [])
 
+    @blocking
     def scheduled(self) -> Answers:
         """The tasks that wait for their time. They belong to no worker, so the first one lists them all."""
         workers = self._workers()
         return {worker.name: _scheduled(worker) if worker is workers[0] else [] for worker in workers} or None
 
+    @blocking
     def _ask(self, question: Callable[[Any], Any]) -> Answers:
         return {worker.name: question(worker) for worker in self._workers()} or None
 
