@@ -125,6 +125,6 @@ def _check_left_behind() -> Iterator[CheckMessage]:
     if names := sorted(name for name in theirs.tasks if not name.startswith("celery.")):
         yield Warning(
             f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
-            hint="Change their imports. For those of libraries, call stand_in_for_celery() before Celery is imported.",
+            hint="Change their imports. For those of libraries, set celery.shared_task to ours where the app is made.",
             id="dhara.W109",
         )
