@@ -17,6 +17,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from benchmarks import slow_disk
 from example_project.localdb.cluster import Cluster
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server as LocalServer
@@ -134,6 +135,8 @@ def running() -> Iterator[Server]:
     local = LocalServer(place)
     local.cluster = _Cluster(place)
     try:
+        place.prepare()
+        local.cluster.environment = slow_disk.environment(place.base)
         local.ensure()
         dsn = f"host={place.sockets} port={place.port} user={place.user} dbname=postgres"
         with _closing(Server(dsn, str(place.base))) as server:

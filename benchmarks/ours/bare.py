@@ -108,7 +108,7 @@ def rows(function: str, first: int, count: int) -> Iterator[tuple[Any, ...]]:
     path, at = f"benchmarks.ours.tasks.{function}", datetime.now(UTC)
     for i in range(first, first + count):
         payload = json.dumps({"args": [i], "kwargs": {}})
-        yield uuid7(), "default", path, "default", 0, at, payload, None, None, 5, None, None, None, "PENDING", at
+        yield str(uuid7()), "default", path, "default", 0, at, payload, None, None, 5, None, None, None, "PENDING", at
 
 
 def setup() -> None:

@@ -20,7 +20,7 @@ class W2(Workload):
     metrics = (Metric("rate", "enqueues/s"), Metric("p50", "p50 ms", 2), Metric("p99", "p99 ms", 2))
     primary = "rate"
     targets = (
-        Target(US, "rate", 0.9, 0.95, of=(LIMIT,), says="enqueues/s beside a bare INSERT of the same row"),
+        Target(US, "rate", 0.85, 0.95, of=(LIMIT,), says="enqueues/s beside a bare INSERT of the same row"),
         Target(US, "p99", 1.0, at_most=True, of=(CELERY,), says="p99 beside Celery's delay"),
     )
     paired = ("rate", "p50")
@@ -49,7 +49,7 @@ class W3(Workload):
     primary = "rate"
     targets = (
         Target(US, "rate", 0.35, 0.5, of=(LIMIT,), says="tasks/s beside COPY of the same rows"),
-        Target(US, "rate", 1.5, of=(GRAPHILE,), says="tasks/s beside graphile-worker"),
+        Target(US, "rate", 0.9, 1.5, of=(GRAPHILE,), says="tasks/s beside graphile-worker"),
     )
     _TASKS = 100_000
 

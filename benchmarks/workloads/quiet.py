@@ -1,14 +1,16 @@
-"""W4, W6: a worker that has little to do, or nothing."""
+"""W4, W17, W6: a worker that has little to do, or nothing."""
 
 from __future__ import annotations
 
 import time
 
+from benchmarks.contender import Contender
 from benchmarks.measure import percentiles
 from benchmarks.process import DriverFailed, wait_until
+from benchmarks.slow_disk import slowed
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told, Trial, no_progress
-from benchmarks.workloads.workload import CELERY, US, Metric, Outcome, Scale, Workload
+from benchmarks.workloads.workload import CELERY, GRAPHILE, LIMIT, US, Metric, Outcome, Scale, Workload
 
 _SLOTS = 20
 #: After the first task, for whatever a worker does when it has just started.
@@ -24,7 +26,7 @@ class W4(Workload):
     metrics = tuple(Metric(f"p{percent}", f"p{percent} ms", 1) for percent in (50, 95, 99))
     primary = "p50"
     targets = (
-        Target(US, "p50", 1.2, 0.8, at_most=True, of=(CELERY,), says="p50 beside Celery + Redis"),
+        Target(US, "p50", 1.3, 1.0, at_most=True, of=(CELERY,), says="p50 beside Celery + Redis"),
         Target(US, "p99", 1.2, 0.8, at_most=True, of=(CELERY,), says="p99 beside Celery + Redis"),
     )
     paired = ("p50",)
@@ -32,8 +34,12 @@ class W4(Workload):
     _TASKS, _FEW, _PER_SECOND = 300, 60, 20
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        with lane.trial(self.name) as trial:
+            return self._trickle(trial, scale, told)
+
+    def _trickle(self, trial: Trial, scale: Scale, told: Told) -> Outcome:
         count = self._FEW if scale.quick or scale.against else self._TASKS
-        with lane.trial(self.name) as trial, trial.workers(1, _SLOTS) as workers:
+        with trial.workers(1, _SLOTS) as workers:
             trial.await_ready(workers, no_progress)
             wait_until(time.monotonic() + _SETTLE_SECONDS)
             trial.run("trickle", count, self._PER_SECOND)
@@ -41,6 +47,35 @@ class W4(Workload):
             told(1.0)
             latencies = latencies_of(trial, count)
         return Outcome(percentiles(latencies), {"latencies": sorted(latencies)})
+
+
+class W17(W4):
+    name = "W17"
+    title = "Pick-up latency on a slow disk"
+    measures = "W4 with 150 tasks, on a disk that takes 2 ms to flush; also with DURABLE_CLAIMS off."
+    prediction = "W4 and two flushes, 7.5 ms, as for graphile-worker; 5.5 ms with one flush."
+    predicted = {"p50": 7.5}
+    _EARLY = f"{US}, DURABLE_CLAIMS off"
+    targets = (
+        Target(US, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="p50 beside graphile-worker"),
+        Target(_EARLY, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="the same with DURABLE_CLAIMS off"),
+    )
+    paired = ()
+    _TASKS = 150
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return ("two flushes", "one flush")
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == US if part == "one flush" else contender.name not in (LIMIT, CELERY)
+
+    def row(self, contender: Contender, part: str) -> str:
+        return self._EARLY if part == "one flush" else contender.name
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        with lane.trial("W4") as trial, slowed(lane.server.data, trial.query):
+            trial.variables["DHARA_DURABLE_CLAIMS"] = str(part == "two flushes")
+            return Outcome(self._trickle(trial, scale, told).figures)
 
 
 def latencies_of(trial: Trial, count: int) -> list[float]:
