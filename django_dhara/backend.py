@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from types import FunctionType
@@ -182,10 +182,14 @@ class DharaBackend(QueueBackend):
         Raises:
             ImproperlyConfigured: the app is not installed, so there is no table.
         """
+        return self._enqueue(self, list(calls))
+
+    @cached_property
+    def _enqueue(self) -> Callable[[DharaBackend, list[Call]], Sequence[TaskResult]]:
         _check_installed()
         from django_dhara.enqueue import enqueue
 
-        return enqueue(self, list(calls))
+        return enqueue
 
     def get_result(self, result_id: str) -> TaskResult:
         """Read a task from the database that tasks are written to, never from a replica.

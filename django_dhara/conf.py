@@ -94,6 +94,13 @@ class Options:
     #: Pause between two prunings by a worker.
     prune_seconds: float = number(60.0, at_least=1, at_most=86_400)
 
+    #: Wait until a claim is on disk before its functions start. Without it tasks start one flush sooner, but those that
+    #: have just started when the server crashes may also run elsewhere; see [Database](../database.md#slow-disks).
+    durable_claims: bool = True
+    #: Prepare the INSERT of enqueues on connections that last, unless they lead to a pooler. Leave it off if anything
+    #: runs DISCARD ALL on Django's connections.
+    prepared_enqueues: bool = False
+
     #: Wake workers with NOTIFY when an enqueue commits. Without it, workers find tasks by polling.
     notify: bool = True
     #: A connection string for LISTEN that bypasses a transaction pooler. Empty: connect as DATABASES says.

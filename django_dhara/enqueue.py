@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
-from functools import cached_property, reduce
+from datetime import datetime, timedelta
+from functools import cached_property, partial, reduce
 from inspect import currentframe
-from operator import or_
+from itertools import groupby
+from operator import attrgetter, or_
 from typing import TYPE_CHECKING, Any, overload
 
 from django.db import OperationalError, connections, transaction
@@ -25,10 +26,10 @@ from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.dependencies.after import After, of_ids
 from django_dhara.dependencies.connect import connect
-from django_dhara.enqueue_rows import Row, check, new_id, new_task
+from django_dhara.enqueue_rows import Row, check, check_all, new_id, new_task
 from django_dhara.enqueue_unique import duplicate, new_ones
 from django_dhara.errors import IdempotencyConflict, IsolationError
-from django_dhara.lifecycle.insert import insert
+from django_dhara.lifecycle.insert import insert, insert_alike
 from django_dhara.results import TaskResult
 from django_dhara.signals import announce, current_task, is_heard, task_committed
 from django_dhara.tasks import Call
@@ -96,7 +97,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
         IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
-    rows = [check(backend, call) for call in calls]
+    rows = check_all(backend, calls)
     connection = connections[backend.settings.database]
     _warn_of_other_alias(connection)
     if tracing.tracer is None or not rows:
@@ -201,8 +202,8 @@ class _Pruned(Exception):
 
 def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     # Every bulk inserts its keys in the same order. Otherwise two bulks with common keys could deadlock.
-    ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ())
     keyed = any(row.key is not None for row in rows)
+    ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if keyed else rows
     if len(ordered) <= CHUNK and not keyed:
         _insert(connection, backend, ordered)
         return
@@ -227,6 +228,8 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[R
         # waited for such a row to commit, and its own snapshot is older than that. If the row is pruned between the two
         # statements, the second finds nothing, and the INSERT is tried again.
         taken = [row for row in missing if row.enqueued_at is None]
+        if not taken:
+            return
         _read_taken(connection, taken)
         missing = [row for row in taken if row.result is None]
         if missing and len(rows) > 1:
@@ -235,10 +238,26 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[R
 
 def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
-    with _isolation_explained():
-        times = insert(sql.on(connection.alias), backend.alias, current_task.get(), [new_task(row) for row in rows])
+    execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues)
+    place = execute, backend.alias, current_task.get()
+    times: Mapping[str, datetime]
+    try:
+        if len(rows) > 1 and _are_alike(rows):
+            payloads = {row.id: row.encoded.text for row in rows}
+            times = dict.fromkeys(payloads, insert_alike(*place, new_task(rows[0]), payloads))
+        else:
+            times = insert(*place, [new_task(row) for row in rows])
+    except OperationalError:
+        with _isolation_explained():
+            raise
     for row in rows:
         row.enqueued_at, row.result = times.get(row.id), None
+
+
+def _are_alike(rows: list[Row]) -> bool:
+    first = rows[0]
+    is_plain = first.key is None and first.line is None and first.expires is None
+    return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
 
 
 @contextmanager
@@ -299,7 +318,7 @@ def _result(backend: DharaBackend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
     return results.make(
-        results.enqueued_task(row.task, run_after=now + timedelta(seconds=row.delay_seconds or 0)),
+        results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds) if row.delay_seconds else now),
         id=row.id,
         state=row.state,
         enqueued_at=now,
@@ -327,6 +346,9 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
     connection.on_commit(lambda: _committed(backend, rows), robust=True)
 
 
+_QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
+
+
 def _committed(backend: DharaBackend, rows: list[Row]) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
@@ -337,8 +359,8 @@ def _committed(backend: DharaBackend, rows: list[Row]) -> None:
         if row.result is not None:
             object.__setattr__(row.result, "committed", True)
     new = [row for row in rows if row.enqueued_at is not None]
-    for (queue, function), number in Counter((row.task.queue_name, row.function) for row in new).items():
-        counters.ENQUEUED.add(backend.alias, queue, function, amount=number)
+    for (queue, function), alike in groupby(new, _QUEUE_AND_FUNCTION):
+        counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(alike)))
     if task_committed.receivers:
         for result in Enqueued(backend, new):
             announce(task_committed, type(backend), task_result=result)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from django_dhara import hooks
+from django_dhara.arguments import bind_arguments
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
 from django_dhara.dependencies import inputs
@@ -18,7 +20,7 @@ from django_dhara.lifecycle.insert import NewTask
 from django_dhara.limiting.lines import line_of
 from django_dhara.results import TaskResult
 from django_dhara.states import State
-from django_dhara.tasks import Call, Task, bind_arguments
+from django_dhara.tasks import Call, Task
 from django_dhara.unique import Unique
 
 if TYPE_CHECKING:
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 try:
     from uuid import uuid7  # type: ignore[attr-defined]  # Python 3.14
 except ImportError:
-    from uuid_utils.compat import uuid7
+    from uuid_utils import uuid7
 
 
 def new_id() -> UUID:
@@ -78,39 +80,64 @@ def check(backend: QueueBackend, call: Call) -> Row:
     Raises:
         InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
     """
-    task, options = call.task, backend.settings
+    return _row(call, _common(backend, call.task), backend.settings)
+
+
+def check_all(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
+    """The same for many calls. What depends only on their task is done once."""
+    tasks, options = {id(call.task): call.task for call in calls}, backend.settings
+    common = {key: _common(backend, task) for key, task in tasks.items()}
+    return [_row(call, common[id(call.task)], options) for call in calls]
+
+
+class _Common(NamedTuple):
+    """What all calls of a task have in common."""
+
+    #: The fields of `Row` from `function` to `delay_seconds`.
+    fields: tuple[str, str | None, None, str | None, int, float | None, float | None]
+    has_conditions: bool
+
+
+def _common(backend: QueueBackend, task: DjangoTask) -> _Common:
     backend.validate_task(task)
+    options = backend.settings
+    metadata = _metadata(task, options)
+    if not isinstance(task, Task):
+        return _Common((task.module_path, None, None, metadata, options.max_attempts, None, None), False)
+    key, delay = task.idempotency_key, task.delay.total_seconds() if task.delay else None
+    fields = (task.module_path, key, None, metadata, task.max_attempts or options.max_attempts, task.timeout, delay)
+    return _Common(fields, bool(key or task.unique or task.after or task.when or task.limits or task.expires))
+
+
+def _row(call: Call, common: _Common, options: Options) -> Row:
+    task = call.task
     bind_arguments(task, call.args, call.kwargs)
     try:
         encoded, input_ids = inputs.encode(call, options)
     except PayloadError as error:
         error.add_note(f"Nothing of this call of {task.module_path} was enqueued.")
         raise
-    dhara_task = task if isinstance(task, Task) else None
-    key = dhara_task.idempotency_key if dhara_task else None
-    unique = dhara_task.unique if dhara_task else None
-    if dhara_task and unique and (input_ids or dhara_task.after):
-        raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
-    row = Row(
-        task=task,
-        encoded=encoded,
-        id=str(uuid7()),
-        function=task.module_path,
-        key=key,
-        hash=payload.canonical_hash(encoded) if key is not None else None,
-        metadata=_metadata(task, options),
-        max_attempts=(dhara_task and dhara_task.max_attempts) or options.max_attempts,
-        timeout=dhara_task.timeout if dhara_task else None,
-        delay_seconds=dhara_task.delay.total_seconds() if dhara_task and dhara_task.delay else None,
-        unique=unique,
-        twin_key=_twin_key(call, unique) if unique else None,
-        expires=dhara_task.expires if dhara_task else None,
-    )
-    if input_ids or (dhara_task and (dhara_task.after or dhara_task.when)):
+    row = Row(task, encoded, str(uuid7()), *common.fields)
+    if common.has_conditions and isinstance(task, Task):
+        _add_conditions(row, task, call, input_ids)
+    elif input_ids:
         _add_upstreams(row, input_ids)
-    if dhara_task and dhara_task.limits:
-        row.line = _line(dhara_task, row)
     return row
+
+
+def _add_conditions(row: Row, task: Task, call: Call, input_ids: tuple[str, ...]) -> None:
+    """Add what decides whether the task is inserted, and when it may start."""
+    if task.unique and (input_ids or task.after):
+        raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
+    row.expires = task.expires
+    if row.key is not None:
+        row.hash = payload.canonical_hash(row.encoded)
+    if task.unique:
+        row.unique, row.twin_key = task.unique, _twin_key(call, task.unique)
+    if input_ids or task.after or task.when:
+        _add_upstreams(row, input_ids)
+    if task.limits:
+        row.line = _line(task, row)
 
 
 def _metadata(task: DjangoTask, options: Options) -> str | None:

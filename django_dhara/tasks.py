@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
-from inspect import Parameter, Signature, isfunction, signature
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, overload
-from weakref import WeakKeyDictionary
+from inspect import isfunction
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from django_dhara import celery_names, registry
+from django_dhara.arguments import bind_arguments as bind_arguments  # noqa: PLC0414
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.dependencies.after import After, When, after_of
 from django_dhara.encoding import payload
-from django_dhara.errors import ArgumentsError
 from django_dhara.limits import AnyLimit, TaskLimits, of_task
 from django_dhara.recurrence import Recurrence
 from django_dhara.retry import Backoff
@@ -27,18 +26,6 @@ from django_dhara.unique import Unique
 
 #: For the arguments of a schedule in code, as JSON.
 MAX_SCHEDULED_BYTES = 1_000_000
-
-
-class _Shape(NamedTuple):
-    """The arguments that a function accepts."""
-
-    signature: Signature | None
-    #: A call with this many positional arguments and no keyword arguments is valid, without `Signature.bind`.
-    least: int
-    most: int
-
-
-_shapes: WeakKeyDictionary[Callable[..., Any], _Shape] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -302,50 +289,6 @@ def task(
         )
 
     return decorate if function is None else decorate(function)
-
-
-def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-    """Check that the function can be called with these arguments.
-
-    Raises:
-        ArgumentsError: names the function, its signature and the parameter.
-    """
-    shape = _shapes.get(task.func)
-    if shape is None:
-        shape = _shapes[task.func] = _shape(task.func)
-    if shape.signature is None or (not kwargs and shape.least <= len(args) + bool(task.takes_context) <= shape.most):
-        return
-    context = (None,) if task.takes_context else ()
-    try:
-        shape.signature.bind(*context, *args, **kwargs)
-    except TypeError as error:
-        shown = _without_context(shape.signature) if task.takes_context else shape.signature
-        hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
-        raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
-
-
-#: Options, ours and Celery's, that people pass to `enqueue()` by mistake.
-_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
-
-
-def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
-    return not _OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
-
-
-def _without_context(found: Signature) -> Signature:
-    """The signature that callers see: the worker passes the context."""
-    return found.replace(parameters=[*found.parameters.values()][1:])
-
-
-def _shape(func: Callable[..., Any]) -> _Shape:
-    try:
-        found = signature(func)
-    except ValueError:
-        return _Shape(None, 0, 0)  # a builtin without a signature
-    parameters = found.parameters.values()
-    if any(each.kind is not Parameter.POSITIONAL_OR_KEYWORD for each in parameters):
-        return _Shape(found, 1, 0)
-    return _Shape(found, sum(each.default is Parameter.empty for each in parameters), len(parameters))
 
 
 def _schedules(task: Task) -> tuple[Recurrence, ...]:

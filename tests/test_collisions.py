@@ -54,6 +54,7 @@ _WAITS = [(" SKIP LOCKED", "")]
 _SETTLES_ANY_STATE = [
     *[(f"WHERE task.state = {row}.state", "WHERE true") for row in ("ending", "mine")],
     ("AND task.state = held.state", ""),
+    ("AND task.worker_id = %(worker)s", ""),
 ]
 _EXPIRY = "AND task.lease_until < statement_timestamp()"
 

@@ -701,7 +701,7 @@ def on_a_connection_of_its_own(monkeypatch, other):
             cursor.execute(statement, parameters)
             return cursor.fetchall()
 
-    monkeypatch.setattr(enqueue_module.sql, "on", lambda alias: execute)
+    monkeypatch.setattr(enqueue_module.sql, "run", lambda connection, *given, **options: execute(*given))
 
 
 def before_the_commit(monkeypatch, other):
@@ -1211,7 +1211,7 @@ def test_without_notify_nothing_is_sent(ear, quiet):
 
 def test_a_notification_that_fails_harms_neither_the_task_nor_the_caller(commits, monkeypatch, caplog):
     monkeypatch.setattr(notify, "_sent", {})
-    monkeypatch.setattr(notify, "_NOTIFY", "SELECT no_such_function(%(channel)s, %(queues)s)")
+    monkeypatch.setattr(notify, "_NOTIFY_ONE", "SELECT no_such_function(%(channel)s, %(queue)s)")
     result = add.enqueue(1)
     with transaction.atomic():
         add.enqueue(2)

@@ -106,7 +106,7 @@ class Stories(RuleBasedStateMachine):
         #: The tasks as they stand, and one that was pruned.
         self.tasks, self.gone = {}, []
         #: (id, lease) of runs, the newest first, whether they have ended or not.
-        self.runs = []
+        self.runs, self.owners = [], {}
         self.paused = set()
         self.now = 0.0
 
@@ -199,6 +199,7 @@ class Stories(RuleBasedStateMachine):
         answers, expected = self.tell(model.claim, ids, worker, seconds=LONG)
         assert [(claimed.lease, claimed.attempt) for claimed in claims] == answers
         self.runs = [*((claimed.id, claimed.lease) for claimed in claims), *self.runs][:8]
+        self.owners |= {(claimed.id, claimed.lease): worker for claimed in claims}
         self.expect(expected)
         return ids
 
@@ -238,6 +239,10 @@ class Stories(RuleBasedStateMachine):
             self.rescue()
 
     def settle(self, ends):
+        for worker in dict.fromkeys(self.owners[run] for run in ends):
+            self.settle_for(worker, {run: end for run, end in ends.items() if self.owners[run] == worker})
+
+    def settle_for(self, worker, ends):
         expected, answers, endings = dict(self.tasks), [], []
         for (id_, lease), (verb, delay, was_started) in ends.items():
             seconds = 0.5 if was_started or verb != "hand back" else None
@@ -245,7 +250,7 @@ class Stories(RuleBasedStateMachine):
             endings.append(Ending(id_, lease, replace(outcome, delay=delay) if verb in DELAYED else outcome, seconds))
             options = {"delay": delay if verb in DELAYED else 0.0, "seconds": seconds}
             answers.append(self.apply(expected, id_, verb, model.settle, self.now, verb, lease, **options))
-        found = lifecycle.settle(self.session.execute, WORKER, endings, max_interrupted=MAX_INTERRUPTED)
+        found = lifecycle.settle(self.session.execute, worker, endings, max_interrupted=MAX_INTERRUPTED)
         assert [told("complete", answer) for answer in found] == answers
         self.expect(expected)
 

@@ -129,10 +129,10 @@ def _settle_all(execute, endings):
 
 
 def a_late_settle(late, others, verb="complete"):
-    """A paused worker wakes up: its task was rescued, and another worker runs it."""
+    """A paused worker wakes up: its task was rescued, and has another run. Only the lease tells them apart."""
     task = a_task(State.RUNNING, lease_until=ago(1), lease=7)
     assert [rescued.state for rescued in rescue(others.execute, task)] == [State.PENDING]
-    [claimed] = claim(others.execute, task)
+    [claimed] = claim(others.execute, task, WORKER)
     assert claimed.lease == 8
     before = row(task)
     answer = VERBS[verb](late.execute, task)
@@ -142,12 +142,12 @@ def a_late_settle(late, others, verb="complete"):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("verb", OUTCOMES)
-def test_a_late_run_settles_nothing_once_another_worker_has_the_task(sessions, verb):
+def test_a_late_run_settles_nothing_once_another_run_has_the_task(sessions, verb):
     assert a_late_settle(*sessions(2), verb) == Settled(None, refused=True)
     assert Attempt.objects.get().ended == "LOST"
 
 
-def test_a_late_run_neither_renews_nor_reports_once_another_worker_has_the_task(sessions):
+def test_a_late_run_neither_renews_nor_reports_once_another_run_has_the_task(sessions):
     late, others = sessions(2)
     assert len(a_late_settle(late, others, "renew").refused) == 1
     assert a_late_settle(late, others, "report") == set()

@@ -35,6 +35,7 @@ SELF_TEST_SECONDS = 2.0
 REPEAT_SECONDS = 60.0
 
 _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
+_NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _TOKEN_MARK = "\x01"
 
 _sent: dict[tuple[str, str], float] = {}
@@ -66,7 +67,11 @@ def send(database: str, alias: str, queues: Iterable[str]) -> None:
 
 def send_on(execute: Execute, alias: str, queues: Iterable[str]) -> None:
     """Wake the workers of these queues; on a worker's own session, too."""
-    execute(_NOTIFY, {"channel": channel(alias), "queues": list(queues)})
+    match list(queues):
+        case [queue]:
+            execute(_NOTIFY_ONE, {"channel": channel(alias), "queue": queue})
+        case several:
+            execute(_NOTIFY, {"channel": channel(alias), "queues": several})
 
 
 class Listener:

@@ -19,6 +19,7 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
+from django_dhara.database.sql import Frequent
 from django_dhara.telemetry import counters
 
 #: Deadlock, serialization failure, lock timeout, statement timeout: the statement did nothing and can be tried again.
@@ -93,6 +94,7 @@ class Session:
         #: Is there a pooler on the way? Then settings of the server session must not be changed or relied on.
         self.is_pooled = False
         self._connection: _Connection | None = None
+        self._cursors: dict[str, psycopg.RawCursor[Any]] = {}
         #: Its purpose, for the metrics: the second word of names such as "dhara worker 0198...".
         self._what = (*name.split(), "")[1]
 
@@ -145,12 +147,12 @@ class Session:
             Busy: a temporary failure; try again.
             psycopg.Error: any other error, such as data that the server refuses.
         """
-        values = None
+        text, values = statement, None
         if parameters is not None:
-            statement, names = _numbered(statement)
+            text, names = _numbered(statement)
             values = [parameters[name] for name in names]
         try:
-            cursor = psycopg.RawCursor(self.raw).execute(statement, values, prepare=None if self.prepares else False)
+            cursor = self._cursor(statement).execute(text, values, prepare=None if self.prepares else False)
             return [] if cursor.rownumber is None else cursor.fetchall()
         except psycopg.Error as error:
             if error.sqlstate in NOT_PREPARED:
@@ -164,6 +166,12 @@ class Session:
                 raise Disconnected(_one_line(error)) from error
             counters.DATABASE_ERRORS.add(self._what, "refused")
             raise
+
+    def _cursor(self, statement: str) -> psycopg.RawCursor[Any]:
+        cursor = self._cursors.get(statement) or psycopg.RawCursor(self.raw)
+        if isinstance(statement, Frequent):
+            self._cursors[statement], cursor.format = cursor, psycopg.pq.Format.BINARY
+        return cursor
 
     def shares_sessions(self, other: Session) -> bool:
         """Does a pooler share server sessions between this session and others, one transaction at a time?
@@ -182,6 +190,7 @@ class Session:
     def close(self) -> None:
         """Close the connection without waiting for the server."""
         connection, self._connection = self._connection, None
+        self._cursors.clear()
         if connection is not None:
             connection.close()
 

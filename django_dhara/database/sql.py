@@ -17,6 +17,7 @@ from django.db import DatabaseError, OperationalError, connections, models, tran
 from django.db.models.expressions import Expression
 from psycopg import sql
 
+from django_dhara.database import prepared
 from django_dhara.timing import utc  # noqa: F401 - its path in the first release
 
 #: Runs one statement with named parameters and returns its rows.
@@ -24,6 +25,12 @@ Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
 
 #: Replaced by the LIMIT after compiling, because Django writes limits into the text.
 _LIMIT = 987_654_321
+
+
+class Frequent(str):
+    """A statement that a worker runs all the time. Its session keeps a cursor for it, and reads its rows in binary."""
+
+    __slots__ = ()
 
 
 class Placeholder(Expression):
@@ -78,7 +85,9 @@ def array(values: Sequence[object]) -> str:
     kinds = set(map(type, values))
     if kinds <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
         return "{" + ",".join(["NULL"] * len(values)) + "}"
-    if kinds <= {int, float, bool, UUID}:
+    if kinds == {UUID}:  # a third of the time of str()
+        return "{" + b"".join([id_.int.to_bytes(16) for id_ in cast("Sequence[UUID]", values)]).hex(",", 16) + "}"
+    if kinds <= {int, float, bool}:
         return "{" + ",".join(map(str, values)) + "}"
     if kinds == {str}:
         texts = '","'.join(cast("Sequence[str]", values))
@@ -98,14 +107,23 @@ def _element(value: object) -> str:
 
 def on(alias: str) -> Execute:
     """Run statements on this thread's Django connection, in the transaction that is open there, if any."""
+    return lambda statement, parameters: run(connections[alias], statement, parameters)
 
-    def execute(statement: str, parameters: Mapping[str, Any]) -> Sequence[tuple[Any, ...]]:
-        with explained(alias), connections[alias].cursor() as cursor:
+
+def run(
+    connection: Any, statement: str, parameters: Mapping[str, Any], *, prepare: bool = False
+) -> Sequence[tuple[Any, ...]]:
+    """Run one statement on a connection of Django's, and return its rows."""
+    try:
+        with connection.cursor() as cursor:
+            if prepare:
+                prepared.switch(cursor)
             cursor.execute(statement, parameters)
             rows: Sequence[tuple[Any, ...]] = [] if cursor.rownumber is None else cursor.fetchall()
             return rows
-
-    return execute
+    except DatabaseError:
+        with explained(connection.alias):
+            raise
 
 
 #: No such table, column or schema: some migrations of django_dhara are not applied.

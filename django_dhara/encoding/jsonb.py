@@ -30,7 +30,7 @@ from typing import Any
 
 from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 
-__all__ = ["MAX_DEPTH", "MAX_DIGITS", "UNFIT", "Walk", "compact", "fitting", "normalised", "storable"]
+__all__ = ["MAX_DEPTH", "MAX_DIGITS", "UNFIT", "Walk", "compact", "fitting", "normalised", "scalar", "storable"]
 
 #: The deepest nesting of lists and objects, counted from the list of arguments. PostgreSQL parses about 10,000 levels
 #: on its default stack; Python 3.11's json fails near the recursion limit of 1,000, which the caller's frames count
@@ -53,6 +53,15 @@ def storable(text: str) -> str:
     Python uses lone surrogates in names of files that are not UTF-8. The escape still identifies the file.
     """
     return text.replace("\0", "\ufffd").encode("utf-8", "backslashreplace").decode()
+
+
+def scalar(value: object) -> str | None:
+    """The JSON text, in ASCII, of a small value that needs no normalisation. None for all other values."""
+    if type(value) is int:
+        return str(value) if value.bit_length() < 64 else None
+    if type(value) is str:
+        return compact(value) if len(value) < 1000 and value.isascii() and "\0" not in value else None
+    return "null" if value is None else "true" if value is True else "false" if value is False else None
 
 
 def normalised(value: object, root: str, walk: "Walk") -> Any:

@@ -18,7 +18,7 @@ from unicodedata import category
 
 import django_dhara
 from django_dhara._moved import released_name
-from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, fitting, normalised, storable
+from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, fitting, normalised, scalar, storable
 from django_dhara.errors import PayloadError, PayloadTypeError
 from django_dhara.states import Error
 
@@ -58,7 +58,7 @@ _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname
 _class_name = type.__dict__["__name__"].__get__
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Encoded:
     """The arguments as the function will receive them, and the JSON text that is stored."""
 
@@ -82,11 +82,23 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
         PayloadError: a value cannot be stored or read back (see `jsonb`), two keys have the same text, or the nesting
             exceeds `MAX_DEPTH`. Each message begins with the path of the value, such as `kwargs.order.lines[2]`.
     """
+    if (text := _of_scalars(args, kwargs)) and len(text) <= max_bytes:
+        return Encoded(list(args), dict(kwargs), text)
     walk = Walk(max_bytes, strict=strict)
     plain_args = normalised(list(args), "args", walk)
     plain_kwargs = normalised(dict(kwargs), "kwargs", walk)
     text = compact({"args": plain_args, "kwargs": plain_kwargs})
     return Encoded(plain_args, plain_kwargs, fitting(text, "the arguments", max_bytes))
+
+
+def _of_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """The text of most calls, which have only ids, flags and short words, in a quarter of the time. Else None."""
+    texts: list[Any] = [*map(scalar, args)]
+    named = [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
+    if None in texts or (named and not all(map(all, named))):
+        return None
+    pairs = ",".join([f"{name}:{value}" for name, value in named]) if named else ""
+    return f'{{"args":[{",".join(texts)}],"kwargs":{{{pairs}}}}}'
 
 
 def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
@@ -100,14 +112,14 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
             nesting exceeds `MAX_DEPTH`. No other exception is raised.
     """
     try:
-        row = _DECODER.decode(text)
+        row = _loaded(text)
     except RecursionError:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep") from None
     except (TypeError, ValueError) as problem:
         raise PayloadError(f"the arguments cannot be read: {problem}") from problem
     args, kwargs = _parts(row)
     # Counting brackets is much faster than measuring the depth, and almost every text has fewer than the limit.
-    if text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
+    if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     return args, kwargs
 
@@ -275,6 +287,12 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 _DECODER = JSONDecoder(parse_constant=_refuse_constant)
+
+
+def _loaded(text: str) -> Any:
+    """`decode` looks for spaces around the value, which takes as long as reading a short one."""
+    value, end = _DECODER.raw_decode(text) if text[:1] == "{" else (None, -1)
+    return value if end == len(text) else _DECODER.decode(text)
 
 
 def _parts(row: Any) -> tuple[list[Any], dict[str, Any]]:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara import _moved
-from django_dhara.database.sql import Execute, compiled, condition, number, text
+from django_dhara.database.sql import Execute, Frequent, array, compiled, condition, number, text
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
@@ -137,6 +137,7 @@ def claim(
     with_contents: bool = True,
     max_lost: int | None = None,
     notes: ClaimNotes | None = None,
+    durable: bool = True,
 ) -> Claimed:
     """pending -> running: claim at most `limit` ready tasks for a worker, and read the commands to it.
 
@@ -153,9 +154,11 @@ def claim(
         max_lost: a task is DEAD after so many lost runs. Only for workers that call `start` for claims with
             `tells_start`; None for others.
         notes: it is read and updated. None if the tables cannot hold tasks; nothing expires or is paused then.
+        durable: False does not wait for the disk; see `reclaim.py`.
     """
     parameters = _parameters(wanted, unknown, view, limit, suspects)
     statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None)
+    parameters["durable"] = durable
     if notes:
         parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
@@ -180,9 +183,9 @@ def due(execute: Execute, alias: str, wanted: Wanted, *, limit: int, unknown: Co
 def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit: int, suspects: int) -> dict[str, Any]:
     return {
         "backend": wanted.backend,
-        "queues": list(dict.fromkeys(wanted.queues)),  # a repeated name would get a share of its own
-        "exclude": list(wanted.exclude),
-        "unknown": list(unknown),
+        "queues": array(list(dict.fromkeys(wanted.queues))),  # a repeated name would get a share of its own
+        "exclude": array(wanted.exclude),
+        "unknown": array(list(unknown)),
         "limit": limit,
         "lowest": MIN_PRIORITY,
         "suspects": min(suspects, limit),
@@ -194,7 +197,7 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
 def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claimed:
     """Parse the rows: one for each claimed task, and one with everything else."""
     claims = [Claim(*row[3:]) for row in rows if row[0] is None]
-    claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id))
+    claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id.int))
     [(others, since, places)] = [row[:3] for row in rows if row[0] is not None]
     found = json.loads(others)
     if notes:
@@ -274,7 +277,8 @@ full_share AS MATERIALIZED (
         SELECT DISTINCT ON (queue, priority) *,
                count(*) OVER (PARTITION BY queue, priority) AS taken,
                %(limit)s - count(*) OVER (ORDER BY priority DESC) AS room
-        FROM trusted ORDER BY queue, priority, run_at DESC, id DESC) AS last
+        FROM trusted WHERE EXISTS (SELECT FROM due WHERE share < %(limit)s)
+        ORDER BY queue, priority, run_at DESC, id DESC) AS last
     WHERE taken = share AND room > 0 ORDER BY priority DESC
 ),
 rest AS MATERIALIZED (
@@ -300,7 +304,7 @@ _START_OF_RUN = """
               {metadata}, {checkpoint}, task.cancel_requested_at IS NOT NULL, task.enqueued_at,
               task.run_at, coalesce(task.started_at, statement_timestamp()),
               coalesce(task.attempted_at, statement_timestamp()),
-              extract(epoch FROM statement_timestamp() - greatest(task.run_at, task.enqueued_at))::float8,
+              date_part('epoch', statement_timestamp() - greatest(task.run_at, task.enqueued_at)),
               {history},
               task.attempted_at IS NULL, {line}, {is_expired}, {is_paused}
 """
@@ -320,6 +324,7 @@ SELECT jsonb_build_object(
                  WHERE worker_id = %(worker)s AND answered_at IS NULL),
     'has_lower', EXISTS (SELECT FROM first_pending
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
+    'flush', CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END,
     'has_links', {has_links},
     'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
                WHERE is_open AND run_at > statement_timestamp()))::text,
@@ -355,7 +360,7 @@ def start_of_run(*, with_contents: bool, **columns: str) -> str:
 @cache
 def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
     """The statement of a claim. `Task.objects.ready()` says what is ready, here as in the admin and the metrics."""
-    return _STATEMENT.format(
+    statement = _STATEMENT.format(
         **_parts(_ready().select_for_update(skip_locked=True), alias, named=named),
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
@@ -364,6 +369,7 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
         has_links=_HAS_LINKS if can_hold else "false",
         nulls=", ".join(["NULL"] * len(fields(Claim))),
     )
+    return Frequent(statement)
 
 
 @cache

@@ -73,6 +73,14 @@ _INSERT_KEYED = f"{INSERT_CALLS}{_UNLESS_KEY_IS_TAKEN}"
 #: Without keys every row is inserted, so one timestamp is returned for all of them.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
+#: For plain calls of one task. Their arguments are lines of one text, which needs no escapes: JSON has no line feed.
+_INSERT_ALIKE = f"""WITH inserted AS ({_INSERT_INTO}
+SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(queue)s, %(priority)s,
+       coalesce(%(run_at)s::timestamptz,
+                statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
+       string_to_table(%(payload)s, chr(10))::jsonb, NULL, NULL, %(max_attempts)s, %(timeout)s::float8,
+       %(metadata)s::jsonb, 'PENDING', statement_timestamp())
+SELECT statement_timestamp()"""
 #: For tasks that need columns which older tables lack.
 _INSERT_HELD = f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
 SELECT %(backend)s, %(parent)s::uuid, id, function, queue, priority,
@@ -104,6 +112,15 @@ def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[
         return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
     [[now]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})
     return {task.id: now for task in tasks}
+
+
+def insert_alike(
+    execute: Execute, backend: str, parent: UUID | None, like: NewTask, payloads: Mapping[str, str]
+) -> datetime:
+    """new -> pending, for tasks without key, line or expiry that differ only in id and payload."""
+    own = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
+    now: datetime = execute(_INSERT_ALIKE, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
+    return now
 
 
 def columns(tasks: Sequence[NewTask]) -> dict[str, Any]:

@@ -103,7 +103,7 @@ held AS MATERIALIZED (
                 WHEN ending.verb = 'interrupt' AND task.interrupted + 1 >= %(max_interrupted)s THEN 'DEAD'
                 ELSE 'PENDING' END AS next
     FROM dhara_task AS task JOIN ending ON task.id = ending.id AND task.lease = ending.lease
-    WHERE task.state = ending.state
+    WHERE task.state = ending.state AND task.worker_id = %(worker)s
     ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
 ),
 settled AS (
@@ -142,6 +142,31 @@ history AS (
 {MARK}
 SELECT nr, state FROM settled
 """
+#: The same for runs that have all succeeded, as nearly all do. It takes two thirds of the time.
+_COMPLETE = f"""/* dhara:settle */
+WITH ending AS MATERIALIZED (
+    SELECT id, lease, result, nr, 'RUNNING' AS state,
+           statement_timestamp() - ago * interval '1 microsecond' AS ended_at,
+           statement_timestamp() - (ago + duration) * interval '1 microsecond' AS began_at
+    FROM unnest(%(id)s::uuid[], %(lease)s::bigint[], %(duration)s::bigint[], %(ago)s::bigint[], %(result)s::text[])
+         WITH ORDINALITY AS ending(id, lease, duration, ago, result, nr)
+),
+held AS MATERIALIZED (
+    SELECT ending.* FROM dhara_task AS task JOIN ending ON task.id = ending.id AND task.lease = ending.lease
+    WHERE task.state = ending.state AND task.worker_id = %(worker)s FOR NO KEY UPDATE OF task SKIP LOCKED
+),
+settled AS (
+    UPDATE dhara_task AS task
+    SET state = 'COMPLETED', lease_until = NULL, finished_at = held.ended_at, attempted_at = held.began_at,
+        result = CASE held.result WHEN 'null' THEN 'null' ELSE held.result::jsonb END,
+        started_at = CASE WHEN task.started_at IS DISTINCT FROM task.attempted_at THEN task.started_at
+                          ELSE held.began_at END
+    FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
+    RETURNING task.id, task.state, held.nr
+)
+{MARK}
+SELECT nr, state FROM settled
+"""
 
 
 def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[Settled]:
@@ -152,23 +177,42 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     Args:
         max_interrupted: a task is DEAD after so many interruptions.
     """
-    now = monotonic()
-    columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
-    parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    statement = _SETTLE
-    if "hold" in parameters["verb"] or "call off" in parameters["verb"]:
-        if can_hold(execute):
-            statement = _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS)
-        elif "hold" in parameters["verb"]:
-            return settle(execute, worker, [*map(_put_off_if_held, endings)], max_interrupted=max_interrupted)
+    statement, parameters = _of_successes(endings) or _of_any_outcomes(execute, endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     answers: list[Settled | None] = [None] * len(endings)
     for number, state in rows:
         answers[number - 1] = _SETTLED[state]
     if len(rows) < len(endings):
-        return _read_back(execute, endings, answers)
+        return _read_back(execute, worker, endings, answers)
     return [answer for answer in answers if answer is not None]
+
+
+def _of_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
+    """The statement and its parameters; None unless all runs have succeeded."""
+    now = monotonic()
+    ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
+    if {*map(type, outcomes)} != {Completed} or None in durations:
+        return None
+    return _COMPLETE, {
+        "id": array(ids),
+        "lease": array(leases),
+        "duration": array([round(seconds * 1e6) for seconds in durations]),
+        "ago": array([0 if end is None else round((now - end) * 1e6) for end in ends]),
+        "result": array([outcome.result for outcome in outcomes]),
+    }
+
+
+def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
+    now = monotonic()
+    columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
+    parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
+    if "hold" in parameters["verb"] or "call off" in parameters["verb"]:
+        if can_hold(execute):
+            return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
+        if "hold" in parameters["verb"]:
+            return _of_any_outcomes(execute, [*map(_put_off_if_held, endings)])
+    return _SETTLE, parameters
 
 
 #: A task with limits cannot run before the tables are migrated. It is tried again after so many seconds.
@@ -214,9 +258,9 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
         LeaseLost: the run has lost its task. The caller must roll back.
     """
     # `settle` skips a locked row. This waits for the lock first, which is held only for a moment.
-    execute("SELECT 1 FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
+    before = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
     [answer] = settle(execute, worker, [ending], max_interrupted=1)
-    if answer.state is not State.COMPLETED:
+    if answer.state is not State.COMPLETED or (State.RUNNING,) not in before:
         raise LeaseLost(f"task {ending.id} is no longer this run's (lease {ending.lease}); all of it is rolled back")
     return answer.state
 
@@ -229,17 +273,20 @@ FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS mine
   ON task.id = mine.id AND task.lease = mine.lease
 WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
                   WHERE attempt.task_id = task.id AND attempt.lease = task.lease AND attempt.ended = 'LOST')
+  AND coalesce(task.worker_id = %(worker)s, true)
 """
 
 
-def _read_back(execute: Execute, endings: Sequence[Ending], known: Sequence[Settled | None]) -> list[Settled]:
+def _read_back(
+    execute: Execute, worker: UUID, endings: Sequence[Ending], known: Sequence[Settled | None]
+) -> list[Settled]:
     """Complete the answers for endings that changed no row.
 
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
     task.
     """
     missing = [ending for ending, answer in zip(endings, known, strict=True) if answer is None]
-    parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing]}
+    parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing], "worker": worker}
     found = {
         (id_, lease): Settled(None if state == State.RUNNING else State(state))
         for id_, lease, state in execute(_READ_BACK, parameters)

@@ -67,6 +67,8 @@ Ended = TypeVar("Ended")
 #: Seconds until a task is ready again whose function does not exist in this process. A newer worker may have it.
 UNKNOWN_DELAY_SECONDS = 15.0
 
+_NOTHING = Completed("null")
+
 
 class Reporter(Protocol):
     """Receives what a run reports while it runs: the control loop, or the database itself in tests."""
@@ -352,6 +354,8 @@ def complete(run: Run, value: Any) -> Outcome:
 
     What cannot be stored of the value is changed or left out, with a warning.
     """
+    if value is None:
+        return _NOTHING
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
         value.close()
     text, warning = payload.storable_result(value, max_bytes=run.options.max_result_bytes)

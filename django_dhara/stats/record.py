@@ -71,13 +71,16 @@ class Counts:
     wait_histogram: dict[int, int] = field(default_factory=lambda: defaultdict(int))
 
     def add(self, event: Event) -> None:
-        self.counts[event.what] += 1
-        if event.run_seconds is not None:
-            self.run_seconds += event.run_seconds
-            self.run_histogram[bucket(event.run_seconds)] += 1
-        if event.wait_seconds is not None:
-            self.wait_seconds += event.wait_seconds
-            self.wait_histogram[bucket(event.wait_seconds)] += 1
+        self.count(event.what, event.run_seconds, event.wait_seconds)
+
+    def count(self, what: str, run_seconds: float | None, wait_seconds: float | None) -> None:
+        self.counts[what] += 1
+        if run_seconds is not None:
+            self.run_seconds += run_seconds
+            self.run_histogram[bucket(run_seconds)] += 1
+        if wait_seconds is not None:
+            self.wait_seconds += wait_seconds
+            self.wait_histogram[bucket(wait_seconds)] += 1
 
     def plus(self, other: Counts) -> Counts:
         """Return the sum of both as a new object."""
@@ -122,6 +125,11 @@ class Recorder:
 
     def add(self, event: Event) -> None:
         self._counts[event.backend, event.queue, event.function].add(event)
+
+    def add_completed(self, run: Run, seconds: float | None) -> None:
+        """The same for a run that has succeeded, without the cost of an event."""
+        claim = run.claim
+        self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
 
     def flush(self, execute: Execute) -> None:
         """Add the new counts to the rows of this minute in one statement. It does nothing if there are none."""

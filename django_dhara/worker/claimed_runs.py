@@ -59,7 +59,7 @@ class ClaimedRuns:
         fail: Callable[[str], None],
     ) -> None:
         self._worker, self._backend, self._options = worker, backend, options
-        self._reporter, self._ring = reporter, alarm.ring
+        self._reporter, self._waker, self._ring = reporter, alarm, alarm.ring
         #: The outcomes that the database has not accepted yet.
         self.endings = Endings()
 
@@ -189,31 +189,22 @@ class ClaimedRuns:
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has room."""
-        claims = list(claims)
-        self._kind_share.brought(sum(claim.function in registry.async_paths for claim in claims), len(claims))
-        for claim in claims:
-            run = Run(
-                claim=claim,
-                worker=self._worker,
-                backend=type(self._backend),
-                alias=self._backend.alias,
-                options=self._options,
-                reporter=self._reporter,
-                lease_ends=lease_ends,
-                on_begin=self._lease_backup.show,
-                taken=monotonic(),
-            )
-            self._runs[run] = None
-            self._open.add(run)
-            if claim.function in registry.async_paths:
-                self._open_async.add(run)
-            if claim.is_suspect:
-                self._suspects.add(run)
-                if self._needs_isolation(run):
-                    self._isolated.add(run)
-            if self._can_block_interpreter:
-                self._lease_backup.start()
-            self._submit(run)
+        common = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
+        on_begin, now = self._lease_backup.show, monotonic()
+        runs = [Run(claim, *common, lease_ends, on_begin, now) for claim in claims]
+        coroutines = {run for run in runs if run.claim.function in registry.async_paths}
+        suspects = {run for run in runs if run.claim.lost}
+        self._kind_share.brought(len(coroutines), len(runs))
+        self._runs |= dict.fromkeys(runs)
+        self._open.update(runs)
+        self._open_async |= coroutines
+        self._suspects |= suspects
+        self._isolated.update(filter(self._needs_isolation, suspects))
+        if self._can_block_interpreter:
+            self._lease_backup.start()
+        submit = self._submit if coroutines or suspects else self._plain.submit
+        for run in runs:
+            submit(run)
 
     def _needs_isolation(self, run: Run) -> bool:
         """Should this suspect run in a process of its own, so that a crash ends nothing else? Ordinary child processes
@@ -239,7 +230,7 @@ class ClaimedRuns:
         raised = None if run.exception is None else announcements.Raised(run.exception)
         run.exception = None
         self._outbox.append((run, run.outcome, raised, False))
-        if self.is_urgent:
+        if self._waker.is_asleep and self.is_urgent:
             self._ring()
 
     def gather(self) -> None:
@@ -264,12 +255,12 @@ class ClaimedRuns:
     def _conclude(self, run: Run, outcome: Outcome) -> None:
         if run not in self._open:
             return
-        if run.seconds is not None:
-            (self._async_prefetch if run in self._open_async else self._prefetch).ended(run.seconds)
+        if (seconds := run.seconds) is not None:
+            (self._async_prefetch if run in self._open_async else self._prefetch).ended(seconds)
         self._close_run(run)
         if run.unknown:
             self._unknown.add(run.claim.function, self._raised[run].exception)
-        seconds = None if isinstance(outcome, HandedBack) else run.seconds
+        seconds = None if isinstance(outcome, HandedBack) else seconds
         self.endings.add(run, Ending(run.claim.id, run.claim.lease, outcome, seconds, monotonic()))
 
     def _close_run(self, run: Run) -> None:

@@ -38,6 +38,8 @@ class Claiming:
 
     def __init__(self, worker: UUID, wanted: Wanted, options: Options) -> None:
         self._worker, self._wanted, self._options = worker, wanted, options
+        #: Does a claim wait for the disk?
+        self.is_durable = True
         #: How many more tasks to claim one by one.
         self._one_by_one = 0
         #: The task that is being read. It is still set here if the session was lost while reading it.
@@ -58,6 +60,7 @@ class Claiming:
             view=view,
             max_lost=self._options.max_lost,
             notes=notes,
+            durable=self.is_durable,
         )
         if not (self._one_by_one and demand.limit):
             try:

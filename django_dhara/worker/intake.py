@@ -103,6 +103,8 @@ class Intake:
     def claim(self, session: Session) -> None:
         """Claim as many tasks as fit, if that is due."""
         self._listen(session)
+        # A pooler may hide the crash after which claims have to be repeated.
+        self._claiming.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
         priority = None
         if monotonic() >= self._take_at():
             with self._resting_after_error(self._rest_from_lines):

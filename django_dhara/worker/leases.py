@@ -11,6 +11,8 @@ from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.run.execution import Run
 from django_dhara.worker.batch_size import BatchSize
 
@@ -60,7 +62,25 @@ class Leases:
 
     def renew_all(self, execute: Execute) -> None:
         """Renew all leases after an outage, even expired ones."""
+        self.reclaim(execute)
         self._renew(execute, self._claimed.runs)
+
+    def reclaim(self, execute: Execute) -> None:
+        """Repeat the claims that a crash has undone. On a new session it has to come before any write of a run."""
+        options, runs = self._options, self._claimed.runs
+        if runs and not options.durable_claims and can_hold(execute):
+            leases = [run.key for run in runs]
+            self._lose(
+                runs,
+                reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost),
+            )
+
+    def _lose(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
+        # An ended run may already be settled by a statement whose answer never came. Settling finds that out.
+        for run in runs:
+            if run.key in refused and run not in self._claimed.endings:
+                self._claimed.lose(run)
+                self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
         """Renew in one statement if the server is fast enough. The leases that expire first come first."""
@@ -83,9 +103,6 @@ class Leases:
         for run in runs:
             if run.key in answer.renewed:
                 run.lease_ends, run.at_risk = sent_at + self._options.lease_seconds, False
-            elif run.key in answer.refused and run not in self._claimed.endings:
-                # An ended run may already be settled by a statement whose answer never came. Settling finds that out.
-                self._claimed.lose(run)
-                self._on_lost(run)
+        self._lose(runs, answer.refused)
         if not answer.registered:
             self._register(execute)

@@ -393,6 +393,7 @@ class Worker:
         if not self._connector.is_registered:
             return
         self._session.open()
+        self._leases.reclaim(self._session.execute)
         self._claimed.gather()
         ends = monotonic() + FAREWELL_SECONDS
         while self._claimed.endings and monotonic() < ends:

@@ -61,7 +61,8 @@ class Prefetch:
 
     @property
     def prefetch(self) -> int:
-        return min(int(self.slots * AHEAD_SECONDS / max(self._mean, 1e-6)), self.limit)
+        work = self.slots * AHEAD_SECONDS
+        return self.limit if work > self._mean * self.limit else int(work / max(self._mean, 1e-6))
 
     def ended(self, seconds: float) -> None:
         """Record that a function took `seconds`."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
+from logging import INFO
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
@@ -16,12 +17,14 @@ from uuid import UUID
 import psycopg
 
 from django_dhara import lifecycle, stats
+from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Ending, Settled
 from django_dhara.run import announcements
 from django_dhara.run.execution import Run
+from django_dhara.signals import is_heard
 from django_dhara.states import FINAL, Completed, Error, HandedBack, State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker.batch_size import BatchSize
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.reports import Reports
 
 Answer = Settled | Exception
+_COMPLETED = Settled(State.COMPLETED)
 
 #: How long an outcome waits for others to be written with it while more functions run.
 FLUSH_SECONDS = 0.005
@@ -169,8 +173,7 @@ class Settler:
         began, runs = self._jobs.popleft()
         self._in_settle_thread.difference_update(runs)
         answers, error = self._settle_thread.take()
-        for run, answer in zip(runs, answers, strict=False):  # a failed job has fewer answers
-            self._on_answer(run, answer)
+        self._on_answers(runs, answers)
         if isinstance(error, Busy):
             self._batch_size.failed(len(runs))
         elif answers:
@@ -183,7 +186,8 @@ class Settler:
             raise error
 
     def _pause_unless_done(self, anything: bool, runs: Sequence[Run], now: float) -> None:
-        is_done = anything and not any(run in self._claimed.endings for run in runs)
+        """Pause if nothing was settled. Some rows of a batch are often locked, for a moment, by another's claim."""
+        is_done = anything and not (runs and all(run in self._claimed.endings for run in runs))
         self._settle_at = 0.0 if is_done else now + AGAIN_SECONDS
 
     def hand_back_strays(self, execute: Execute) -> None:
@@ -194,6 +198,17 @@ class Settler:
         if unknown:
             log_lines.STRAYS_RETURNED.log(count=len(unknown))
             lifecycle.settle(execute, self._worker, unknown, max_interrupted=self._max_interrupted)
+
+    def _on_answers(self, runs: Sequence[Run], answers: Sequence[Answer]) -> None:
+        """Successes that nobody listens to are only counted. A failed job has fewer answers than runs."""
+        is_silent = not self._logs_runs and not is_heard(task_finished, INFO)
+        for run, answer in zip(runs, answers, strict=False):
+            if is_silent and answer == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
+                self._settled += 1
+                self._recorder.add_completed(run, self._claimed.forget(run).seconds)
+                self.on_settled(run.claim, State.COMPLETED)
+            else:
+                self._on_answer(run, answer)
 
     def _on_answer(self, run: Run, answer: Settled | Exception) -> None:
         if isinstance(answer, Exception):

@@ -26,12 +26,12 @@ class Waker:
         os.set_blocking(self._writer, False)
         self._selector = DefaultSelector()
         self._selector.register(self.reader, EVENT_READ)
-        self._asleep = False
+        self.is_asleep = False
 
     def ring(self) -> None:
         """Wake the loop, from any thread. It costs nothing while the loop is awake or has been woken already."""
-        if self._asleep:
-            self._asleep = False
+        if self.is_asleep:
+            self.is_asleep = False
             try:
                 os.write(self._writer, b"!")
             except BlockingIOError:
@@ -42,12 +42,12 @@ class Waker:
 
         `anything` is called after the loop is marked as asleep. So a change is either seen by it or wakes the loop.
         """
-        self._asleep = True
+        self.is_asleep = True
         try:
             if not anything():
                 self._select(seconds, socket)
         finally:
-            self._asleep = False
+            self.is_asleep = False
 
     def _select(self, seconds: float, socket: int | None) -> None:
         if socket is not None:

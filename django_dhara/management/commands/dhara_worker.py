@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import atexit
 import dataclasses
+import gc
 import os
 import signal
 import sys
@@ -107,6 +108,8 @@ class Command(flags.Command):
             for number in (signal.SIGTERM, signal.SIGINT):
                 signal.signal(number, lambda *_: worker.on_signal())
         registry.discover()
+        if self._called_from_command_line:  # type: ignore[attr-defined]
+            gc.freeze()  # what was imported stays, and need not be searched for garbage again and again
         reloader = Reloader(worker.stop) if _reloads(given) else None
         self._report(log_lines.WORKER_STARTED, introduction=_description(worker), worker=worker.presence.name)
         if given["metrics_port"] is not None:

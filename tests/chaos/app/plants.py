@@ -44,14 +44,14 @@ def plant():
 def _settle_by_state():
     settle = import_module("django_dhara.lifecycle.settle")  # not the function of that name
 
-    sql = settle._SETTLE
-    for old, new in (
-        ("task.id = ending.id AND task.lease = ending.lease", "task.id = ending.id"),
-        ("task.lease = held.lease AND", ""),
-    ):
-        assert old in sql, old
-        sql = sql.replace(old, new)
-    settle._SETTLE = sql
+    for name in ("_SETTLE", "_COMPLETE"):
+        for guard in (
+            "AND task.lease = ending.lease",
+            "task.lease = held.lease AND",
+            "AND task.worker_id = %(worker)s",
+        ):
+            assert guard in getattr(settle, name), guard
+            setattr(settle, name, getattr(settle, name).replace(guard, ""))
 
 
 def _attempt_counted_late():

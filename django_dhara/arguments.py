@@ -1,0 +1,68 @@
+"""Checks that the arguments of a call fit its function. The signature is read once, and each form is checked once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from inspect import Signature, signature
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from django_dhara.compat import DjangoTask
+from django_dhara.errors import ArgumentsError
+
+#: For each function. One with `**kwargs` may have any number of forms.
+MOST_FORMS = 100
+
+
+class _Shape(NamedTuple):
+    """The arguments that a function accepts."""
+
+    signature: Signature | None
+    #: The forms that have fitted: the number of positional arguments, and the names of the others.
+    forms: set[tuple[object, ...]]
+
+
+_shapes: WeakKeyDictionary[Callable[..., Any], _Shape] = WeakKeyDictionary()
+
+
+def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    """Check that the function can be called with these arguments.
+
+    Raises:
+        ArgumentsError: names the function, its signature and the parameter.
+    """
+    shape = _shapes.get(task.func)
+    if shape is None:
+        shape = _shapes[task.func] = _Shape(_signature(task.func), set())
+    form = (len(args) + bool(task.takes_context), *kwargs)
+    if form in shape.forms or shape.signature is None:
+        return
+    context = (None,) if task.takes_context else ()
+    try:
+        shape.signature.bind(*context, *args, **kwargs)
+    except TypeError as error:
+        shown = _without_context(shape.signature) if task.takes_context else shape.signature
+        hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
+        raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
+    if len(shape.forms) < MOST_FORMS:
+        shape.forms.add(form)
+
+
+#: Options, ours and Celery's, that people pass to `enqueue()` by mistake.
+_OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
+
+
+def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
+    return not _OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
+
+
+def _without_context(found: Signature) -> Signature:
+    """The signature that callers see: the worker passes the context."""
+    return found.replace(parameters=[*found.parameters.values()][1:])
+
+
+def _signature(func: Callable[..., Any]) -> Signature | None:
+    try:
+        return signature(func)
+    except ValueError:
+        return None  # a builtin
