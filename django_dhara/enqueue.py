@@ -22,7 +22,7 @@ from django.db import OperationalError, connections, transaction
 from django.db.models import Q
 
 from django_dhara import results
-from django_dhara.compat import task_enqueued
+from django_dhara.compat import TaskResultStatus, task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.dependencies.after import After, of_ids
 from django_dhara.dependencies.connect import connect
@@ -97,10 +97,16 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
         IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
-    rows = check_all(backend, calls)
+    rows = [check(backend, calls[0])] if len(calls) == 1 else check_all(backend, calls)
+    if rows:
+        _write(backend, rows)
+    return Enqueued(backend, rows)
+
+
+def _write(backend: DharaBackend, rows: list[Row]) -> None:
     connection = connections[backend.settings.database]
     _warn_of_other_alias(connection)
-    if tracing.tracer is None or not rows:
+    if tracing.tracer is None:
         _insert_all(connection, backend, rows)
     else:
         with tracing.tracer.enqueuing(backend.alias, rows) as carrier:
@@ -108,11 +114,10 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
                 row.metadata = tracing.with_carrier(row.metadata, carrier)
             _insert_all(connection, backend, rows)
     _announce(connection, backend, rows)
-    return Enqueued(backend, rows)
 
 
 def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    if all(row.twin_key is None and row.awaits is None for row in rows):
+    if not any(map(_needs_transaction, rows)):
         _insert_rows(connection, backend, rows)
         return
     with transaction.atomic(using=connection.alias):
@@ -125,6 +130,10 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # its like is in the same bulk
             row.result = duplicate(_result(backend, first[row.twin_key]))
+
+
+def _needs_transaction(row: Row) -> bool:
+    return row.twin_key is not None or row.awaits is not None
 
 
 def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
@@ -238,7 +247,7 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[R
 
 def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
-    execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues)
+    execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     place = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
     try:
@@ -317,8 +326,11 @@ def _shortened(text: str) -> str:
 def _result(backend: DharaBackend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
-    return results.make(
-        results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds) if row.delay_seconds else now),
+    return TaskResult(
+        status=TaskResultStatus.READY,
+        task=results.enqueued_task(
+            row.task, run_after=now + timedelta(0, row.delay_seconds) if row.delay_seconds else now
+        ),
         id=row.id,
         state=row.state,
         enqueued_at=now,
@@ -339,7 +351,7 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
         for result in Enqueued(backend, rows):
             if not result.duplicate:
                 announce(task_enqueued, type(backend), task_result=result)
-    if not connection.in_atomic_block and not connection.get_autocommit():
+    if not connection.in_atomic_block and not connection.autocommit:
         # Django runs no `on_commit` callbacks when the caller commits by hand. `committed` stays False, and workers
         # find the task by polling.
         return
@@ -365,4 +377,9 @@ def _committed(backend: DharaBackend, rows: list[Row]) -> None:
         for result in Enqueued(backend, new):
             announce(task_committed, type(backend), task_result=result)
     if new and backend.settings.notify:
-        notify.send(backend.settings.database, backend.alias, {row.task.queue_name for row in new})
+        notify.send(
+            backend.settings.database,
+            backend.alias,
+            {row.queue for row in new},
+            prepare=backend.settings.prepared_enqueues,
+        )

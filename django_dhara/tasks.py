@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from django_dhara import celery_names, registry
 from django_dhara.arguments import bind_arguments as bind_arguments  # noqa: PLC0414
-from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.dependencies.after import After, When, after_of
 from django_dhara.encoding import payload
 from django_dhara.limits import AnyLimit, TaskLimits, of_task
@@ -99,6 +99,9 @@ class Task(DjangoTask):
     def module_path(self) -> str:
         """What rows, logs and the admin call the function: its dotted path, unless `@task` has given it a name."""
         return self.stored_name or f"{self.func.__module__}.{self.func.__qualname__}"
+
+    def get_backend(self) -> Any:
+        return task_backends[self.backend]  # Django imports it at each call
 
     @celery_names.explained
     def using(

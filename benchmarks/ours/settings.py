@@ -21,14 +21,14 @@ DATABASES = {
         "HOST": _given.get("host", ""),
         "PORT": str(_given.get("port", "")),
         "CONN_MAX_AGE": 60,
-        # Where no pooler shares sessions, statements need to be planned only once.
-        "OPTIONS": {"server_side_binding": True, "prepare_threshold": 5},
     }
 }
 # The site of W9.
 ROOT_URLCONF = "benchmarks.ours.urls"
 ALLOWED_HOSTS = ["127.0.0.1"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
+# Not in OPTIONS, where earlier commits would refuse it.
+os.environ.setdefault("DHARA_PREPARED_ENQUEUES", "1")
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

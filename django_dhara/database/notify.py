@@ -47,13 +47,14 @@ def channel(alias: str) -> str:
     return name if len(name.encode()) <= 63 else f"dhara_{hashlib.blake2b(alias.encode(), digest_size=16).hexdigest()}"
 
 
-def send(database: str, alias: str, queues: Iterable[str]) -> None:
+def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = False) -> None:
     """Wake the workers of these queues.
 
     Args:
         database: the alias whose connection has just committed; it sends the notification.
         alias: the backend.
         queues: their names.
+        prepare: see `prepared.py`.
     """
     now = monotonic()
     due = [queue for queue in queues if now - _sent.get((alias, queue), -1.0) >= QUIET_SECONDS]
@@ -62,7 +63,7 @@ def send(database: str, alias: str, queues: Iterable[str]) -> None:
     if len(_sent) > 10_000:
         _sent.clear()
     _sent.update({(alias, queue): now for queue in due})
-    send_on(sql.on(database), alias, due)
+    send_on(sql.on(database, prepare=prepare), alias, due)
 
 
 def send_on(execute: Execute, alias: str, queues: Iterable[str]) -> None:

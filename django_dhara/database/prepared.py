@@ -2,43 +2,64 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Self
-from weakref import WeakKeyDictionary
 
 import psycopg
 
 #: A connection that lasts for one request would only pay for the preparation.
 AFTER_STATEMENTS = 5
 
-#: How many statements each connection has still to run unprepared. None: all, since a pooler stands before it.
-_left: WeakKeyDictionary[psycopg.Connection[Any], int | None] = WeakKeyDictionary()
 
-
-def switch(wrapper: Any) -> None:
-    """Let a new cursor of Django's prepare its statements. Django's wrappers and its log of queries still see them."""
-    raw = wrapper.db.connection
+def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any] | None:
+    """Run a query prepared, through Django's execute wrappers and its log. None: not on this connection, or not yet."""
+    connection.close_if_health_check_failed()
+    connection.ensure_connection()
+    raw = connection.connection
     if not isinstance(raw, psycopg.Connection):
-        return
-    left = _left.get(raw, AFTER_STATEMENTS)
-    if left == 0:
-        wrapper.cursor = _Preparing(raw)
-    elif left is not None:
-        with wrapper.db.wrap_database_errors:
-            _left[raw] = None if left == 1 and _is_pooled(raw) else left - 1
+        return None
+    known = vars(raw).get(__name__) or vars(raw).setdefault(__name__, _Cursors(raw))
+    if not known.may_prepare:
+        with connection.wrap_database_errors:
+            known.count_down()
+        return None
+    cursor: _Cursor = known[statement]
+    connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - what `cursor()` does to a new one
+    return cursor.fetchall()
 
 
-def _is_pooled(raw: psycopg.Connection[Any]) -> bool:
-    return raw.execute("SELECT pg_backend_pid()").fetchone() != (raw.info.backend_pid,)
+@lru_cache(maxsize=256)
+def numbered(statement: str) -> tuple[str, list[str]]:
+    """The statement with $1, $2, ... and their names. psycopg would parse one of more than 4 kB at each call."""
+    names = list(dict.fromkeys(filter(None, re.findall(r"%%|%\((\w+)\)s", statement))))
+    return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
-class _Preparing(psycopg.Cursor[Any]):
+class _Cursors(dict[str, "_Cursor"]):
+    """The cursors of one connection, by statement. Each remembers how to convert its values."""
+
+    def __init__(self, raw: psycopg.Connection[Any]) -> None:
+        self._raw, self.left, self.may_prepare = raw, AFTER_STATEMENTS, False
+
+    def __missing__(self, statement: str) -> _Cursor:
+        return self.setdefault(statement, _Cursor(self._raw))
+
+    def count_down(self) -> None:
+        self.left -= 1
+        if not self.left:  # a pooler reports a process id of its own
+            self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
+
+
+class _Cursor(psycopg.RawCursor[Any]):
     def execute(self, query: Any, params: Any = None, **options: Any) -> Self:
-        raw = self.connection
+        raw, (text, names) = self.connection, numbered(query)
         threshold, raw.prepare_threshold = raw.prepare_threshold, 0
         try:
-            return super().execute(query, params, **options)
+            return super().execute(text, [params[name] for name in names])
         except psycopg.errors.InvalidSqlStatementName as error:
-            _left[raw] = None
+            vars(raw)[__name__].may_prepare = False
             error.add_note("Something has discarded the session's prepared statements: switch PREPARED_ENQUEUES off.")
             raise
         finally:

@@ -7,9 +7,7 @@ arrives, not even that of the server's own timeout.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from time import monotonic
 from typing import Any
 
@@ -19,6 +17,7 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
+from django_dhara.database.prepared import numbered
 from django_dhara.database.sql import Frequent
 from django_dhara.telemetry import counters
 
@@ -149,7 +148,7 @@ class Session:
         """
         text, values = statement, None
         if parameters is not None:
-            text, names = _numbered(statement)
+            text, names = numbered(statement)
             values = [parameters[name] for name in names]
         try:
             cursor = self._cursor(statement).execute(text, values, prepare=None if self.prepares else False)
@@ -193,13 +192,6 @@ class Session:
         self._cursors.clear()
         if connection is not None:
             connection.close()
-
-
-@lru_cache(maxsize=256)
-def _numbered(statement: str) -> tuple[str, list[str]]:
-    """The statement with $1, $2, ... and their names. psycopg would parse one of more than 4 kB at each call."""
-    names = list(dict.fromkeys(filter(None, re.findall(r"%%|%\((\w+)\)s", statement))))
-    return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
 class _Overdue(psycopg.OperationalError):

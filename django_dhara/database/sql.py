@@ -105,9 +105,9 @@ def _element(value: object) -> str:
     return '"' + text_.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def on(alias: str) -> Execute:
+def on(alias: str, *, prepare: bool = False) -> Execute:
     """Run statements on this thread's Django connection, in the transaction that is open there, if any."""
-    return lambda statement, parameters: run(connections[alias], statement, parameters)
+    return lambda statement, parameters: run(connections[alias], statement, parameters, prepare=prepare)
 
 
 def run(
@@ -115,9 +115,9 @@ def run(
 ) -> Sequence[tuple[Any, ...]]:
     """Run one statement on a connection of Django's, and return its rows."""
     try:
+        if prepare and (found := prepared.run(connection, statement, parameters)) is not None:
+            return found
         with connection.cursor() as cursor:
-            if prepare:
-                prepared.switch(cursor)
             cursor.execute(statement, parameters)
             rows: Sequence[tuple[Any, ...]] = [] if cursor.rownumber is None else cursor.fetchall()
             return rows

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -94,6 +95,10 @@ FROM unnest({_ARRAYS},
 {_UNLESS_KEY_IS_TAKEN}"""
 
 
+_RARE = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
+_NONE = (None,) * 8
+
+
 def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
     """new -> pending, held. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
 
@@ -101,13 +106,12 @@ def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[
         parent: the task whose run enqueues them.
     """
     common = {"backend": backend, "parent": parent}
+    if len(tasks) == 1 and _RARE(task := tasks[0]) == _NONE:
+        return {task.id: execute(_INSERT_PLAIN, common | task._asdict())[0][0]}
     if any(task[-4:] != (None, None, None, None) for task in tasks):
         return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
     if len(tasks) == 1:
-        [task], given = tasks, {**common, **tasks[0]._asdict()}
-        if (task.key, task.run_at, task.delay, task.metadata) == (None, None, None, None):
-            return {task.id: execute(_INSERT_PLAIN, given)[0][0]}
-        return dict(execute(_INSERT_ONE, given))
+        return dict(execute(_INSERT_ONE, common | tasks[0]._asdict()))
     if any(task.key is not None for task in tasks):
         return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
     [[now]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})

@@ -322,20 +322,26 @@ def begin(run: Run) -> Callable[[], Any]:
     first: list[Any] = [Context(run)] if task.takes_context else []
     if run.followed is not None:
         first.append(run.followed)
-    return partial(_call, task.func, *first, *run.args, **run.kwargs)
+    return partial(_call, task.func, first + run.args, run.kwargs)
 
 
-def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+#: Grows in a forked process. Asking for the process id around each call would take two system calls.
+_forks: list[None] = []
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: _forks.append(None))
+
+
+def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call the function.
 
     If the function forks and the child returns from it, too, the child exits here. The run and the sockets belong to
     the parent.
     """
-    process = os.getpid()
+    forks = len(_forks)
     try:
         return function(*args, **kwargs)
     finally:
-        if os.getpid() != process:
+        if len(_forks) != forks:
             os._exit(1)
 
 

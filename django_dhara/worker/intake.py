@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 BROKEN_SECONDS = 1.0
 #: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
 COMMAND_SECONDS = 0.8
+#: After a wake-up and a claim that left room, the next claim waits this long. It would delay the functions' start.
+START_SECONDS = 0.001
 
 
 class Intake:
@@ -168,9 +170,11 @@ class Intake:
             self.ended.clear()
         self._start(claimed.claims, sent_at)
         self._was_pending |= bool(claimed.claims)
-        self._paused_until, self._was_in_vain = 0.0, False
+        self._was_in_vain = False
+        has_all = self.rechecks_left and 0 < len(claimed.claims) < demand.limit
+        self._paused_until = monotonic() + START_SECONDS if has_all else 0.0
         again_at = self.scope.rests_until if rests else self.scope.look_again_at
-        self._claim_at = min(self._next_poll(claimed.due_in), again_at)
+        self._claim_at = min(self._next_poll(claimed.due_in), again_at, self._paused_until or inf)
         self._commands.obey(execute, claimed.orders)
 
     def _lowest_priority(self, held_priority: int | None) -> int:

@@ -254,8 +254,11 @@ class ScheduleForm(forms.Form):
             self.when = cron(line, **options) if line else every(**options)
 
     def _task(self) -> Any:
-        """The chosen function, with the chosen queue and priority."""
+        """The chosen function, with the chosen queue and priority, and the options that the form does not show."""
         task = schedule_data.resolved(self.cleaned_data["function"])
+        if self.row and self.row.function == self.cleaned_data["function"]:
+            with self._beside("function"):
+                task = task.using(**{**self.row.options, "queue_name": None, "priority": None})
         for field, option in (("queue", "queue_name"), ("priority", "priority")):
             value = self.cleaned_data.get(field)
             if value in (None, ""):
