@@ -287,6 +287,14 @@ def test_a_schedule_is_made_and_edited(client):
     assert not Task.objects.exists()
 
 
+def test_an_edit_keeps_the_options_that_the_form_does_not_show(client):
+    client.post(ADD, a_form())
+    Schedule.objects.update(options={"timeout": 9, "metadata": {"a": 1}, "priority": 5})
+    made = schedules.get("mine")
+    client.post(page_of(made, "edit"), a_form(revision=made.revision))
+    assert schedules.get("mine").options == {"timeout": 9, "metadata": {"a": 1}}
+
+
 def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
     client.post(ADD, a_form())
     made = schedules.get("mine")

@@ -1,7 +1,12 @@
 """PgBouncer in transaction mode between everything and the server: all works, but wake-ups are found by polling."""
 
-import pytest
+from contextlib import closing
 
+import pytest
+from django.db import connection
+from django.db.backends.postgresql.base import DatabaseWrapper
+
+from django_dhara.database import prepared
 from tests.workers.harness import until
 
 FLOW = """
@@ -126,3 +131,9 @@ def test_behind_a_pooler_that_shares_no_sessions_a_worker_is_woken(crew, databas
         until(lambda task=task: database.states(task) == ["COMPLETED"], 5)
     assert "LISTEN receives nothing" not in worker.log
     assert worker.stop() == 0
+
+
+def test_enqueues_are_not_prepared_behind_a_pooler(pooler):
+    pooled = connection.settings_dict | {"HOST": "127.0.0.1", "PORT": pooler.port}
+    with closing(DatabaseWrapper(pooled)) as plain:
+        assert [prepared.run(plain, "SELECT 1", {}) for _ in range(20)] == [None] * 20
