@@ -109,6 +109,7 @@ COMMANDS = (
     "dhara_health",
     "dhara_doctor",
     "dhara_migrate",
+    "dhara_import",
 )
 
 

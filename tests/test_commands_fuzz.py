@@ -32,7 +32,7 @@ COMMANDS = sorted(name for name, app in get_commands().items() if app == "django
 #: So that a command ends.
 WITH = {"dhara_reaper": ["--once"]}
 #: Of arguments that need to be there, or to be right for what follows them.
-RIGHT = {"app_label": "dhara", "verb": "list"}
+RIGHT = {"app_label": "dhara", "verb": "list", "source": "procrastinate"}
 #: For each Django and Python.
 SAMPLE = ("dhara_pause", "dhara_token create")
 #: A line that is longer hides what it says.

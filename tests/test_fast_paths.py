@@ -117,7 +117,7 @@ def test_a_prepared_enqueue_is_a_query_of_the_callers_transaction(preparing, dja
 
 def test_discarded_statements_are_told_once(preparing):
     prepared_after_enqueues()
-    here("DEALLOCATE ALL", {})
+    here("DO 'BEGIN DEALLOCATE ALL; END'", {})
     with pytest.raises(DatabaseError) as raised:
         add.enqueue(1)
     assert "PREPARED_ENQUEUES" in raised.value.__cause__.__notes__[0]

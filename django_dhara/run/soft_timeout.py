@@ -49,7 +49,7 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
 
 def raise_if_due() -> None:
     """Call it before fragile work. A function that does little else is never found outside of that."""
-    if _alarms and _is_due(thread := threading.get_ident()) and _alarms.pop(thread, None):
+    if _alarms and _is_due(thread := threading.get_ident()) and _alarms.pop(thread, None) is not None:
         raise SoftTimeout
 
 
@@ -81,7 +81,7 @@ def _is_due(thread: int) -> bool:
 def _ring(thread: int) -> None:
     if thread == threading.main_thread().ident:
         signal.pthread_kill(thread, signal.SIGUSR1)
-    elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None):  # noqa: SLF001
+    elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None) is not None:  # noqa: SLF001
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))
 
 
