@@ -101,7 +101,7 @@ class Child:
         self._is_shielded = False
         #: The last state of the run that the parent has sent, maybe while its function was still being imported.
         self._run_state: tuple[bool, ...] = ()
-        self._context = contextvars.copy_context()
+        self._context = isolation.own_context(contextvars.copy_context())
         self._process_state = _process_state()
 
     def serve(self) -> None:

@@ -211,22 +211,22 @@ class ThreadExecutor(PlainExecutor):
             self._tickets.put(True)
 
     def _serve(self) -> None:
-        goes_on = True
+        goes_on, context = True, isolation.own_context(self._context)
         while goes_on and self._next_ticket():
             self._is_waking = False  # reset before looking for a run, so that later submits wake a thread again
             self._wait_while_others_suffice()
             self._active.add(threading.get_ident())
-            goes_on = self._work()
+            goes_on = self._work(context)
             self._active.discard(threading.get_ident())
         isolation.close_all()
 
-    def _work(self) -> bool:
+    def _work(self, context: contextvars.Context) -> bool:
         """Run the waiting runs one after the other; False if this thread was replaced."""
         while (run := self._next()) is not None:
             self._taken += 1
             if self._waiting:
                 self._wake_one()
-            self._context.copy().run(self._take, run, self._call)
+            context.copy().run(self._take, run, self._call)
             if run.abandoned:
                 return False
             if self.are_brief and len(self._active) > BRIEF_THREADS:

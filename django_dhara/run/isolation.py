@@ -12,9 +12,11 @@ import re
 import select
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from contextvars import Context
 from typing import Any
 
+from django.core.cache import caches
 from django.db import connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
@@ -23,6 +25,7 @@ from psycopg import Error as PsycopgError
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
+from django_dhara.compat import task_backends
 from django_dhara.run import soft_timeout
 from django_dhara.telemetry import log_lines
 
@@ -72,6 +75,21 @@ def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
     if _ALTERS_SESSION.search(text):
         context["connection"].dhara_altered = True
     return execute(sql, params, many, context)
+
+
+def own_context(inherited: Context) -> Context:
+    """The context that this thread copies for each run. It has caches of its own, as a thread of a web server does.
+
+    Django keeps them in the context. So all threads would share those of the main thread or, with newer versions of
+    asgiref, each run would make new ones, with new connections.
+    """
+    context = inherited.copy()
+    for alias in caches:
+        with suppress(Exception):  # the function that uses this cache gets the error
+            context.run(caches.__setitem__, alias, context.run(caches.create_connection, alias))
+    with suppress(Exception):
+        context.run(task_backends.all)
+    return context
 
 
 def fresh_numbers() -> None:

@@ -48,8 +48,9 @@ class SignalThread:
         self._thread.join(timeout)
 
     def _serve(self) -> None:
+        context = isolation.own_context(self._context)
         while (call := self._waiting.get()) is not None:
-            self._context.copy().run(self._call, call)
+            context.copy().run(self._call, call)
             if self._waiting.empty():
                 self._call(lambda: isolation.after_run("a signal receiver"))
         isolation.close_all()

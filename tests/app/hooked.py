@@ -2,10 +2,13 @@
 
 import asyncio
 import os
+import threading
 import time
 from contextlib import contextmanager
 from contextvars import ContextVar
+from uuid import uuid4
 
+from django.core.cache import caches
 from django.db import connection
 from django.utils import timezone, translation
 
@@ -70,6 +73,15 @@ async def aendless():
     except SoftTimeout:
         await asyncio.sleep(0.1)
         return asyncio.current_task().cancelling()
+
+
+_both = threading.Barrier(2, timeout=30)
+
+
+@task
+def which_cache():
+    _both.wait()
+    return vars(caches["default"]).setdefault("mark", uuid4().hex)
 
 
 LIFE = ("worker_started", "child_started", "worker_stopping", "child_stopping", "worker_stopped")

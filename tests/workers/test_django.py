@@ -129,3 +129,11 @@ def test_the_queue_may_live_in_another_database_than_the_rest(crew, two):  # J14
     assert prune.ends(30) == 0, prune.log
     assert "COMPLETED: 3 deleted" in prune.log
     assert worker.stop() == 0
+
+
+def test_each_thread_has_its_own_caches_and_keeps_them(crew, database):
+    for _ in range(4):
+        database.add("", function="tests.app.hooked.which_cache")
+    crew.start("--concurrency", "2")
+    until(lambda: database.states() == {"COMPLETED"})
+    assert database.value("SELECT count(DISTINCT result) FROM dhara_task") == 2

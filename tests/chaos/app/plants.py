@@ -77,7 +77,7 @@ def _settle_once():
 
 
 def _language_stays():
-    from django_dhara.run.executors import ThreadExecutor
+    from django_dhara.run import isolation
 
     class Same:
         def copy(self):
@@ -86,14 +86,7 @@ def _language_stays():
         def run(self, call, *args):
             return call(*args)
 
-    init = ThreadExecutor.__init__
-
-    @wraps(init)
-    def keeps(self, *args):
-        init(self, *args)
-        self._context = Same()
-
-    ThreadExecutor.__init__ = keeps
+    isolation.own_context = lambda inherited: Same()
 
 
 def _no_look_after_listen():
