@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 #: The most leases that one statement renews.
 MOST_RENEWED = 10_000
+#: No task has a lease with this number, so a settle with it is refused.
+NO_LEASE = -1
 
 
 class Leases:
@@ -68,12 +70,14 @@ class Leases:
     def reclaim(self, execute: Execute) -> None:
         """Repeat the claims that a crash has undone. On a new session it has to come before any write of a run."""
         options, runs = self._options, self._claimed.runs
-        if runs and not options.durable_claims and can_hold(execute):
-            leases = [run.key for run in runs]
-            self._lose(
-                runs,
-                reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost),
-            )
+        if not runs or options.durable_claims or not can_hold(execute):
+            return
+        leases, endings = [run.key for run in runs], self._claimed.endings
+        refused = reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost)
+        self._lose(runs, refused)
+        for run, ending in endings.items():
+            if run.key in refused:  # this worker's next claim of the task may get the same number
+                endings[run] = ending._replace(lease=NO_LEASE)
 
     def _lose(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
         # An ended run may already be settled by a statement whose answer never came. Settling finds that out.
