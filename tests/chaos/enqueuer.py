@@ -218,6 +218,7 @@ class Enqueuer:
             "flaky": lambda: (tasks.flaky, self._name(), draw.randint(1, 2)),
             "hopeless": lambda: (tasks.flaky, self._name(), 1000),
             "snoozing": lambda: (tasks.snoozing, self._name(), draw.randint(1, 2)),
+            "once": lambda: (tasks.once, self._name()),
             "speaks": lambda: (tasks.speaks, self._name()),
             "abuse": lambda: (tasks.abuses, self._name(), draw.choice(ABUSES)),
             "killer": lambda: (tasks.kills, self._name(), draw.choice(["exit", "kill"])),

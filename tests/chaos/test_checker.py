@@ -3,7 +3,7 @@
 import pytest
 
 from tests.chaos.checker import Attempt, Change, Evidence, Row, check
-from tests.chaos.checker.evidence import Limits
+from tests.chaos.checker.evidence import CLAIMS, Limits
 
 pytestmark = pytest.mark.fast
 
@@ -37,7 +37,7 @@ class Story:
     def changed(self, verb, state, id_=A, **fields):
         self.t += 1
         row = self.rows[id_]
-        lease = row.lease + (verb == "claim")
+        lease = row.lease + (verb in CLAIMS)
         counts = {name: fields.get(name, getattr(row, name)) for name in ("failures", "lost", "interrupted", "snoozed")}
         change = Change(
             len(self.changes), self.t, id_, row.state, state, row.lease, lease, verb, fields.get("run_at", 0.0)

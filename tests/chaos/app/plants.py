@@ -28,6 +28,7 @@ FOUND_BY = {
     "parts are not awaited": ("W", {"I21"}),
     "deaths are not marked": ("W", {"I22"}),
     "release in any state": ("W", {"I23"}),
+    "settle by any worker": ("N", {"I24"}),
 }
 
 
@@ -52,6 +53,18 @@ def _settle_by_state():
         ):
             assert guard in getattr(settle, name), guard
             setattr(settle, name, getattr(settle, name).replace(guard, ""))
+
+
+def _settle_by_any_worker():
+    """The number of the lease is the only guard."""
+    for module, name, guard, instead in (
+        ("settle", "_SETTLE", "AND task.worker_id = %(worker)s", ""),
+        ("settle", "_COMPLETE", "AND task.worker_id = %(worker)s", ""),
+        ("reclaim", "_RECLAIM", "task.worker_id IS DISTINCT FROM %(worker)s", "task.lease < mine.lease"),
+    ):
+        statements = vars(import_module(f"django_dhara.lifecycle.{module}"))
+        assert guard in statements[name], guard
+        statements[name] = statements[name].replace(guard, instead)
 
 
 def _attempt_counted_late():
@@ -201,6 +214,7 @@ _PLANTS = {
     "release in any state": _release_in_any_state,
     "settle by state": _settle_by_state,
     "attempt counted late": _attempt_counted_late,
+    "settle by any worker": _settle_by_any_worker,
     "settle once": _settle_once,
     "language stays": _language_stays,
     "no look after listen": _no_look_after_listen,

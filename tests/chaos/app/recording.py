@@ -41,10 +41,25 @@ def start():
         # That of the standard library fails under libfaketime.
         time.sleep = children.sleep = child.sleep = lambda seconds: Event().wait(seconds)
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
+    lifecycle.claim = _claiming(lifecycle.claim)
     lifecycle.settle = _settling(lifecycle.settle)
     lifecycle.settle_in_transaction = _settling_in_transaction(lifecycle.settle_in_transaction)
     SettleThread.start = _starting(SettleThread.start)
     lease_lost.connect(_on_lease_lost, weak=False)
+
+
+def _claiming(claim):
+    """A crash that undoes a claim takes its line in the trigger log with it."""
+
+    @wraps(claim)
+    def claims(execute, alias, wanted, worker, *, durable=True, **options):
+        began = monotonic()
+        found = claim(execute, alias, wanted, worker, durable=durable, **options)
+        if found.claims and not durable:
+            ledger.write("claimed", began=began, worker=worker, runs=[[each.id, each.lease] for each in found.claims])
+        return found
+
+    return claims
 
 
 def _settling(settle):
@@ -53,7 +68,7 @@ def _settling(settle):
         began = monotonic()
         answers = settle(execute, worker, endings, **options)
         runs = [_answered(ending, answer) for ending, answer in zip(endings, answers, strict=True)]
-        ledger.write("settle", began=began, runs=runs)
+        ledger.write("settle", began=began, worker=worker, runs=runs)
         return answers
 
     return settles
@@ -70,7 +85,7 @@ def _settling_in_transaction(settle):
     @wraps(settle)
     def settles(execute, worker, ending):
         state = settle(execute, worker, ending)
-        ledger.write("settle in transaction", id=str(ending.id), lease=ending.lease)
+        ledger.write("settle in transaction", id=str(ending.id), lease=ending.lease, worker=worker)
         return state
 
     return settles

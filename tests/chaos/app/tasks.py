@@ -22,6 +22,7 @@ __all__ = [
     "keyed",
     "kills",
     "long_effect",
+    "once",
     "snoozing",
     "speaks",
     "work",
@@ -37,6 +38,12 @@ def pause(seconds):
 def work(context, uid, seconds=0.0):
     with recorded(context, uid):
         pause(seconds)
+
+
+@task(takes_context=True, max_attempts=1)
+def once(context, uid):
+    with recorded(context, uid):
+        pause(0.1)
 
 
 @task(takes_context=True)

@@ -7,6 +7,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 FINAL = {"COMPLETED", "DEAD", "CANCELED"}
+#: The verbs that give a task to a worker.
+CLAIMS = {"claim", "reclaim"}
 #: By which the clocks of the log and of the history may differ after minutes, in seconds.
 SLACK = 0.1
 #: Within so many seconds of what is said of a step it may have happened.
@@ -203,6 +205,25 @@ class Evidence:
     def start_of(self):
         """By the id of the task and the lease."""
         return {(start["id"], start["lease"]): start for start in self.of("start")}
+
+    @cached_property
+    def undone(self):
+        """By the id of the task and the lease: the claims that a worker got and that are not in the log."""
+        found = defaultdict(list)
+        for claim in self.of("claimed"):
+            for id_, lease in claim["runs"]:
+                if not any(c.t < claim["t"] + SLACK for c in self._logged("claim", id_, lease, claim["worker"])):
+                    found[id_, lease].append(claim)
+        return dict(found)
+
+    def _logged(self, verb, id_, lease, worker):
+        return [c for c in self.changes_of.get(id_, ()) if (c.verb, c.lease, c.worker) == (verb, lease, worker)]
+
+    def was_given_up(self, event):
+        """Is this the start or the end of a run whose claim was undone and not repeated?"""
+        run, pids = (event["id"], event["lease"]), (event["p"], self.parents.get(event["p"]))
+        mine = [claim for claim in self.undone.get(run, ()) if claim["p"] in pids]
+        return bool(mine) and len(mine) > len(self._logged("reclaim", *run, mine[0]["worker"]))
 
     def was_harmed(self, pid, since, until, kinds=()):
         """Was this process, or its worker, killed, frozen, starved or told to stop in that time?"""

@@ -3,11 +3,12 @@
 from collections import Counter
 from itertools import pairwise
 
-from tests.chaos.checker.evidence import FINAL, SLACK, Violation
+from tests.chaos.checker.evidence import CLAIMS, FINAL, SLACK, Violation
 
 #: Allowed changes of state, by the tag of the statement.
 EDGES = {
     "claim": {("PENDING", "RUNNING")},
+    "reclaim": {("PENDING", "RUNNING")},
     "settle": {("RUNNING", "COMPLETED"), ("RUNNING", "PENDING"), ("RUNNING", "DEAD"), ("RUNNING", "CANCELED")},
     "rescue": {("RUNNING", "PENDING"), ("RUNNING", "DEAD"), ("RUNNING", "CANCELED")},
     "cancel": {("PENDING", "CANCELED"), ("RUNNING", "RUNNING")},
@@ -25,14 +26,19 @@ def unfinished(e):
 
 
 def false_starts(e):
-    """I5: a run starts under a lease that was claimed before, no two under the same, a later one under a later."""
+    """I5: a run starts under a lease that was claimed before, no two under the same, a later one under a later.
+
+    Each claim that a crash has undone allows one run, too.
+    """
     claimed = {(c.id, c.lease): c.t for c in e.changes if c.verb == "claim"}
     for id_, starts in e.starts_of.items():
         for lease, count in Counter(start["lease"] for start in starts).items():
-            if count > 1:
+            claims = [claim["began"] for claim in e.undone.get((id_, lease), ())]
+            claims += [claimed[id_, lease]] if (id_, lease) in claimed else []
+            if count > max(len(claims), 1):
                 yield Violation("I5", f"{count} runs of task {id_} have the lease {lease}", tuple(starts))
             first = min(start["t"] for start in starts if start["lease"] == lease)
-            if claimed.get((id_, lease), float("inf")) > first + SLACK:
+            if min(claims, default=float("inf")) > first + SLACK:
                 text = f"a run of task {id_} has the lease {lease}, which nobody had claimed"
                 yield Violation("I7", text, tuple(starts))
         for before, after in pairwise(starts):
@@ -61,7 +67,7 @@ def wrong_edges(e):
                 yield Violation("I6", f"task {id_} went from {state} to {change.was} unseen", (change,))
             if (change.was, change.state) not in EDGES.get(change.verb, ()):
                 yield Violation("I6", f"task {id_}: no {change.verb} from {change.was} to {change.state}", (change,))
-            if change.lease != change.old_lease + (change.verb == "claim"):
+            if change.lease != change.old_lease + (change.verb in CLAIMS):
                 yield Violation("I6", f"task {id_}: a {change.verb} changed the lease", (change,))
             state, lease = change.state, change.lease
 
@@ -92,7 +98,7 @@ def _accounts(row, changes):
     for change in changes:
         if change.verb == "revive":
             claims, outcomes = 0, Counter()
-        elif change.verb == "claim":
+        elif change.verb in CLAIMS:
             claims += 1
         elif change.was == "RUNNING" and change.state != "RUNNING":
             outcomes[_became(before, change)] += 1
@@ -120,14 +126,14 @@ def repeats(e):
 
     Nothing else explains one but a step of the server's clock, by which leases are measured: not an outage of any
     length, not ended sessions. An atomic run ends with its transaction, not with its body, so its repeats are looked at
-    by I20.
+    by I20. A run whose claim was undone and not repeated does not count.
     """
     atomic = {row.id for row in e.rows if row.is_atomic}
     for id_, ends in e.ends_of.items():
         if id_ in atomic:
             continue
         for end in ends:
-            if not end["ok"]:
+            if not end["ok"] or e.was_given_up(end):
                 continue
             again = [s for s in e.starts_of.get(id_, ()) if s["t"] > end["t"] and s["lease"] > end["lease"]]
             began = min([end["t"], *(c.t for c in e.changes_of.get(id_, ()) if c.lease == end["lease"])])
@@ -144,7 +150,7 @@ def early_claims(e):
     A statement goes by the time of its beginning; while that clock steps, the log of it may have another hour.
     """
     for change in e.changes:
-        if change.verb == "claim" and change.t < change.run_at - 0.001 and not e.is_at_a_step(change.t):
+        if change.verb in CLAIMS and change.t < change.run_at - 0.001 and not e.is_at_a_step(change.t):
             yield Violation("I13", f"task {change.id} was claimed {change.run_at - change.t:.3f} s early", (change,))
 
 

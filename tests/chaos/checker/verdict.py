@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.chaos.checker import bounds, enqueues, flows, operators, order, outages, poison, recovery, runs
+from tests.chaos.checker import bounds, enqueues, flows, operators, order, outages, poison, recovery, runs, undone
 from tests.chaos.checker.evidence import Violation
 
 
@@ -49,6 +49,7 @@ def check(evidence, floors=None):
         *bounds.RULES,
         *outages.RULES,
         *poison.RULES,
+        *undone.RULES,
     )
     violations = [violation for rule in plain for violation in rule(evidence)]
     times = recovery.Recovery(evidence)
@@ -71,6 +72,7 @@ def hits(e):
     found["released"] = sum(c.verb == "release" and c.state == "PENDING" for c in e.changes)
     found["cancels"] = sum(event["answer"] in ("canceled", "requested") for event in e.of("cancel"))
     found["racers"] = len({ack["op"] for ack in e.of("ack") if any(duplicate for _, _, duplicate in ack["made"])})
+    found.update(undone.hits(e))
     return found
 
 

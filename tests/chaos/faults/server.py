@@ -12,8 +12,8 @@ from tests.chaos.server import ROLE, STEP
 from tests.workers.harness import until
 
 
-def _crash(arena, seconds):
-    before = arena.server.started_at()
+def _crash(arena, seconds, before=None):
+    before = before or arena.server.started_at()
     with arena.during("crash", down=True):
         arena.server.crash()
         arena.pause(seconds)
@@ -33,6 +33,23 @@ def crash(arena, draw):
 def crash_long(arena, draw):
     """Gone for twice a lease: no live run may be given away."""
     _crash(arena, draw.uniform(2.0, 2.5) * arena.plan.lease)
+
+
+_CLAIM_IS_UNWRITTEN = """
+SELECT verb = 'claim' AND pg_current_wal_insert_lsn() > pg_current_wal_lsn() FROM chaos_log ORDER BY n DESC LIMIT 1
+"""
+
+
+@fault("crash after claim")
+def crash_after_claim(arena, draw):
+    """Any durable commit saves the claims before it, so a crash at a random moment rarely undoes one."""
+    before = arena.server.started_at()
+    with arena.server.connect() as connection:
+        connection.execute("CREATE INDEX IF NOT EXISTS chaos_log_n ON chaos_log (n)")
+        while connection.execute(_CLAIM_IS_UNWRITTEN).fetchone() != (True,):
+            if arena.ends.wait(0.001):
+                return
+        _crash(arena, draw.uniform(0, 0.3), before)
 
 
 @fault("crash backend")
