@@ -1,7 +1,9 @@
 """Claims that a crash has undone: their worker repeats them, or else its runs can settle nothing."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -165,3 +167,15 @@ def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessio
     other.end()
     assert claim(mine.execute, task, WORKER)[0].lease == task.lease
     assert lifecycle.settle(mine.execute, WORKER, [*runs.endings.values()], max_interrupted=1) == [REFUSED]
+
+
+def test_a_lost_run_reports_nothing_to_the_run_with_the_same_lease(session):
+    task, reports = a_task(State.RUNNING, worker_id=OTHER_WORKER, attempted_at=None), Reports(lambda: None)
+    run, before = Mock(key=(task.id, task.lease), worker=WORKER, lost=True), row(task)
+    reports.progress(run, "1")
+    with ThreadPoolExecutor() as threads:
+        start, checkpoint = threads.submit(reports.start, run), threads.submit(reports.checkpoint, run, "1")
+        until(lambda: reports.write(session.execute) or (start.done() and checkpoint.done()))
+    assert row(task) == before
+    assert not start.result()
+    assert isinstance(checkpoint.exception(), LeaseLost)

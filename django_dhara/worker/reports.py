@@ -79,7 +79,9 @@ class Reports:
         progress, checkpoints = dict(self._progress), list(self._checkpoints)
         newest = {waiting.run: waiting.text for waiting in checkpoints}
         reports = {run: Report(*run.key, progress.get(run), newest.get(run)) for run in [*progress, *newest]}
-        taken = self._write(execute, list(reports.values())) if reports else set()
+        # After an undone claim, the next run has the same lease as the lost one.
+        wanted = [report for run, report in reports.items() if not run.lost]
+        taken = self._write(execute, wanted) if wanted else set()
         for run, text in progress.items():
             if self._progress.get(run) == text:
                 del self._progress[run]
@@ -87,9 +89,8 @@ class Reports:
 
     def _write_starts(self, execute: Execute) -> None:
         if starts := list(self._starts):
-            self._answer(
-                execute, self._starts, starts, lifecycle.start(execute, [waiting.run.key for waiting in starts])
-            )
+            leases = [waiting.run.key for waiting in starts if not waiting.run.lost]
+            self._answer(execute, self._starts, starts, lifecycle.start(execute, leases))
 
     def _answer(
         self, execute: Execute, queue: deque[_Waiting], asked: list[_Waiting], taken: set[tuple[UUID, int]]
@@ -98,9 +99,9 @@ class Reports:
         # If another transaction has the task's row locked, the run still has its lease, and the report is tried again.
         locked = lifecycle.owned(execute, missing[0].worker) if missing else set()
         for waiting in asked:
-            if waiting.run.key in taken or waiting.run.key not in locked:
+            if waiting.run.lost or waiting.run.key in taken or waiting.run.key not in locked:
                 queue.remove(waiting)
-                waiting.answer(waiting.run.key in taken)
+                waiting.answer(waiting.run.key in taken and not waiting.run.lost)
 
     def _write(self, execute: Execute, reports: list[Report]) -> set[tuple[UUID, int]]:
         try:
