@@ -182,11 +182,11 @@ class DharaBackend(QueueBackend):
         Raises:
             ImproperlyConfigured: the app is not installed, so there is no table.
         """
+        _check_installed()
         return self._enqueue(self, list(calls))
 
     @cached_property
     def _enqueue(self) -> Callable[[DharaBackend, list[Call]], Sequence[TaskResult]]:
-        _check_installed()
         from django_dhara.enqueue import enqueue
 
         return enqueue

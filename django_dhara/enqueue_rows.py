@@ -74,13 +74,13 @@ class Row:
         return State.PENDING if self.line is None and self.awaits is None else State.HELD
 
 
-def check(backend: QueueBackend, call: Call) -> Row:
-    """Validate a call and return the values of its columns.
+def check(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
+    """Validate a call and return the values of its columns. Without a caller, hooks add no metadata.
 
     Raises:
         InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
     """
-    return _row(call, _common(backend, call.task), backend.settings)
+    return _row(call, _common(backend, call.task, has_caller=has_caller), backend.settings)
 
 
 def check_all(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
@@ -98,10 +98,10 @@ class _Common(NamedTuple):
     has_conditions: bool
 
 
-def _common(backend: QueueBackend, task: DjangoTask) -> _Common:
+def _common(backend: QueueBackend, task: DjangoTask, *, has_caller: bool = True) -> _Common:
     backend.validate_task(task)
     options = backend.settings
-    metadata = _metadata(task, options)
+    metadata = _metadata(task, options, options.hooks if has_caller else ())
     if not isinstance(task, Task):
         return _Common((task.module_path, None, None, metadata, options.max_attempts, None, None), False)
     key, delay = task.idempotency_key, task.delay.total_seconds() if task.delay else None
@@ -140,8 +140,8 @@ def _add_conditions(row: Row, task: Task, call: Call, input_ids: tuple[str, ...]
         row.line = _line(task, row)
 
 
-def _metadata(task: DjangoTask, options: Options) -> str | None:
-    given = hooks.metadata_of(task, options.hooks) if options.hooks else getattr(task, "metadata", None)
+def _metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
+    given = hooks.metadata_of(task, paths) if paths else getattr(task, "metadata", None)
     text = None if given is None else payload.encode_metadata(given, max_bytes=options.max_payload_bytes)
     return rare_options.added(text, task)
 

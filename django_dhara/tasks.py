@@ -155,6 +155,8 @@ class Task(DjangoTask):
             "expires": expires,
         }
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        if soft_timeout is None and self.soft_timeout and isinstance(timeout, int | float):
+            changes["soft_timeout"] = min(self.soft_timeout, timeout)
         if isinstance(run_after, timedelta):
             changes |= {"delay": run_after, "run_after": None}
         elif run_after is not None:

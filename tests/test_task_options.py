@@ -1,6 +1,8 @@
 """Hooks, routes, names, soft timeouts and a task's own budget of lost runs."""
 
+import asyncio
 import pickle
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -8,6 +10,7 @@ from contextvars import copy_context
 from copy import copy
 
 import pytest
+from django.db import transaction
 from django.utils import timezone, translation
 
 from django_dhara import every, on, registry, task
@@ -225,3 +228,29 @@ def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
         race()
         beside.result()
     assert not soft_timeout._alarms
+
+
+def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch):
+    monkeypatch.setattr(soft_timeout, "_ring", lambda thread: None)
+    monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
+    with transaction.atomic():
+        transaction.on_commit(soft_timeout.raise_if_due)
+    with pytest.raises(SoftTimeout):
+        soft_timeout.raise_if_due()
+
+
+def test_a_soft_timeout_stops_the_tasks_of_a_group():
+    async def wait():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.sleep(60))
+
+    async def left_over():
+        with pytest.raises(SoftTimeout):
+            await soft_timeout.acall(0.01, wait())
+        return len(asyncio.all_tasks()) - 1
+
+    assert asyncio.run(left_over()) == 0
+
+
+def test_a_shorter_timeout_of_a_call_shortens_the_soft_one():
+    assert task(soft_timeout=50)(send).using(timeout=30).soft_timeout == 30

@@ -99,7 +99,7 @@ class Move:
     def _task(self, table: Table, row: Any, found: Translation) -> NewTask:
         origin = {ORIGIN: {"table": table.name, "id": str(row.id)}}
         task = replace(found.task, metadata={**(found.task.metadata or {}), **origin})
-        checked = enqueue_rows.check(self.backend, Call(task, tuple(found.args), found.kwargs))
+        checked = enqueue_rows.check(self.backend, Call(task, tuple(found.args), found.kwargs), has_caller=False)
         is_later = task.run_after is not None and utc(task.run_after) > utc(timezone.now())
         self.report.add("task", row.id, _described(task) + (", for later" if is_later else ""), found.notes)
         return enqueue_rows.new_task(checked)

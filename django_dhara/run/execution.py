@@ -170,7 +170,7 @@ class Run:
     @property
     def survives_loss(self) -> bool:
         """May the task run again if this run is cut off?"""
-        return rare_options.read(self.claim.metadata, "max_lost") != 1
+        return (rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)) != 1
 
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:

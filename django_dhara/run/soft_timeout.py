@@ -18,12 +18,22 @@ from types import FrameType
 from typing import Any
 
 from django_dhara.errors import SoftTimeout
+from django_dhara.run import stacks
 
 #: How often the alarms are checked while there are any.
 CHECK_SECONDS = 0.02
-#: An exception in these modules would leave a connection half used, which the function needs to save its work. So it
-#: waits until the function has left them, or enters them again; see `raise_if_due`.
-_FRAGILE = ("psycopg", "django.db.backends", "django.db.transaction", "django_dhara.run.context", "importlib")
+#: An exception in these modules would leave a connection half used, which the function needs to save its work;
+#: `logging` would swallow it. So it waits until the function has left them, or until `raise_if_due`.
+_FRAGILE = (
+    "psycopg",
+    "django.db.backends",
+    "django.db.transaction",
+    "django_dhara.run.context",
+    "importlib",
+    "logging",
+)
+#: These functions of Django would swallow it, or drop the other callbacks of a commit.
+_CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 
 #: When each thread is due to get the exception, by the monotonic clock. Whoever removes an entry decides.
 _alarms: dict[int, float] = {}
@@ -49,7 +59,10 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
 
 def raise_if_due() -> None:
     """Call it before fragile work. A function that does little else is never found outside of that."""
-    if _alarms and _is_due(thread := threading.get_ident()) and _alarms.pop(thread, None) is not None:
+    if not (_alarms and _is_due(thread := threading.get_ident())):
+        return
+    callers = {frame.f_code.co_name for frame, _ in walk_stack(sys._getframe())}  # noqa: SLF001
+    if callers.isdisjoint(_CALLBACKS) and _alarms.pop(thread, None) is not None:
         raise SoftTimeout
 
 
@@ -95,7 +108,7 @@ def _can_raise_in(frame: FrameType | None) -> bool:
     for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
         if each.f_globals is globals():
             return each.f_code is call.__code__ and depth > 0
-        if str(each.f_globals.get("__name__")).startswith(_FRAGILE):
+        if str(each.f_globals.get("__name__")).startswith(_FRAGILE) or each.f_code.co_name in _CALLBACKS:
             break
     return False
 
@@ -106,6 +119,10 @@ async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
     timer = asyncio.get_running_loop().call_later(seconds, timed.ring)
     try:
         return await timed
+    except asyncio.CancelledError as error:
+        if timed.take_cancel():
+            raise SoftTimeout from error
+        raise
     finally:
         timer.cancel()
 
@@ -131,8 +148,13 @@ class _Timed:
         self._rings = self._task.cancel()
 
     def throw(self, error: BaseException) -> Any:
-        if self._rings and isinstance(error, asyncio.CancelledError):
-            self._rings = False
-            if not self._task.uncancel():  # otherwise somebody else has canceled it, too
-                error = SoftTimeout()
+        # The end of a TaskGroup stops its tasks only for a real cancel.
+        modules = {frame.f_globals.get("__name__") for frame, _ in stacks.of_coroutine(self._coroutine)}
+        if isinstance(error, asyncio.CancelledError) and "asyncio.taskgroups" not in modules and self.take_cancel():
+            error = SoftTimeout()
         return self._coroutine.throw(error)
+
+    def take_cancel(self) -> bool:
+        """Was the task canceled by `ring`, and by nobody else? True only once."""
+        rings, self._rings = self._rings, False
+        return rings and not self._task.uncancel()

@@ -253,6 +253,10 @@ STRAYS_RETURNED = _of_workers(
     "claim.strays", INFO, "%(count)d tasks of a claim whose answer was lost return to the queue"
 )
 RECEIVER_FAILED = _of_workers("receiver.failed", ERROR, "A receiver of task_started raised an exception")
+CELERY_RECEIVER_FAILED = _of_tasks("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
+CELERY_HOOK_FAILED = _of_tasks("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
+CELERY_EAGER_FAILED = _of_tasks("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
+CELERY_LEFT_OUT = _of_tasks("celery.left_out", ERROR, "Left out of Celery's tasks and schedules: %(reason)s")
 TRACER_FAILED = _of_workers("tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span")
 RECEIVERS_SLOW = _of_workers(
     "receivers.slow",

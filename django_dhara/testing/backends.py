@@ -119,7 +119,7 @@ class MemoryBackend(QueueBackend):
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             backend = follower.get_backend()
             if isinstance(backend, MemoryBackend):
-                row = check(backend, Call(follower, (str(ended.id),)))  # in place of the result
+                row = check(backend, Call(follower, (str(ended.id),)), has_caller=False)  # in place of the result
                 stored = {"args": [], "kwargs": {}, "ended": str(ended.id)}
                 row.encoded = payload.Encoded([], {}, json.dumps(stored))
                 backend.keep([row])

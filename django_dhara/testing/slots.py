@@ -139,7 +139,7 @@ class InMemory:
 
     def _enqueue(self, slot: datetime) -> TaskResult:
         args, kwargs = payload.decode(json.dumps(self.arguments))
-        row = check(self._backend, Call(registry.resolve(self.function), tuple(args), kwargs))
+        row = check(self._backend, Call(registry.resolve(self.function), tuple(args), kwargs), has_caller=False)
         row.metadata = with_slot(None, SlotOf(self.name, slot, self._last(before=slot)))
         return self._backend.keep([row])[0]
 

@@ -5,8 +5,9 @@ from decimal import Decimal
 from unittest import mock
 
 import pytest
+from django.db import transaction
 
-from django_dhara import revive
+from django_dhara import Unique, revive
 from django_dhara.contrib.celery import Task, chain, chord, group, signature
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult
@@ -91,3 +92,20 @@ def test_a_task_class_that_drops_options_cannot_break_the_order(app, echo):
 
     with pytest.raises(NotSupported, match="out of turn"):
         (echo.s() | app.task(base=Forgetful)(lambda: None).si()).delay()
+
+
+def test_a_replacement_survives_the_rollback_that_it_causes(app, add):
+    swap = app.task(bind=True, name="swap")(transaction.atomic(lambda self: self.replace(add.s(1, 2))))
+    result = swap.delay()
+    run_all()
+    assert result.get(timeout=5) == 3
+
+
+def test_a_unique_task_can_retry_with_other_arguments(app):
+    @app.task(bind=True, dhara={"unique": Unique(until="ended")})
+    def again(self, number):
+        return number or self.retry(args=[7], countdown=0)
+
+    result = again.delay(0)
+    run_all()
+    assert result.get(timeout=5) == 7

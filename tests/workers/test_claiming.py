@@ -21,7 +21,7 @@ def claims_beside(task, error):
     """What a worker claims, one statement after the other, where each that would print `task` ends with `error`."""
 
     def execute(statement, parameters):
-        prints = str(task.id) in parameters["id"] if "dhara:contents" in statement else task in Task.objects.ready()
+        prints = task.id.hex in parameters["id"] if "dhara:contents" in statement else task in Task.objects.ready()
         if prints and "payload::text" in statement:
             raise error
         return on("default")(statement, parameters)

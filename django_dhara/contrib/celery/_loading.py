@@ -12,11 +12,11 @@ from django.core.signals import setting_changed
 from django_dhara import registry
 from django_dhara.contrib.celery import _arguments, _native, _options, _sending, _state
 from django_dhara.contrib.celery.schedules import recurrence_of
-from django_dhara.contrib.celery.signals import logger
 from django_dhara.errors import ScheduleError, UnknownFunction
 from django_dhara.recurrence import Recurrence
 from django_dhara.scheduling.define import definition
 from django_dhara.tasks import Call
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app import Celery
@@ -35,7 +35,7 @@ def _note_change(**named: Any) -> None:
 def _load_changes() -> None:
     if _state.declared.loaded != _state.declared.changes:
         for problem in load():
-            logger.error("%s", problem)
+            log_lines.CELERY_LEFT_OUT.log(reason=problem)
 
 
 def is_used() -> bool:

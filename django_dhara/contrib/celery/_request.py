@@ -33,7 +33,7 @@ class Context:
     dhara: context.Context | None = None
     #: Set by `retry()` and `replace()`, which take effect even if the function catches their exceptions.
     next_try: Retry | None = None
-    replaced_by: dict[str, Any] | None = None
+    replaced_by: Any = None
 
     def __init__(self, *values: Any, **named: Any) -> None:
         self.update(*values, **named)

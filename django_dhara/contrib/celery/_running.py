@@ -28,6 +28,7 @@ from django_dhara.contrib.celery.utils import uuid
 from django_dhara.errors import Cancel, PayloadError, Snooze
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.compat import TaskResult
@@ -49,7 +50,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.delivery_info["priority"] *= _options.priority_sign(task)
     state, value = _run(task, request)
     if request.replaced_by is not None:
-        return request.replaced_by
+        return hand_over(context, request.replaced_by)
     if request.next_try is not None or state == states.RETRY:
         return _retry(task, request, request.next_try or value, _arguments.decode(args, kwargs))
     if state == states.SUCCESS:
@@ -131,7 +132,7 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
         args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1
     if state != states.FAILURE:
         return EagerResult(id_, value, state, name=task.name)
-    signals.logger.error("The eager task %s[%s] failed.", task.name, id_, exc_info=value)
+    log_lines.CELERY_EAGER_FAILED.log(function=task.name, task_id=id_, exc_info=value)
     return EagerResult(id_, value, state, ExceptionInfo(value).traceback, task.name)
 
 
@@ -192,4 +193,4 @@ def _hook(request: Context, hook: Callable[..., object], *arguments: Any) -> Non
     except Exception:
         if request.is_eager:
             raise
-        signals.logger.exception("A hook of %s[%s] failed.", request.task, request.id)
+        log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)

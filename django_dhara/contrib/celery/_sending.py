@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.contrib.celery import _arguments, _lookup, _native, _options, _state, _values, signals
@@ -15,6 +15,7 @@ from django_dhara.contrib.celery.utils import uuid
 from django_dhara.dependencies.after import After
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
+from django_dhara.tasks import Task as NativeTask
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -110,6 +111,8 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Pl
         idempotency_key=chosen and _lookup.key_of(chosen),
         metadata=metadata(options, id=chosen or place.continues, pause=max(pause, 0), **ancestors()),
     )
+    if place.continues and isinstance(native, NativeTask):
+        native = replace(native, unique=None)  # the run that it retries would be its like
     return Call(native, (*place.inputs, *stored), named)
 
 

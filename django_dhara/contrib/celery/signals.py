@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
-
-logger = logging.getLogger("django_dhara.celery")
 
 Receiver = Callable[..., Any]
 
@@ -44,8 +41,10 @@ class Signal:
     def _answer(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:
             return receiver(signal=self, sender=sender, **named)
-        except Exception as error:
-            logger.exception("The receiver %r of %s failed.", receiver, self.name)
+        except Exception as error:  # noqa: BLE001 - the code of the project
+            from django_dhara.telemetry import log_lines
+
+            log_lines.CELERY_RECEIVER_FAILED.log(receiver=repr(receiver), signal=self.name, exc_info=True)
             return error
 
 

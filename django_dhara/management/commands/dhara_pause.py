@@ -125,8 +125,10 @@ def _check_function(backend: DharaBackend, path: str) -> None:
     if paused.filter(backend=backend.alias, is_function=True, name=path).exists():
         return
     try:
-        registry.resolve(path)
+        task = registry.resolve(path)
     except UnknownFunction as error:
         raise CommandError(f"--function {error} Give the path of a task, such as shop.tasks.mail.") from None
     except Exception:  # noqa: BLE001 - whatever the import of a module raises
         return
+    if path not in registry.names_of(task):
+        raise CommandError(f"--function {path}: its tasks have the name {task.module_path}. Give that name.")

@@ -222,7 +222,7 @@ class Task:
         if self.request.dhara is None:
             sig.delay()
         else:
-            self.request.replaced_by = _running.hand_over(self.request.dhara, sig)
+            self.request.replaced_by = sig  # enqueued after the run: `Ignore` rolls back an open transaction
         raise Ignore(f"Replaced by {sig!r}.")
 
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
