@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
 from uuid import uuid4
 
 from django.core.cache import caches
@@ -82,6 +83,12 @@ _both = threading.Barrier(2, timeout=30)
 def which_cache():
     _both.wait()
     return vars(caches["default"]).setdefault("mark", uuid4().hex)
+
+
+@task
+def wait_for(path):
+    while not Path(path).exists():
+        time.sleep(0.1)
 
 
 LIFE = ("worker_started", "child_started", "worker_stopping", "child_stopping", "worker_stopped")

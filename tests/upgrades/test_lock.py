@@ -20,6 +20,7 @@ HOLD = f"SELECT pg_advisory_xact_lock({GATE})"
 LOCKS = f"""
 SELECT session.pid, session.query FROM pg_locks JOIN pg_stat_activity AS session USING (pid)
 WHERE locktype = 'advisory' AND granted AND classid = {LOCK >> 32} AND objid = {LOCK & 0xFFFFFFFF}
+  AND datname = current_database()
 """
 AT_WORK = "Another dhara_migrate is running (session "
 
@@ -35,7 +36,8 @@ def closed_gate(database):
 
 def stands_at_the_gate(database):
     """The session of a dhara_migrate that is in the middle of its migration."""
-    waiting = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objid = %s AND NOT granted"
+    waiting = """SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)
+                 WHERE locktype = 'advisory' AND objid = %s AND NOT granted AND datname = current_database()"""
     return until(lambda: database.rows(waiting, GATE))[0][0]
 
 
@@ -168,7 +170,7 @@ def test_who_waits_does_not_hold_up_a_concurrent_index(garden, database):
     other.rows("SELECT * FROM bed")
     first = garden.start()
     building = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'CREATE INDEX CONC%' AND wait_event_type = 'Lock'"
-    until(lambda: database.rows(building))
+    until(lambda: database.rows(f"{building} AND datname = current_database()"))
     second = garden.start()
     second.says(AT_WORK)
     for_as_long_as(1.2, lambda: second.lives and first.lives)

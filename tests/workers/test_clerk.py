@@ -42,17 +42,21 @@ def left(database):
     return database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'")
 
 
-def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, database):
-    database.rows(INSERT, 250)
-    with database.connection.transaction():  # the first settle waits, so that it or the second has many runs
-        database.rows("LOCK dhara_attempt IN SHARE MODE")
-        flags = ("--concurrency", "250", "--async-concurrency", "250", "--no-reap", "--no-prune")
-        worker = crew.run("dhara_worker", *flags, DHARA_LEASE_SECONDS=60)
-        until(lambda: worker.log.count("state=RUNNING") >= 250)
+def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, database, tmp_path):
+    gate = tmp_path / "gate"
+    for _ in range(120):
+        database.add("", str(gate), function="tests.app.hooked.wait_for")
+    worker = crew.start("--concurrency", "120", DHARA_LEASE_SECONDS=60)
+    until(lambda: worker.log.count("state=RUNNING") >= 120, 60)
+    with database.connection.transaction():  # no run can be settled, so they gather
+        database.rows("SELECT FROM dhara_task FOR UPDATE")
+        gate.touch()
+        until(lambda: database.rows("SELECT pg_stat_clear_snapshot()") and database.sessions("dhara settle%"))
     all_completed_once(database, worker)
     assert len(database.sessions("dhara settle%")) == 1
-    assert database.value(MOST_AT_ONCE) >= 100
+    assert database.value(MOST_AT_ONCE) >= 50  # the locks may end in the middle of a statement
     assert worker.stop() == 0
+    until(lambda: not database.sessions("dhara settle%"))
     quiet = crew.start()
     task = database.add("count", "alone")
     until(lambda: database.states(task) == ["COMPLETED"])
