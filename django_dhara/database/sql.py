@@ -85,7 +85,7 @@ def array(values: Sequence[object]) -> str:
     kinds = set(map(type, values))
     if kinds <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
         return "{" + ",".join(["NULL"] * len(values)) + "}"
-    if kinds == {UUID}:  # a third of the time of str()
+    if kinds == {UUID}:  # str() would run Python code for each
         return "{" + b"".join([id_.int.to_bytes(16) for id_ in cast("Sequence[UUID]", values)]).hex(",", 16) + "}"
     if kinds <= {int, float, bool}:
         return "{" + ",".join(map(str, values)) + "}"

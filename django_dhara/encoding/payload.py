@@ -92,7 +92,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
 
 
 def _of_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-    """The text of most calls, which have only ids, flags and short words, in a quarter of the time. Else None."""
+    """The text of most calls, which have only ids, flags and short words, without a walk. Else None."""
     texts: list[Any] = [*map(scalar, args)]
     named = [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
     if None in texts or (named and not all(map(all, named))):

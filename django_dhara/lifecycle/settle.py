@@ -142,7 +142,7 @@ history AS (
 {MARK}
 SELECT nr, state FROM settled
 """
-#: The same for runs that have all succeeded, as nearly all do. It takes two thirds of the time.
+#: The same for runs that have all succeeded, as nearly all do. It has less to read and to decide.
 _COMPLETE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT id, lease, result, nr, 'RUNNING' AS state,
