@@ -68,7 +68,8 @@ class Launcher:
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "tests.workers.launcher", str(theirs.fileno()), how],
-                env=environ | {"PYTHONPATH": str(PROJECT)},
+                # Logging is set up once, as for a worker, whichever command comes first.
+                env={"DHARA_TEST_DB": "of each fork"} | environ | {"PYTHONPATH": str(PROJECT)},
                 cwd=PROJECT,
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
