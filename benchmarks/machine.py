@@ -8,6 +8,7 @@ import re
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import django
@@ -18,6 +19,7 @@ from benchmarks.environments import ROOT
 from benchmarks.measure import percentile
 
 _FLUSHES = 200
+_TIMES = Path("/proc/stat")
 
 
 def describe(data: str) -> dict[str, str]:
@@ -41,6 +43,27 @@ def versions(server: str) -> dict[str, str]:
         "Django": django.get_version(),
         "psycopg": psycopg.__version__,
     }
+
+
+class BusyCores:
+    """How many cores of the machine work between 5 % of a drain and its end; 0 without Linux."""
+
+    def __init__(self, told: Callable[[float], None]) -> None:
+        self._told = told
+        self._samples: list[tuple[float, float]] = []
+
+    def __call__(self, share: float) -> None:
+        self._told(share)
+        if share >= 0.05 and _TIMES.exists():
+            idle, for_disk = map(int, _TIMES.read_text().split()[4:6])
+            self._samples.append((time.monotonic(), (idle + for_disk) / os.sysconf("SC_CLK_TCK")))
+
+    @property
+    def mean(self) -> float:
+        if len(self._samples) < 2:
+            return 0.0
+        (began, idle_before), (ended, idle_after) = self._samples[0], self._samples[-1]
+        return (os.cpu_count() or 1) - (idle_after - idle_before) / (ended - began)
 
 
 def _cpu_model() -> str:

@@ -38,6 +38,12 @@ def rate(samples: Samples, low: float, high: float) -> float:
     return total * (high - low) / seconds if seconds > 0 else math.inf
 
 
+def seconds_left(samples: Samples) -> float:
+    """How long the rest takes at the rate so far; 0 until a fifth is done."""
+    total, (now, left) = samples[0][1], samples[-1]
+    return 0.0 if left >= total * 0.8 else left * (now - _reached(samples, total * 0.95)) / (total * 0.95 - left)
+
+
 def _reached(samples: Samples, left: float) -> float:
     for (before, had), (now, has) in pairwise(samples):
         if has <= left:

@@ -14,6 +14,7 @@ import psycopg
 
 from benchmarks.contender import Contender, Count
 from benchmarks.environments import prepare
+from benchmarks.measure import seconds_left
 from benchmarks.process import DriverFailed, Process
 from benchmarks.server import Server
 
@@ -165,13 +166,14 @@ class Trial:
         return int(self.query(count)[0][0]) if isinstance(count, str) else int(count(self.variables))
 
     def drain(
-        self, workers: Sequence[Process], told: Told, left: Callable[[], float] | None = None
+        self, workers: Sequence[Process], told: Told, left: Callable[[], float] | None = None, *, rarely: bool = False
     ) -> list[tuple[float, float]]:
         """Wait until nothing remains; return how that went, as samples of (time, remaining).
 
         Args:
             told: is told which share is done, from 0 to 1.
             left: what to ask instead of `remaining`.
+            rarely: only the beginning and the end are needed. Counting takes time from workers that fill all cores.
 
         Raises:
             DriverFailed: a worker ended, or does nothing.
@@ -189,7 +191,8 @@ class Trial:
             for worker in workers:
                 worker.check()
             told(1 - now / max(samples[0][1], 1))
-            time.sleep(min(max((time.monotonic() - at) * _SHARE, _PAUSE_MIN_SECONDS), _PAUSE_MAX_SECONDS))
+            pause = min(max((time.monotonic() - at) * _SHARE, _PAUSE_MIN_SECONDS), _PAUSE_MAX_SECONDS)
+            time.sleep(max(pause, seconds_left(samples) / 3) if rarely else pause)
         return samples
 
     def await_ready(self, workers: Sequence[Process], told: Told) -> None:

@@ -19,6 +19,12 @@ def sleep(i):
 
 
 @task
+def blink(i):
+    """Wait as for one query: 1 ms."""
+    time.sleep(0.001)
+
+
+@task
 async def asleep(i):
     """Wait as long as `sleep`, on the event loop."""
     await asyncio.sleep(harness.nap(i))

@@ -1,6 +1,6 @@
 """The workloads, by name."""
 
-from benchmarks.workloads.drain import W1, W5, W10
+from benchmarks.workloads.drain import W1, W5, W10, W18
 from benchmarks.workloads.enqueue import W2, W3
 from benchmarks.workloads.flows import W15, W16
 from benchmarks.workloads.growth import W7
@@ -13,5 +13,5 @@ from benchmarks.workloads.snapshot import W8
 from benchmarks.workloads.workload import Workload
 
 WORKLOADS: dict[str, Workload] = {
-    each.name: each() for each in (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17)
+    each.name: each() for each in (W1, W2, W3, W4, W5, W6, W7, W8, W9, W10, W11, W12, W13, W14, W15, W16, W17, W18)
 }

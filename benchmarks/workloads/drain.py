@@ -1,8 +1,9 @@
-"""W1, W5, W10: a backlog is worked off."""
+"""W1, W5, W10, W18: a backlog is worked off."""
 
 from __future__ import annotations
 
 from benchmarks.contender import Contender
+from benchmarks.machine import BusyCores
 from benchmarks.measure import rate
 from benchmarks.ours.done import exact_rate
 from benchmarks.targets import Target
@@ -29,11 +30,10 @@ class W1(Workload):
         "worker process and then two, and what a task costs the server with one."
     )
     prediction = (
-        "25,000/s with one process and 36,000/s with two: 13 microseconds of the control loop's Python and 26 of the "
-        "server's for each task, which wait for each other, while functions run beside them. A claim and a settle take "
-        "250 tasks each, so a task costs 2/250 of a statement; two row versions and four index entries are 1,050 bytes."
+        "As fast as graphile-worker, 13,000/s: 50 microseconds of Python and 65 of the server's for each task, on 1.5 "
+        "cores. Two processes fill both cores, which is 1.25 times as fast. A claim and a settle take 350 tasks each."
     )
-    predicted = {"rate": 25_000, "rate_2": 36_000, "statements": 0.008, "commits": 0.008, "wal": 1050}
+    predicted = {"rate": 13_000, "rate_2": 16_300, "statements": 0.006, "commits": 0.006, "wal": 840}
     metrics = (
         Metric("rate", "tasks/s, 1 process"),
         Metric("rate_2", "tasks/s, 2 processes"),
@@ -68,16 +68,16 @@ class W1(Workload):
         with lane.trial(self.name, template) as trial:
             if not template:
                 trial.run("fill", "noop", count)
-            before = trial.counters()
+            before, cores = trial.counters(), BusyCores(told)
             with trial.workers(processes, self._SLOTS) as workers:
-                speed = rate(trial.drain(workers, told), 0.05, 1.0)
+                speed = rate(trial.drain(workers, cores, rarely=True), 0.05, 1.0)
             after = trial.counters()
             if scale.against:
                 speed = exact_rate(trial.query, count)
         if processes == 2:
-            return Outcome({"rate_2": speed})
+            return Outcome({"rate_2": speed, "busy_cores_2": cores.mean})
         costs = [(b - a) / count for a, b in zip(before, after, strict=True)]
-        return Outcome({"rate": speed} | dict(zip(Counters._fields, costs, strict=True)))
+        return Outcome({"rate": speed, "busy_cores": cores.mean} | dict(zip(Counters._fields, costs, strict=True)))
 
 
 class W5(Workload):
@@ -146,3 +146,36 @@ class W10(Workload):
             done = trial.done()
         figures = {"lost": count - started, "repeated": starts - started, "rate": speed}
         return Outcome(figures | ({} if done is None else {"unfinished": count - done}))
+
+
+class W18(Workload):
+    name = "W18"
+    title = "Short functions"
+    measures = "Functions that wait 1 ms, with 1, 5 and 20 slots: tasks a second, and the share of busy slots."
+    prediction = "0.9 with 1 and 5 slots, since tasks are claimed ahead. With 20, Python is the limit: 8,000/s."
+    predicted = {"busy": 0.9}
+    metrics = (Metric("rate", "tasks/s"), Metric("busy", "slots busy", 2))
+    primary = "rate"
+    targets = tuple(Target(part, "busy", 0.9, says=f"{part}: busy") for part in ("1 slot", "5 slots"))
+    paired = ("rate",)
+    _TASKS_PER_SLOT = 1_500
+
+    def parts(self, scale: Scale) -> tuple[str, ...]:
+        return ("1 slot", "5 slots", "20 slots")
+
+    def takes(self, contender: Contender, part: str) -> bool:
+        return contender.name == US
+
+    def row(self, contender: Contender, part: str) -> str:
+        return part
+
+    def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
+        slots = int(part.split(maxsplit=1)[0])
+        count = scale.count(self._TASKS_PER_SLOT * slots)
+        with lane.trial(self.name) as trial:
+            trial.run("fill", "blink", count)
+            with trial.workers(1, slots) as workers:
+                trial.drain(workers, told, rarely=True)
+            speed = exact_rate(trial.query, count)
+            seconds = trial.number("SELECT extract(epoch FROM avg(finished_at - attempted_at)) FROM dhara_task")
+        return Outcome({"rate": speed, "busy": speed * seconds / slots})

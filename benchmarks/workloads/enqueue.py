@@ -14,9 +14,9 @@ class W2(Workload):
     title = "Single enqueue"
     measures = "Enqueues a second from one thread, each in a transaction of its own, and what one takes (3,000 calls)."
     prediction = (
-        "0.75 x the bare INSERT: one statement, one flush, and 70 microseconds of Python, Django's cursor included."
+        "0.85 x the bare INSERT: one statement, one flush, and 80 microseconds more Python, Django's cursor included."
     )
-    predicted = {"rate": 3_000, "p50": 0.3, "p99": 0.6}
+    predicted = {"rate": 1_350, "p50": 0.7, "p99": 1.3}
     metrics = (Metric("rate", "enqueues/s"), Metric("p50", "p50 ms", 2), Metric("p99", "p99 ms", 2))
     primary = "rate"
     targets = (
@@ -42,9 +42,9 @@ class W3(Workload):
     title = "Bulk enqueue"
     measures = "Rows a second when 100,000 tasks are enqueued at once (a slow peer gets fewer)."
     prediction = (
-        "65,000/s, which is 0.35 x COPY: 8 microseconds of the server's and 7 of checks and encoding for each task."
+        "45,000/s, 1.2 x graphile-worker: 14 microseconds of the server's and 8 of checks and encoding for each task."
     )
-    predicted = {"rate": 65_000}
+    predicted = {"rate": 45_000}
     metrics = (Metric("rate", "tasks/s"),)
     primary = "rate"
     targets = (

@@ -21,8 +21,8 @@ class W4(Workload):
     name = "W4"
     title = "Pick-up latency"
     measures = "From just before the enqueue call to the function's first line: 300 tasks at 20/s, one idle worker."
-    prediction = "p50 4 ms and p99 12 ms: an insert and its flush, a NOTIFY, a claim and its flush."
-    predicted = {"p50": 4, "p95": 8, "p99": 12}
+    prediction = "p50 4.5 ms, 1.15 x Celery: an insert and its flush, a NOTIFY, a claim by id and its flush."
+    predicted = {"p50": 4.5, "p95": 6, "p99": 7}
     metrics = tuple(Metric(f"p{percent}", f"p{percent} ms", 1) for percent in (50, 95, 99))
     primary = "p50"
     targets = (
@@ -53,8 +53,8 @@ class W17(W4):
     name = "W17"
     title = "Pick-up latency on a slow disk"
     measures = "W4 with 150 tasks, on a disk that takes 2 ms to flush; also with DURABLE_CLAIMS off."
-    prediction = "W4 and two flushes, 7.5 ms, as for graphile-worker; 5.5 ms with one flush."
-    predicted = {"p50": 7.5}
+    prediction = "W4 and two flushes, 8.5 ms, 0.85 x graphile-worker; 6 ms with one flush."
+    predicted = {"p50": 8.5}
     _EARLY = f"{US}, DURABLE_CLAIMS off"
     targets = (
         Target(US, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="p50 beside graphile-worker"),

@@ -194,7 +194,7 @@ def _parser():
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup")
     fill = commands.add_parser("fill")
-    fill.add_argument("function", choices=["noop", "sleep", "stamp", "hold", "serial", "watched"])
+    fill.add_argument("function", choices=["noop", "sleep", "blink", "stamp", "hold", "serial", "watched"])
     fill.add_argument("count", type=int)
     commands.add_parser("single").add_argument("count", type=int)
     commands.add_parser("bulk").add_argument("count", type=int)
