@@ -74,6 +74,7 @@ class QueueBackend(BaseTaskBackend):
             params = {**params, "QUEUES": []}
         super().__init__(alias, params)
         self._valid: set[tuple[Any, ...]] = set()
+        self._last_valid: DjangoTask | None = None
         self._rules: tuple[Any, ...] = ()
 
     @cached_property
@@ -98,9 +99,12 @@ class QueueBackend(BaseTaskBackend):
         rules = (self.supports_async_task, self.supports_priority, self.supports_defer, {*self.queues})
         if rules != self._rules:  # the backend was changed after a validation, as tests do
             self._valid.clear()
-            self._rules = rules
+            self._rules, self._last_valid = rules, None
+        if task is self._last_valid:
+            return
         key = _cache_key(task)
         if key is not None and key in self._valid:
+            self._last_valid = task
             return
         self._validate(task)
         if len(self._valid) >= MOST_REMEMBERED:
@@ -176,6 +180,15 @@ class QueueBackend(BaseTaskBackend):
 class DharaBackend(QueueBackend):
     """`{"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": [], "OPTIONS": {...}}`; see `conf.Options`."""
 
+    def enqueue(  # type: ignore[override]  # in the stubs a result is generic
+        self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> TaskResult:
+        """Enqueue one call; see `enqueue_many()`, through which a subclass gets all of them."""
+        _check_installed()
+        args = tuple(args)
+        result = self._enqueue_plain(self, task, args, kwargs) if type(self) is DharaBackend else None
+        return result or super().enqueue(task, args, kwargs)
+
     def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
         """Insert tasks in the caller's transaction, a thousand in each statement; see `enqueue.enqueue`.
 
@@ -184,6 +197,12 @@ class DharaBackend(QueueBackend):
         """
         _check_installed()
         return self._enqueue(self, list(calls))
+
+    @cached_property
+    def _enqueue_plain(self) -> Callable[..., TaskResult | None]:
+        from django_dhara.enqueue_plain import enqueue_plain
+
+        return enqueue_plain
 
     @cached_property
     def _enqueue(self) -> Callable[[DharaBackend, list[Call]], Sequence[TaskResult]]:
@@ -242,7 +261,7 @@ class DharaBackend(QueueBackend):
 
 
 def _check_installed() -> None:
-    if not apps.is_installed("django_dhara"):
+    if "dhara" not in apps.app_configs and not apps.is_installed("django_dhara"):
         raise ImproperlyConfigured("Add 'django_dhara' to INSTALLED_APPS and run `manage.py migrate`.")
 
 

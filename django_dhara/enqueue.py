@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import warnings
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import cached_property, partial, reduce
@@ -22,7 +22,7 @@ from django.db import OperationalError, connections, transaction
 from django.db.models import Q
 
 from django_dhara import results
-from django_dhara.compat import TaskResultStatus, task_enqueued
+from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.dependencies.after import After, of_ids
 from django_dhara.dependencies.connect import connect
@@ -32,6 +32,7 @@ from django_dhara.errors import IdempotencyConflict, IsolationError
 from django_dhara.lifecycle.insert import insert, insert_alike
 from django_dhara.results import TaskResult
 from django_dhara.signals import announce, current_task, is_heard, task_committed
+from django_dhara.states import State
 from django_dhara.tasks import Call
 from django_dhara.telemetry import counters, tracing
 
@@ -105,7 +106,7 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
 
 def _write(backend: DharaBackend, rows: list[Row]) -> None:
     connection = connections[backend.settings.database]
-    _warn_of_other_alias(connection)
+    warn_of_other_alias(connection)
     if tracing.tracer is None:
         _insert_all(connection, backend, rows)
     else:
@@ -171,7 +172,7 @@ _ADVICE = (
 )
 
 
-def _warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
+def warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
     if connection.in_atomic_block or len(connections.settings) == 1:
         return
     for other in connections.all(initialized_only=True):
@@ -257,7 +258,7 @@ def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: 
         else:
             times = insert(*place, [new_task(row) for row in rows])
     except OperationalError:
-        with _isolation_explained():
+        with isolation_explained():
             raise
     for row in rows:
         row.enqueued_at, row.result = times.get(row.id), None
@@ -270,7 +271,7 @@ def _are_alike(rows: list[Row]) -> bool:
 
 
 @contextmanager
-def _isolation_explained() -> Iterator[None]:
+def isolation_explained() -> Iterator[None]:
     try:
         yield
     except OperationalError as error:
@@ -292,7 +293,7 @@ def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
     if not keys:
         return
     wanted = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
-    with _isolation_explained():
+    with isolation_explained():
         found = list(read_results(TaskRow.objects.using(connection.alias).filter(wanted)))
     existing = {(row.function, row.idempotency_key): (row, result) for row, result in found}
     for row in rows:
@@ -326,24 +327,10 @@ def _shortened(text: str) -> str:
 def _result(backend: DharaBackend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
-    return TaskResult(
-        status=TaskResultStatus.READY,
-        task=results.enqueued_task(
-            row.task, run_after=now + timedelta(0, row.delay_seconds) if row.delay_seconds else now
-        ),
-        id=row.id,
-        state=row.state,
-        enqueued_at=now,
-        started_at=None,
-        last_attempted_at=None,
-        finished_at=None,
-        args=row.encoded.args,
-        kwargs=row.encoded.kwargs,
-        backend=backend.alias,
-        errors=[],
-        worker_ids=[],
-        committed=row.committed,
-    )
+    task = results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds or 0))
+    result = results.of_new_task(task, row.id, now, row.encoded, backend.alias, row.state)
+    object.__setattr__(result, "committed", row.committed)
+    return result
 
 
 def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
@@ -351,17 +338,28 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
         for result in Enqueued(backend, rows):
             if not result.duplicate:
                 announce(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, len(rows), partial(_committed, backend, rows))
+
+
+#: A note on Django's connection: how many tasks it has enqueued since its last commit, rolled back or not.
+_COUNT = "dhara_enqueued"
+
+
+def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
+    """Call `committed` when an enqueue of so many tasks has committed, with whether the transaction had only one."""
     if not connection.in_atomic_block and not connection.autocommit:
         # Django runs no `on_commit` callbacks when the caller commits by hand. `committed` stays False, and workers
         # find the task by polling.
         return
-    connection.on_commit(lambda: _committed(backend, rows), robust=True)
+    notes = vars(connection)
+    notes[_COUNT] = notes.get(_COUNT, 0) + tasks
+    connection.on_commit(lambda: committed(notes.pop(_COUNT, 0) == 1), robust=True)
 
 
 _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
 
 
-def _committed(backend: DharaBackend, rows: list[Row]) -> None:
+def _committed(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
     It runs as an `on_commit` callback: an `atomic()` block that ended without an exception does not prove a commit.
@@ -382,4 +380,5 @@ def _committed(backend: DharaBackend, rows: list[Row]) -> None:
             backend.alias,
             {row.queue for row in new},
             prepare=backend.settings.prepared_enqueues,
+            only_task=new[0].id if is_alone and new[0].state is State.PENDING else "",
         )

@@ -37,6 +37,10 @@ def new_id() -> UUID:
     return UUID(bytes=uuid7().bytes)
 
 
+def new_id_as_text() -> str:
+    return str(uuid7())
+
+
 @dataclass(slots=True)
 class Row:
     """A validated call, with the values of its columns."""
@@ -117,7 +121,7 @@ def _row(call: Call, common: _Common, options: Options) -> Row:
     except PayloadError as error:
         error.add_note(f"Nothing of this call of {task.module_path} was enqueued.")
         raise
-    row = Row(task, encoded, str(uuid7()), *common.fields)
+    row = Row(task, encoded, new_id_as_text(), *common.fields)
     if common.has_conditions and isinstance(task, Task):
         _add_conditions(row, task, call, input_ids)
     elif input_ids:

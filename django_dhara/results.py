@@ -184,6 +184,28 @@ def make(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskRes
     return result
 
 
+def of_new_task(
+    task: DjangoTask, id_: str, now: datetime, encoded: payload.Encoded, backend: str, state: State = State.PENDING
+) -> TaskResult:
+    """Build the result of a task that has just been inserted, and is not committed yet."""
+    return TaskResult(
+        status=TaskResultStatus.READY,
+        task=task,
+        id=id_,
+        state=state,
+        enqueued_at=now,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=encoded.args,
+        kwargs=encoded.kwargs,
+        backend=backend,
+        errors=[],
+        worker_ids=[],
+        committed=False,
+    )
+
+
 def from_row(
     row: models.Task,
     attempts: Iterable[models.Attempt],

@@ -24,7 +24,7 @@ from django.db import (
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from django_dhara import cancel, lifecycle
+from django_dhara import cancel, enqueue_plain, lifecycle
 from django_dhara import enqueue as enqueue_module
 from django_dhara.compat import (
     BaseTaskBackend,
@@ -705,13 +705,7 @@ def on_a_connection_of_its_own(monkeypatch, other):
 
 
 def before_the_commit(monkeypatch, other):
-    real = enqueue_module._announce
-
-    def _announce(connection, backend, rows):
-        real(connection, backend, rows)
-        enqueue_module._committed(backend, rows)
-
-    monkeypatch.setattr(enqueue_module, "_announce", _announce)
+    monkeypatch.setattr(enqueue_plain, "on_commit", lambda connection, tasks, committed: committed(False))
 
 
 @pytest.mark.parametrize(
@@ -1125,12 +1119,12 @@ class Ear:
         self.connection.execute(f'LISTEN "{channel}"')
 
     def heard(self):
-        """Everything that was sent so far: an own notification comes last."""
+        """The queues that were announced so far: an own notification comes last."""
         self.connection.execute("SELECT pg_notify(%s, '')", [self.channel])
         until(lambda: self.connection.execute("SELECT 1") and "" in self._came)
         came = self._came[: self._came.index("")]
         del self._came[: len(came) + 1]
-        return came
+        return [text for text in came if not text.startswith(notify._TASK_MARK)]
 
 
 @pytest.fixture
@@ -1211,7 +1205,8 @@ def test_without_notify_nothing_is_sent(ear, quiet):
 
 def test_a_notification_that_fails_harms_neither_the_task_nor_the_caller(commits, monkeypatch, caplog):
     monkeypatch.setattr(notify, "_sent", {})
-    monkeypatch.setattr(notify, "_NOTIFY_ONE", "SELECT no_such_function(%(channel)s, %(queue)s)")
+    for statement in ("_NOTIFY_ONE", "_NOTIFY_TASK"):
+        monkeypatch.setattr(notify, statement, "SELECT no_such_function(%(channel)s, %(queue)s)")
     result = add.enqueue(1)
     with transaction.atomic():
         add.enqueue(2)

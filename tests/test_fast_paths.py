@@ -1,6 +1,7 @@
 """The short ways for common cases do what the general ones do; and prepared enqueues."""
 
 import json
+from contextvars import copy_context
 from datetime import timedelta
 from uuid import UUID
 
@@ -10,12 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_dhara import enqueue_many, lifecycle
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import InvalidTask
 from django_dhara.database import prepared, sql
 from django_dhara.encoding import payload
 from django_dhara.encoding.jsonb import Walk, compact, normalised
 from django_dhara.errors import ArgumentsError
 from django_dhara.lifecycle import Ending
 from django_dhara.models import Task
+from django_dhara.signals import current_task
 from django_dhara.states import Completed, State
 from tests.app.tasks import add
 from tests.effort import examples
@@ -41,6 +45,47 @@ def test_an_array_of_ids_keeps_their_zeros(db):
     assert here("SELECT %(id)s::uuid[]", {"id": sql.array(ids)}) == [(ids,)]
 
 
+def stored(result):
+    columns = "to_jsonb(t) - 'id' - 'run_at' - 'enqueued_at', run_at - enqueued_at"
+    return here(f"SELECT {columns} FROM dhara_task t WHERE id = %(id)s", {"id": result.id})
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"priority": 3, "queue_name": "mail", "timeout": 2.5, "max_attempts": 2},
+        {"metadata": {}},
+        {"run_after": timedelta(0)},
+        {"max_lost": 2},
+    ],
+)
+def test_a_plain_enqueue_does_what_a_bulk_of_one_does(db, django_capture_on_commit_callbacks, options):
+    task, context = add.using(**options), copy_context()
+    context.run(current_task.set, UUID(int=7))
+    with django_capture_on_commit_callbacks(execute=True):
+        both = [context.run(task.enqueue, (1,), b=2), *context.run(enqueue_many, [task.bind((1,), b=2)])]
+        assert [each.committed for each in both] == [False, False]
+    plain, general = [(stored(r), r.args, r.kwargs, r.state, r.committed, r.task.run_after is None) for r in both]
+    assert plain == general
+
+
+def test_a_subclass_gets_each_call_through_enqueue_many():
+    class Collecting(DharaBackend):
+        def enqueue_many(self, calls):
+            return calls
+
+    assert Collecting("default", {}).enqueue(add, [1], {}) == add.bind(1)
+
+
+def test_a_task_that_was_valid_is_checked_again(db, monkeypatch):
+    for number in range(3):
+        add.enqueue(number)
+    monkeypatch.setattr(add.get_backend(), "queues", {"mail"})
+    with pytest.raises(InvalidTask):
+        add.enqueue(1)
+
+
 def test_a_form_that_has_fitted_excuses_no_other(db):
     add.enqueue(1, b=2)
     for wrong in (add.bind(1, 2, b=2), add.bind(1, c=2), add.bind(b=2)) * 2:
@@ -51,11 +96,7 @@ def test_a_form_that_has_fitted_excuses_no_other(db):
 @pytest.mark.parametrize("options", [{}, {"run_after": timedelta(hours=1), "timeout": 2.5, "metadata": {"%s": "'"}}])
 def test_calls_of_one_task_get_the_rows_that_they_get_one_by_one(db, options):
     task, texts = add.using(priority=3, **options), ["a\nb", '\\"{},', "\r\u2028%(id)s", "NULL"]
-    ids = [each.id for each in [*enqueue_many(map(task.bind, texts)), *map(task.enqueue, texts)]]
-    read = (
-        "SELECT to_jsonb(t) - 'id' - 'run_at' - 'enqueued_at', run_at - enqueued_at FROM dhara_task t WHERE id = %(id)s"
-    )
-    rows = [here(read, {"id": id_}) for id_ in ids]
+    rows = [stored(each) for each in [*enqueue_many(map(task.bind, texts)), *map(task.enqueue, texts)]]
     assert rows[:4] == rows[4:]
 
 

@@ -20,7 +20,9 @@ from django_dhara.database.sql import on
 from django_dhara.dependencies import links
 from django_dhara.lifecycle import Ending, Wanted
 from django_dhara.lifecycle.claim import WHOLE
+from django_dhara.lifecycle.claim_one import claim_one
 from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.lifecycle.take import Terms
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet
 from django_dhara.states import Completed, State
@@ -170,6 +172,7 @@ STATEMENTS = {
         500,
         partial(claim, limit=500, wanted=Wanted("default", (), ("queue 3", "queue 4"))),
     ),
+    "claim by id": (1, partial(claim_one, task=uuid4(), wanted=Wanted("default"), terms=Terms(WORKER, 60.0, 0, 5))),
     "settle": (500, settle),
     "renew": (500, renew),
     "report": (500, report),

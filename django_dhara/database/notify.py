@@ -3,6 +3,8 @@
 NOTIFY is never sent in the caller's transaction. It would lock the whole database during the commit, until the commit
 is flushed to disk. It is sent after the commit on the same connection, at most once in 10 ms for each queue. A woken
 worker claims again after 10, 20 and 50 ms, which finds tasks enqueued in between.
+
+The payload is the name of the queue. If the transaction has enqueued only one task, a second notification has its id.
 """
 
 from __future__ import annotations
@@ -11,9 +13,11 @@ import hashlib
 import random
 import secrets
 from collections.abc import Iterable
+from contextlib import suppress
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
+from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
@@ -36,7 +40,10 @@ REPEAT_SECONDS = 60.0
 
 _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
+_NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
 _TOKEN_MARK = "\x01"
+#: Workers of the first release take it for another worker's token.
+_TASK_MARK = f"{_TOKEN_MARK}task "
 
 _sent: dict[tuple[str, str], float] = {}
 
@@ -47,7 +54,7 @@ def channel(alias: str) -> str:
     return name if len(name.encode()) <= 63 else f"dhara_{hashlib.blake2b(alias.encode(), digest_size=16).hexdigest()}"
 
 
-def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = False) -> None:
+def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = False, only_task: str = "") -> None:
     """Wake the workers of these queues.
 
     Args:
@@ -55,20 +62,25 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
         alias: the backend.
         queues: their names.
         prepare: see `prepared.py`.
+        only_task: the id of the task, if the transaction has enqueued no other.
     """
     now = monotonic()
     due = [queue for queue in queues if now - _sent.get((alias, queue), -1.0) >= QUIET_SECONDS]
     if not due:
         return
+    if now - _sent.get((alias, due[0]), -1.0) < 1.5 * QUIET_SECONDS:
+        only_task = ""  # a steady stream: workers have hardly caught up
     if len(_sent) > 10_000:
         _sent.clear()
     _sent.update({(alias, queue): now for queue in due})
-    send_on(sql.on(database, prepare=prepare), alias, due)
+    send_on(sql.on(database, prepare=prepare), alias, due, only_task)
 
 
-def send_on(execute: Execute, alias: str, queues: Iterable[str]) -> None:
+def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str = "") -> None:
     """Wake the workers of these queues; on a worker's own session, too."""
     match list(queues):
+        case [queue] if only_task:
+            execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_MARK + only_task})
         case [queue]:
             execute(_NOTIFY_ONE, {"channel": channel(alias), "queue": queue})
         case several:
@@ -86,6 +98,8 @@ class Listener:
     def __init__(self, connection: psycopg.Connection, alias: str) -> None:
         self.connection = connection
         self.hears: bool | None = None
+        #: The task of the last call of `heard`, if that was all it heard of.
+        self.only_task: UUID | None = None
         self._channel = channel(alias)
         self._token = _TOKEN_MARK + secrets.token_hex(8)
         self._overdue = monotonic() + SELF_TEST_SECONDS
@@ -106,14 +120,19 @@ class Listener:
         """
         pgconn = self.connection.pgconn
         pgconn.consume_input()
-        queues, hears = [], False
+        queues: list[str] = []
+        hears, task = False, None
         while notification := pgconn.notifies():
             hears = True
             text = notification.extra.decode("utf-8", "replace")
             if text == self._token:
                 self.hears = True
+            elif text.startswith(_TASK_MARK) and queues:  # it belongs to the queue before it
+                with suppress(ValueError):
+                    task = UUID(text.removeprefix(_TASK_MARK))
             elif not text.startswith(_TOKEN_MARK):
                 queues.append(text)
+        self.only_task = task if len(queues) == 1 else None
         if hears and self.hears:
             self._overdue, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
         return queues

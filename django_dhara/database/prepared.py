@@ -15,12 +15,15 @@ AFTER_STATEMENTS = 5
 
 def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any] | None:
     """Run a query prepared, through Django's execute wrappers and its log. None: not on this connection, or not yet."""
-    connection.close_if_health_check_failed()
+    if connection.health_check_enabled:
+        connection.close_if_health_check_failed()
     connection.ensure_connection()
     raw = connection.connection
-    if not isinstance(raw, psycopg.Connection):
-        return None
-    known = vars(raw).get(__name__) or vars(raw).setdefault(__name__, _Cursors(raw))
+    known = getattr(raw, __name__, None)
+    if known is None:
+        if not isinstance(raw, psycopg.Connection):
+            return None
+        setattr(raw, __name__, known := _Cursors(raw))
     if not known.may_prepare:
         with connection.wrap_database_errors:
             known.count_down()
@@ -57,9 +60,9 @@ class _Cursor(psycopg.RawCursor[Any]):
         raw, (text, names) = self.connection, numbered(query)
         threshold, raw.prepare_threshold = raw.prepare_threshold, 0
         try:
-            return super().execute(text, [params[name] for name in names])
+            return super().execute(text, [*map(params.__getitem__, names)])
         except psycopg.errors.InvalidSqlStatementName as error:
-            vars(raw)[__name__].may_prepare = False
+            getattr(raw, __name__).may_prepare = False
             error.add_note("Something has discarded the session's prepared statements: switch PREPARED_ENQUEUES off.")
             raise
         finally:

@@ -149,7 +149,7 @@ class Session:
         text, values = statement, None
         if parameters is not None:
             text, names = numbered(statement)
-            values = [parameters[name] for name in names]
+            values = [*map(parameters.__getitem__, names)]
         try:
             cursor = self._cursor(statement).execute(text, values, prepare=None if self.prepares else False)
             return [] if cursor.rownumber is None else cursor.fetchall()

@@ -1,7 +1,7 @@
 """Every write to a task. Each change of state in `states.py` has one function here.
 
     insert.py  new -> pending, held
-    claim.py   pending -> running
+    claim.py   pending -> running; claim_one.py does it for a task whose id is known
     take.py    held -> running, within limits
     release.py held -> pending or canceled, after other tasks; expiry
     settle.py  what a run and its worker write: settle, start, renew, report, beat

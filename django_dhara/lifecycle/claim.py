@@ -215,8 +215,11 @@ def _command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
 
 
 #: May this worker claim from the queue? It must not be excluded or paused.
-_IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
+IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
     SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL)"""
+
+#: Whoever selects this does not wait for the disk at its commit, unless the claim is durable.
+FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END"
 
 #: Must the run store its start? Only if its loss makes the task DEAD, since this costs a write.
 _TELLS_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
@@ -324,7 +327,7 @@ SELECT jsonb_build_object(
                  WHERE worker_id = %(worker)s AND answered_at IS NULL),
     'has_lower', EXISTS (SELECT FROM first_pending
                          WHERE is_open AND run_at <= statement_timestamp() AND priority < %(lowest)s::int),
-    'flush', CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END,
+    'flush', {flush},
     'has_links', {has_links},
     'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
                WHERE is_open AND run_at > statement_timestamp()))::text,
@@ -337,7 +340,7 @@ _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
 
 #: Such tasks are claimed and not skipped, which would slow down each claim behind them. The run ends or holds them.
-_MUST_NOT_START = {
+MUST_NOT_START = {
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
     "is_paused": f"""task.function = ANY (ARRAY(
@@ -350,11 +353,11 @@ def start_of_run(*, with_contents: bool, **columns: str) -> str:
     """The UPDATE that gives the tasks of the CTE `chosen` to a worker, and returns the fields of `Claim`.
 
     Args:
-        columns: SQL for the last three fields.
+        columns: SQL for the last three fields, or for contents.
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
-    columns = {"line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_OF_RUN.format(tells_start=_TELLS_START, **contents, **columns)
+    columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
+    return _START_OF_RUN.format(tells_start=_TELLS_START, **columns)
 
 
 @cache
@@ -362,10 +365,11 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
     """The statement of a claim. `Task.objects.ready()` says what is ready, here as in the admin and the metrics."""
     statement = _STATEMENT.format(
         **_parts(_ready().select_for_update(skip_locked=True), alias, named=named),
+        flush=FLUSH,
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         most_lanes=MOST_LANES,
-        start_of_run=start_of_run(with_contents=with_contents, **(_MUST_NOT_START if can_hold else {})),
+        start_of_run=start_of_run(with_contents=with_contents, **(MUST_NOT_START if can_hold else {})),
         has_links=_HAS_LINKS if can_hold else "false",
         nulls=", ".join(["NULL"] * len(fields(Claim))),
     )
@@ -384,13 +388,13 @@ def _ready() -> Any:
 
 
 def _parts(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
-    suspect = ready.suspects().filter(condition(f"coalesce({_IS_OPEN.format(queue='queue')}, true)"))
+    suspect = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
     if named:
         suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
         "lanes": OF_NAMED_QUEUES if named else OF_ALL_QUEUES,
         "in_ready_index": IN_READY_INDEX,
-        "lane_is_open": _IS_OPEN.format(queue="lane.queue"),
+        "lane_is_open": IS_OPEN.format(queue="lane.queue"),
         "tasks_of_due": _tasks_of(ready, alias, "due", "(run_at, id) >= (due.run_at, due.id)", limit="due.share"),
         "tasks_of_full_share": _tasks_of(
             ready, alias, "full_share", "(run_at, id) > (full_share.run_at, full_share.id)", limit="full_share.room"

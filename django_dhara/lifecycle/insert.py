@@ -51,7 +51,7 @@ VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
         %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
 {_UNLESS_KEY_IS_TAKEN}"""
 #: Most calls have no key, time or metadata. Each value, default and clause that is left out saves some parsing.
-_INSERT_PLAIN = """
+INSERT_PLAIN = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout,
                         state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s, %(payload)s, %(max_attempts)s,
@@ -107,7 +107,7 @@ def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[
     """
     common = {"backend": backend, "parent": parent}
     if len(tasks) == 1 and _RARE(task := tasks[0]) == _NONE:
-        return {task.id: execute(_INSERT_PLAIN, common | task._asdict())[0][0]}
+        return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
     if any(task[-4:] != (None, None, None, None) for task in tasks):
         return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
     if len(tasks) == 1:

@@ -1,6 +1,8 @@
 """What a run writes: its start, its outcome, renewals of its lease, progress and checkpoints.
 
 Each of these writes contains the number of the lease, and changes nothing if the run has lost its task.
+
+Dropped: finding locked rows again by `ctid`, which saves 3 % of a settle.
 """
 
 from __future__ import annotations

@@ -112,6 +112,12 @@ class ClaimedRuns:
         return self._plain.slots
 
     @property
+    def free_slots(self) -> int:
+        """How many more functions could start at once, of whichever kind."""
+        coroutines = len(self._open_async)
+        return min(self.slots - len(self._open) + coroutines, self._options.async_concurrency - coroutines)
+
+    @property
     def children(self) -> list[int]:
         """The process ids of its children."""
         return [*self._plain.children, *self._suspect_process.children]

@@ -18,6 +18,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Claimed, ClaimView, Ending, Wanted
+from django_dhara.lifecycle.claim_one import claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.take import Terms
 from django_dhara.limiting.taker import Taker
@@ -74,10 +75,19 @@ class Claiming:
         self._one_by_one -= len(found.claims)  # no claim: the row may still be locked by the claim that failed
         return found._replace(claims=[claimed for claimed in found.claims if self._read(execute, claimed)])
 
+    def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
+        """Claim the task that a notification has named. One that cannot be read is left to the next `claim`."""
+        terms = self._terms(demand)
+        with suppress(*UNREADABLE):
+            return claim_one(execute, task, self._wanted, terms, unknown=demand.left_out, durable=self.is_durable)
+        return []
+
+    def _terms(self, demand: Demand) -> Terms:
+        return Terms(self._worker, self._options.lease_seconds, demand.suspects, self._options.max_lost)
+
     def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
         """Claim tasks that wait under limits, with the same care."""
-        terms = Terms(self._worker, self._options.lease_seconds, demand.suspects, self._options.max_lost)
-        claims = taker.take(execute, terms, 1 if self._one_by_one else demand.limit, demand.left_out)
+        claims = taker.take(execute, self._terms(demand), 1 if self._one_by_one else demand.limit, demand.left_out)
         if len(claims) > 1:
             self._one_by_one = len(claims)  # it stays if this takes too long; the loop hands the tasks back
             with suppress(*UNREADABLE):

@@ -2,6 +2,9 @@
 
 Another claim follows at once while claims find tasks; polling is for an empty queue. The higher priority comes first,
 whichever kind has it. With equal priorities the two kinds take turns.
+
+A worker that has caught up, and then hears of a single task, claims it by its id, which is faster. Tasks may have
+become ready without a notification, so it does that only if a slot stays free for the claim that follows.
 """
 
 from __future__ import annotations
@@ -69,6 +72,10 @@ class Intake:
         self._claim_at = self._paused_until = self._lines_paused_until = self._check_tables_at = 0.0
         #: Which kind had tasks last, and whether the last search of the lines was in vain.
         self._was_pending = self._was_in_vain = False
+        #: Until then, senders of the last notification may commit more tasks without another.
+        self._unannounced_until = 0.0
+        #: Has a claim after that time found nothing, and has nothing woken the worker since?
+        self._has_caught_up = False
 
     @property
     def due_at(self) -> float:
@@ -77,7 +84,7 @@ class Intake:
 
     def wake(self) -> None:
         """There may be new tasks."""
-        self._claim_at, self.scope.found_none_of = 0.0, frozenset()
+        self._claim_at, self.scope.found_none_of, self._has_caught_up = 0.0, frozenset(), False
         self.taker.wake()
 
     def expect_lines(self) -> None:
@@ -88,6 +95,7 @@ class Intake:
     def rest(self, seconds: float) -> None:
         """Claim next in so many seconds."""
         self._claim_at = self._paused_until = monotonic() + seconds
+        self._has_caught_up = False
 
     def forget(self) -> None:
         """It may be another server now."""
@@ -104,14 +112,17 @@ class Intake:
 
     def claim(self, session: Session) -> None:
         """Claim as many tasks as fit, if that is due."""
-        self._listen(session)
+        only_task = self._listen(session)
         # A pooler may hide the crash after which claims have to be repeated.
         self._claiming.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
         priority = None
         if monotonic() >= self._take_at():
             with self._resting_after_error(self._rest_from_lines):
                 priority = self._look_at_lines(session.execute)
-        if self._may_claim_more() or monotonic() >= self._claim_at:
+        if only_task and priority is None and self.notes:
+            with self._resting_after_error(self.rest):
+                self._claim_one(session.execute, only_task)
+        elif monotonic() >= self._claim_at or self._may_claim_more():
             with self._resting_after_error(self.rest):
                 self._claim_pending(session.execute, priority)
         if priority is not None:
@@ -129,14 +140,20 @@ class Intake:
             rest(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else BROKEN_SECONDS)
             raise
 
-    def _listen(self, session: Session) -> None:
+    def _listen(self, session: Session) -> UUID | None:
+        """Take in the notifications. Returns a task if it is the only one announced since the worker caught up."""
+        only_task = None
         if self._listening.open(session):
             self.wake()  # notifications sent before LISTEN are lost
         if any(self.wanted.takes(queue) for queue in self._listening.heard()):
+            if self._has_caught_up and monotonic() < self._claim_at:
+                only_task = self._listening.only_task
             self.wake()
+            self._unannounced_until = monotonic() + notify.QUIET_SECONDS
             self.rechecks_left = len(notify.LOOK_AGAIN_SECONDS) + 1
         if self.rechecks_left and monotonic() >= self._claim_at:
             self.taker.wake()
+        return only_task
 
     @property
     def _most(self) -> int | None:
@@ -155,6 +172,16 @@ class Intake:
         demand = self._runs.demand(self._most)
         return demand.limit > 0 and self.scope.may_bring(demand)
 
+    def _claim_one(self, execute: Execute, task: UUID) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_bring(demand):
+            return  # the usual claim is due
+        claims = self._claiming.claim_one(execute, task, demand)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        counters.CLAIM_TASKS.observe(len(claims))
+        self._start(claims, sent_at)
+        self._claim_at = self._next_poll(None)
+
     def _claim_pending(self, execute: Execute, held_priority: int | None) -> None:
         sent_at, demand = monotonic(), self._runs.demand(self._most)
         if rests := self.scope.rests(demand):
@@ -171,6 +198,7 @@ class Intake:
         self._start(claimed.claims, sent_at)
         self._was_pending |= bool(claimed.claims)
         self._was_in_vain = False
+        self._has_caught_up = bool(demand.limit and not claimed.claims) and sent_at > self._unannounced_until
         has_all = self.rechecks_left and 0 < len(claimed.claims) < demand.limit
         self._paused_until = monotonic() + START_SECONDS if has_all else 0.0
         again_at = self.scope.rests_until if rests else self.scope.look_again_at

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from time import monotonic
+from uuid import UUID
 
 import psycopg
 
@@ -47,6 +48,11 @@ class ListeningSession:
     def hears(self) -> bool | None:
         """True: notifications arrive. False: none arrives on this connection. None: not known yet."""
         return self._listener.hears if self._listener else None
+
+    @property
+    def only_task(self) -> UUID | None:
+        """See `Listener.only_task`."""
+        return self._listener.only_task if self._listener else None
 
     def open(self, other: Session) -> bool:
         """Open and test the session when that is due.

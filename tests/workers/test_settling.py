@@ -9,7 +9,7 @@ from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
 from django_dhara.lifecycle import Wanted
 from django_dhara.worker import Worker
-from tests.app.tasks import _RETURNED
+from tests.app.tasks import _RETURNED, count
 from tests.workers.harness import DJANGOS_LOGGER, for_as_long_as, until
 
 SLOW = pytest.mark.slow
@@ -300,6 +300,20 @@ def test_a_failure_that_came_through_unheard_is_counted_once(crew, database, pro
     assert proxy.swallowed
     assert (database.task(task)["failures"], database.history(task)) == (1, ["FAILED"])
     assert worker.stop() == 0
+
+
+def test_a_task_whose_claim_by_id_was_not_answered_is_handed_back_for_free(crew, database, proxy):
+    crew.start("--concurrency", "4", **proxy.env)
+    proxy.swallows = b"dhara:claim */ WITH chosen"
+
+    def is_hit():
+        count.enqueue("once")
+        time.sleep(0.1)  # the worker has to catch up
+        return proxy.swallowed
+
+    until(is_hit)
+    until(lambda: database.states() == {"COMPLETED"})
+    assert database.rows("SELECT count(*), sum(lost + failures) FROM dhara_task") == [(database.effects("once"), 0)]
 
 
 def test_tasks_of_a_claim_whose_answer_never_came_are_handed_back_for_free(crew, database, proxy):  # B15

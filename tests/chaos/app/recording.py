@@ -12,6 +12,7 @@ from django.utils import translation
 from django_dhara import lifecycle
 from django_dhara.run import child, children
 from django_dhara.signals import lease_lost
+from django_dhara.worker import claiming
 from django_dhara.worker.settle_thread import SettleThread
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
@@ -42,6 +43,7 @@ def start():
         time.sleep = children.sleep = child.sleep = lambda seconds: Event().wait(seconds)
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
     lifecycle.claim = _claiming(lifecycle.claim)
+    claiming.claim_one = _claiming_one(claiming.claim_one)
     lifecycle.settle = _settling(lifecycle.settle)
     lifecycle.settle_in_transaction = _settling_in_transaction(lifecycle.settle_in_transaction)
     SettleThread.start = _starting(SettleThread.start)
@@ -55,11 +57,26 @@ def _claiming(claim):
     def claims(execute, alias, wanted, worker, *, durable=True, **options):
         began = monotonic()
         found = claim(execute, alias, wanted, worker, durable=durable, **options)
-        if found.claims and not durable:
-            ledger.write("claimed", began=began, worker=worker, runs=[[each.id, each.lease] for each in found.claims])
+        _note_claims(began, worker, found.claims, durable)
         return found
 
     return claims
+
+
+def _claiming_one(claim_one):
+    @wraps(claim_one)
+    def claims(execute, task, wanted, terms, *, durable=True, **options):
+        began = monotonic()
+        found = claim_one(execute, task, wanted, terms, durable=durable, **options)
+        _note_claims(began, terms.worker, found, durable)
+        return found
+
+    return claims
+
+
+def _note_claims(began, worker, claims, durable):
+    if claims and not durable:
+        ledger.write("claimed", began=began, worker=worker, runs=[[each.id, each.lease] for each in claims])
 
 
 def _settling(settle):

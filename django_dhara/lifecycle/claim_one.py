@@ -1,0 +1,42 @@
+"""The claim of one task by its id, for a worker that has heard of no other; see `worker/intake.py`.
+
+PostgreSQL needs longer to set up the plan of `claim` than to claim one task with it. This plan has one index scan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, Frequent, array
+from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, Wanted, start_of_run
+from django_dhara.lifecycle.lanes import IN_READY_INDEX
+from django_dhara.lifecycle.take import Terms
+
+#: `coalesce` hides the conditions from the planner, which could prefer the index of ready tasks to the primary key.
+_CLAIM_ONE = Frequent(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
+    SELECT id, {FLUSH} FROM dhara_task
+    WHERE id = %(id)s AND coalesce(
+        {IN_READY_INDEX} AND run_at <= statement_timestamp() AND failures = 0 AND function <> ALL (%(unknown)s::text[])
+        AND (%(queues)s::text[] = '{{}}' OR queue = ANY (%(queues)s::text[]))
+        AND {IS_OPEN.format(queue="queue")}, false)
+    FOR UPDATE SKIP LOCKED
+){start_of_run(with_contents=True, history="NULL::text", **MUST_NOT_START)}""")
+
+
+def claim_one(
+    execute: Execute, task: UUID, wanted: Wanted, terms: Terms, *, unknown: Collection[str] = (), durable: bool = True
+) -> list[Claim]:
+    """pending -> running: claim a task that has never failed, if `claim` with these arguments could take it."""
+    parameters = {
+        "id": task,
+        "backend": wanted.backend,
+        "queues": array(wanted.queues),
+        "exclude": array(wanted.exclude),
+        "unknown": array(list(unknown)),
+        "worker": terms.worker,
+        "lease": terms.lease_seconds,
+        "max_lost": terms.max_lost,
+        "durable": durable,
+    }
+    return [Claim(*row) for row in execute(_CLAIM_ONE, parameters)]
