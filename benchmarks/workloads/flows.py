@@ -55,6 +55,7 @@ class W15(Workload):
         *(Target(row, "settle", 1.1, 1, at_most=True, of=(row + _PLAIN,), says=f"{row}: settle p99") for row in _SETS),
         *(Target(row, "closing", 1, at_most=True, says=f"{row}: s to the closing task") for row in _SETS),
     )
+    paired = ("rate",)
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         return tuple(case + kind for case in _CASES if scale.long or not self.is_once(case) for kind in (_PLAIN, ""))

@@ -55,6 +55,7 @@ class W13(Workload):
         Target(_ONE, "rate_2", 200, 300, says="one key, 2 processes: tasks/s"),
         *(Target(row, "most", 5, at_most=True, says=f"{row}: most at once") for row in (_EXACT, _LOWERED, _ADDED)),
     )
+    paired = ("rate", "rate_2")
     _SERIAL, _WATCHED = 500, 200
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
