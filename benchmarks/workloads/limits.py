@@ -91,7 +91,7 @@ class W13(Workload):
         with lane.trial(self.name, lane.further_template(row, [fill, "ANALYZE"], self.name)) as trial:
             trial.variables["BENCH_LIMIT"] = "0" if row == _FREE else "1"
             with trial.workers(processes, _SLOTS) as workers:
-                if lane.contender.name != US:
+                if lane.contender.name == PGQUEUER:
                     return rate(trial.drain(workers, told), 0.05, 1.0)
                 done = Done(trial.query)
                 trial.drain(workers, told, lambda: count - done.count())
