@@ -3,10 +3,12 @@
 import json
 from contextvars import copy_context
 from datetime import timedelta
+from operator import attrgetter
 from uuid import UUID
 
 import pytest
 from django.db import DatabaseError, connection, transaction
+from django.db.models.functions import Now
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +23,7 @@ from django_dhara.lifecycle import Ending
 from django_dhara.models import Task
 from django_dhara.signals import current_task
 from django_dhara.states import Completed, State
+from tests import verbs
 from tests.app.tasks import add
 from tests.effort import examples
 from tests.rows import WORKER, a_task, ago, an_ending
@@ -84,6 +87,13 @@ def test_a_task_that_was_valid_is_checked_again(db, monkeypatch):
     monkeypatch.setattr(add.get_backend(), "queues", {"mail"})
     with pytest.raises(InvalidTask):
         add.enqueue(1)
+
+
+@pytest.mark.parametrize("columns", [{"run_at": Now()}, {"run_at": ago(5), "started_at": ago(9)}])
+def test_a_claim_has_the_times_of_its_row(db, columns):
+    task, times = a_task(**columns), attrgetter("enqueued_at", "run_at", "started_at", "attempted_at")
+    [claim] = verbs.claim(here, task)
+    assert times(claim) == times(Task.objects.get())
 
 
 def test_a_form_that_has_fitted_excuses_no_other(db):

@@ -31,5 +31,7 @@ def read(metadata: str | None, name: str) -> float | None:
 
 def is_last_loss(row: str) -> str:
     """SQL: does another lost run make this task DEAD? It compares jsonb, since a cast could fail for all other rows."""
-    return f"""coalesce(to_jsonb({row}.lost + 1) >= {row}.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost'],
-                {row}.max_attempts = 1 OR {row}.lost + 1 >= %(max_lost)s::int)"""
+    return f"""coalesce(
+        CASE WHEN {row}.metadata IS NOT NULL
+             THEN to_jsonb({row}.lost + 1) >= {row}.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost'] END,
+        {row}.max_attempts = 1 OR {row}.lost + 1 >= %(max_lost)s::int)"""

@@ -196,9 +196,11 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
 
 def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claimed:
     """Parse the rows: one for each claimed task, and one with everything else."""
-    claims = [Claim(*row[3:]) for row in rows if row[0] is None]
+    [(others, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
+    claims = [Claim(*row[4:]) for row in rows if row[0] is None]
+    for each in claims:
+        each.run_at, each.started_at, each.attempted_at = each.run_at or each.enqueued_at, each.started_at or now, now
     claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id.int))
-    [(others, since, places)] = [row[:3] for row in rows if row[0] is not None]
     found = json.loads(others)
     if notes:
         notes.has_lower, notes.has_links = found["has_lower"], bool(found["has_links"])
@@ -304,13 +306,15 @@ _START_OF_RUN = """
     WHERE id = ANY (ARRAY(SELECT id FROM chosen))
     RETURNING task.id, task.lease, task.function, task.queue, task.priority, {payload}, task.failures,
               task.lost, task.interrupted, task.snoozed, task.max_attempts, task.timeout, task.idempotency_key,
-              {metadata}, {checkpoint}, task.cancel_requested_at IS NOT NULL, task.enqueued_at,
-              task.run_at, coalesce(task.started_at, statement_timestamp()),
-              coalesce(task.attempted_at, statement_timestamp()),
+              {metadata}, {checkpoint}, task.cancel_requested_at IS NOT NULL, task.enqueued_at, {times},
               date_part('epoch', statement_timestamp() - greatest(task.run_at, task.enqueued_at)),
               {history},
               task.attempted_at IS NULL, {line}, {is_expired}, {is_paused}
 """
+#: `run_at`, `started_at` and `attempted_at` of `Claim`.
+_TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
+#: psycopg reads twenty texts in the time of one timestamp. So these are NULL where `_parsed` knows them.
+_UNUSUAL_TIMES = "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
 _CLAIMED = """claimed AS ({start_of_run}),
 latest AS (SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start),
 next_place AS (
@@ -320,7 +324,7 @@ next_place AS (
     FROM first_pending, latest
     WHERE run_at IS NOT NULL OR seen_at > statement_timestamp() - make_interval(secs => {empty_seconds})
 )
-SELECT NULL::text, NULL::text, NULL::text, claimed.* FROM claimed
+SELECT NULL::text, NULL::text, NULL::text, NULL::timestamptz, claimed.* FROM claimed
 UNION ALL
 SELECT jsonb_build_object(
     'commands', (SELECT jsonb_agg(jsonb_build_array(id, verb, argument::text) ORDER BY id) FROM dhara_command
@@ -334,7 +338,7 @@ SELECT jsonb_build_object(
     (SELECT start::text FROM latest),
     (SELECT CASE WHEN count(*) <= {most_lanes} THEN coalesce(jsonb_agg(to_jsonb(next_place)), '[]')::text END
      FROM next_place),
-    {nulls}
+    statement_timestamp(), {nulls}
 """
 _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
@@ -349,7 +353,7 @@ MUST_NOT_START = {
 _HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
 
 
-def start_of_run(*, with_contents: bool, **columns: str) -> str:
+def start_of_run(*, with_contents: bool, times: str = _TIMES, **columns: str) -> str:
     """The UPDATE that gives the tasks of the CTE `chosen` to a worker, and returns the fields of `Claim`.
 
     Args:
@@ -357,7 +361,7 @@ def start_of_run(*, with_contents: bool, **columns: str) -> str:
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_OF_RUN.format(tells_start=_TELLS_START, **columns)
+    return _START_OF_RUN.format(tells_start=_TELLS_START, times=times, **columns)
 
 
 @cache
@@ -369,7 +373,9 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         most_lanes=MOST_LANES,
-        start_of_run=start_of_run(with_contents=with_contents, **(MUST_NOT_START if can_hold else {})),
+        start_of_run=start_of_run(
+            with_contents=with_contents, times=_UNUSUAL_TIMES, **(MUST_NOT_START if can_hold else {})
+        ),
         has_links=_HAS_LINKS if can_hold else "false",
         nulls=", ".join(["NULL"] * len(fields(Claim))),
     )
