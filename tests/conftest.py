@@ -34,7 +34,7 @@ def pytest_collection_modifyitems(items):
 
 @pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)
 def take_part(config, items):
-    """`PART=2/4` runs the second quarter of what was chosen; CI takes another part of the slow tests each time."""
+    """`PART=2/4` runs the second quarter of what was chosen."""
     if "PART" not in os.environ:
         return
     part, parts = map(int, os.environ["PART"].split("/"))

@@ -3,6 +3,7 @@
 import os
 from contextlib import contextmanager
 from pathlib import Path
+from shutil import which
 
 import pytest
 from django.conf import settings as django_settings
@@ -11,7 +12,8 @@ from django.test import override_settings
 
 from tests.browser.shop import shop  # noqa: F401
 
-CHROMIUM = os.environ.get("CHROMIUM", "/usr/bin/chromium")
+#: The shell needs much less time than the whole browser.
+CHROMIUM = os.environ.get("CHROMIUM") or which("chromium-headless-shell") or "/usr/bin/chromium"
 ARGUMENTS = ["--no-sandbox", "--disable-gpu", "--disable-background-networking"]
 WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
 SLOW = pytest.mark.slow
@@ -64,7 +66,6 @@ def browse(chromium, _strict_policy, live_server, operator, client):
         context = chromium.new_context(base_url=live_server.url, viewport=size, color_scheme=scheme)
         page = context.new_page()
         page.set_default_timeout(10_000)
-        page.route("**/favicon.ico", lambda route: route.fulfill(status=204))
         page.on("console", lambda message: problems.append(message.text) if message.type == "error" else None)
         page.on("pageerror", lambda error: problems.append(str(error)))
         client.force_login(operator)

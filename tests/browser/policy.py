@@ -1,5 +1,7 @@
 """A strict Content-Security-Policy for the browser tests."""
 
+from django.http import HttpResponse
+
 from tests.browser.conftest import POLICY
 
 
@@ -8,6 +10,8 @@ class StrictPolicy:
         self.get_response = get_response
 
     def __call__(self, request):
+        if request.path == "/favicon.ico":  # a route of Playwright would switch the browser's cache off
+            return HttpResponse(status=204)
         response = self.get_response(request)
         response["Content-Security-Policy"] = POLICY
         return response
