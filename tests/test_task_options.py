@@ -1,6 +1,7 @@
 """Hooks, routes, names, soft timeouts and a task's own budget of lost runs."""
 
 import asyncio
+import logging
 import pickle
 import threading
 import time
@@ -71,6 +72,13 @@ def test_the_metadata_of_a_call_wins_and_a_hook_that_raises_fails_the_run(config
     configure(HOOKS="tests.app.hooked.Tenant")
     hooked.whose.using(metadata={"tenant": "gone"}, max_attempts=1).enqueue()
     assert [each.errors[0].exception_class_path for each in run_all()] == ["builtins.LookupError"]
+
+
+def test_the_task_of_a_schedule_has_no_caller_for_hooks(configure):
+    configure(HOOKS=["django_dhara.hooks.Locale"])
+    with translation.override("de"):
+        fire(task(schedule=every(hours=1))(send))
+    assert [*Task.objects.get().metadata] == ["dhara.slot"]
 
 
 def test_a_task_from_before_the_hook_runs_with_the_defaults(configure):
@@ -237,6 +245,19 @@ def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch
         transaction.on_commit(soft_timeout.raise_if_due)
     with pytest.raises(SoftTimeout):
         soft_timeout.raise_if_due()
+
+
+def test_a_soft_timeout_is_not_swallowed_by_logging():
+    class SlowStream:
+        def write(self, text):
+            time.sleep(0.1)
+
+    def log_and_wait():
+        logging.StreamHandler(SlowStream()).emit(logging.makeLogRecord({}))
+        time.sleep(5)
+
+    with pytest.raises(SoftTimeout):
+        soft_timeout.call(0.01, log_and_wait)
 
 
 def test_a_soft_timeout_stops_the_tasks_of_a_group():
