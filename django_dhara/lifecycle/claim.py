@@ -197,7 +197,7 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
 def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claimed:
     """Parse the rows: one for each claimed task, and one with everything else."""
     [(others, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
-    claims = [Claim(*row[4:]) for row in rows if row[0] is None]
+    claims: list[Any] = [Claim(*row[4:]) for row in rows if row[0] is None]
     for each in claims:
         each.run_at, each.started_at, each.attempted_at = each.run_at or each.enqueued_at, each.started_at or now, now
     claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id.int))
