@@ -46,6 +46,7 @@ def take_part(config, items):
 def pytest_collection_finish():
     """What exists by now stays, so the garbage collector need not look at it again and again."""
     gc.freeze()
+    gc.set_threshold(20_000)
 
 
 def pytest_xdist_auto_num_workers(config):

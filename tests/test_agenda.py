@@ -147,10 +147,10 @@ def touched(statement):
 
 
 def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
-    a_schedule()
     columns = "backend, source, function, payload, options, every_seconds, next_slot, due_at"
     with connection.cursor() as cursor:
-        cursor.execute("TRUNCATE dhara_task")  # with the pages and statistics that other tests have left
+        cursor.execute("TRUNCATE dhara_task, dhara_schedule CASCADE")  # with what other tests have left in their pages
+        a_schedule()
         cursor.execute(
             f"INSERT INTO dhara_schedule (name, last_task_id, {columns})"
             f" SELECT 'copy ' || n, gen_random_uuid(), {columns} FROM dhara_schedule, generate_series(1, 10000) AS n"

@@ -207,8 +207,8 @@ def tell(context, say):
 
 
 @task(timeout=0.05, max_attempts=1)
-def overrun(text):
-    time.sleep(0.3)
+def overrun(text, seconds=0.3):
+    time.sleep(seconds)
     Note.objects.create(text=text)
 
 
@@ -679,7 +679,9 @@ def announced():
 
 def test_it_tells_what_a_worker_tells(transactional_db, announced):
     calls = [write.bind("a"), awrite.bind("b"), fail.bind(), break_transaction.bind(), end_by.bind("discard")]
-    calls += [poll.bind(), overrun.bind("c"), aoverrun.bind(), all_or_nothing.bind("raise"), cancel_itself.bind()]
+    calls += [poll.bind(), all_or_nothing.bind("raise"), cancel_itself.bind()]
+    # On a busy machine a shorter timeout can end before the start is announced.
+    calls += [overrun.using(timeout=0.6).bind("c", 1.5), aoverrun.using(timeout=0.6).bind()]
     by_worker = enqueue_many(calls)
     assert burst() == 0
     from_worker, announced[:] = sorted(announced), []

@@ -19,7 +19,8 @@ def test_a_limit_holds_for_a_backlog_and_follows_its_number(crew, database, tmp_
     enqueue_many([render.bind("page", str(go))] * 4)
     for _ in range(4):  # from before the limit
         database.add("", "page", str(go), function=render.module_path)
-    crew.start(**NO_POLL), crew.start("--processes", "1", **NO_POLL)
+    # Each has room for all new slots. Tasks that one handed back would wait for the other's poll.
+    crew.start(**NO_POLL), crew.start("--processes", "3", **NO_POLL)
     for number in (2, 5):
         until(lambda number=number: database.effects("page") >= number)
         for_as_long_as(0.3, lambda number=number: database.effects("page") == number)
