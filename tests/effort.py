@@ -1,6 +1,6 @@
 """How hard the tests try that make up their cases: quickly and the same each time by default.
 
-    EFFORT=50 .venv/bin/pytest tests/test_model.py
+    EFFORT=50 .venv/bin/pytest -m "not slow" tests/test_model.py
 
 tries fifty times as many, and others each time.
 """

@@ -38,6 +38,7 @@ def collisions(first, second, how):
 
 @pytest.mark.parametrize("how", ["commit", "rollback", "snapshot"])
 @pytest.mark.parametrize("first", PARTIES)
+@pytest.mark.thorough
 def test_two_parties_at_once_come_to_what_one_after_the_other_would(table, first, how):
     for second in PARTIES:
         found = list(collisions(first, second, how))

@@ -192,6 +192,7 @@ def given(monkeypatch, words, way, value, after):
 
 
 @pytest.mark.parametrize(("words", "way", "after"), CASES)
+@pytest.mark.thorough
 def test_no_value_of_an_option_ends_in_a_traceback_or_half_way(scene, monkeypatch, words, way, after):
     wrong = []
     for kind, value in some(NASTY.items(), 4):

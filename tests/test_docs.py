@@ -182,7 +182,7 @@ def test_examples_in_python_can_be_parsed(page):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_commands_that_are_named_exist(page):
-    commands = {path.stem for path in ROOT.glob("*/**/management/commands/dhara_*.py")}
+    commands = {path.stem for path in ROOT.glob("[a-z]*/**/management/commands/dhara_*.py")}
     assert {"dhara_worker", "dhara_demo"} <= commands
     assert set(re.findall(r"manage\.py (dhara_\w+)", page.read_text(encoding="utf-8"))) <= commands
 

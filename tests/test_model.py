@@ -2,7 +2,7 @@
 
 Hypothesis makes up the steps, and cuts what fails down to a few of them. A million steps, an hour:
 
-    EFFORT=200 .venv/bin/pytest tests/test_model.py
+    EFFORT=200 .venv/bin/pytest -m "not slow" tests/test_model.py
 """
 
 import json
@@ -394,6 +394,7 @@ def stories(sessions):
 
 
 @pytest.mark.timeout(120 + STEPS / 20)
+@pytest.mark.thorough
 def test_the_queue_does_what_the_model_does(stories):
     stories(STEPS)
     print(f"{Stories.steps} steps")

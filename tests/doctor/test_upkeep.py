@@ -42,7 +42,7 @@ def test_the_index_of_ready_tasks_is_much_too_large(patient):
     patient.does(
         "UPDATE dhara_task SET state = 'COMPLETED', finished_at = now()", "VACUUM (INDEX_CLEANUP on) dhara_task"
     )
-    finding = patient.has("dhara.D051", small_index_bytes=1e5)
+    finding = patient.has("dhara.D051", small_index_bytes=1e5, overdue_vacuums=1e9)
     assert "MB for 0 waiting tasks" in finding.what
     patient.takes(finding)
     assert patient.is_well(small_index_bytes=1e5, overdue_vacuums=1e9)

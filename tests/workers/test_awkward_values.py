@@ -53,7 +53,7 @@ def test_a_function_with_an_awkward_result_runs_once_and_is_completed(crew, data
     until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks), 30)
     assert {what: result_of(database, task) for what, task in tasks.items()} == STORED
     assert {what: database.effects(what) for what in tasks} == dict.fromkeys(tasks, 1)
-    assert database.value("SELECT max(lease) FROM dhara_task") == 1
+    assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
     worker.says(*(f"The result of tests.app.awkward.{function} {task} was" for task in tasks.values()))
     assert "never awaited" not in worker.log
     assert lives(worker)
