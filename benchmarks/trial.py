@@ -68,7 +68,7 @@ class Lane:
     def trial(self, workload: str, template: str = "") -> Iterator[Trial]:
         """A copy of the template, dropped at the end."""
         self._made += 1
-        database = self._name(str(self._made))
+        database = self._name(f"trial {self._made}")
         self.server.create(database, template or self.template)
         try:
             with ExitStack() as stack:
