@@ -901,7 +901,7 @@ def test_nothing_is_rescued_in_the_grace_after_a_start_of_the_server(run):
 
 def meet(run, backend="default"):
     """For how many seconds nobody may rescue, as a reaper is told."""
-    return round(lifecycle.meet(run, backend, lease_seconds=5.0, longest_gap=3.0))
+    return round(lifecycle.meet(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
 
 
 def seen(seconds, grace=-60, backend="default"):

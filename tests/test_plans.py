@@ -139,6 +139,10 @@ def sweep(execute):
     lifecycle.rescue(execute, "default", "default", max_lost=MAX_LOST, grace_seconds=0.0)
 
 
+def meet(execute):
+    lifecycle.meet(execute, "default", "default", lease_seconds=30.0, longest_gap=10.0)
+
+
 def prune(execute):
     lifecycle.prune(execute, "default", "default", State.COMPLETED, older_than=60.0, keyed_older_than=60.0, limit=500)
 
@@ -176,6 +180,7 @@ STATEMENTS = {
     "settle": (500, settle),
     "renew": (500, renew),
     "report": (500, report),
+    "meet": (RUNNING, meet),
     "sweep": (RUNNING, sweep),
     "prune": (500, prune),
     "cancel pending": (500, partial(in_bulk, lifecycle.cancel_all, State.PENDING)),

@@ -3,8 +3,10 @@
 import io
 from dataclasses import replace
 
+import pytest
 from django.apps import apps
 from django.core.management import call_command
+from django.db import ProgrammingError, transaction
 
 from django_dhara.compat import task_backends
 from django_dhara.database.sql import on
@@ -13,9 +15,15 @@ from django_dhara.worker.maintenance import Reaper
 from tests.rows import a_task, ago, ahead, fresh
 
 
-def a_reaper():
+@pytest.fixture(autouse=True)
+def _the_server_is_older_than_a_lease(db):
+    """Nothing is rescued before."""
+    on("default")("SELECT pg_sleep_until(pg_postmaster_start_time() + interval '3 s')", {})
+
+
+def a_reaper(**options):
     settings = task_backends["default"].settings
-    return Reaper("default", "default", replace(settings, lease_seconds=3.0))
+    return Reaper("default", "default", replace(settings, lease_seconds=3.0, **options))
 
 
 def contact(**columns):
@@ -59,4 +67,25 @@ def test_a_reaper_does_without_the_table_of_this_version(db):
     on("default")("DROP TABLE dhara_reaper", {})
     task = a_task(State.RUNNING, lease_until=ago(60))
     a_reaper().tick(on("default"))
+    assert fresh(task).state == State.PENDING
+
+
+def test_a_reaper_sends_one_statement_while_no_lease_has_run_out(db, django_assert_num_queries):
+    a_task(State.RUNNING)
+    contact(seen_at=ago(0), grace_until=ago(0))
+    reaper = a_reaper(sweep_seconds=0.0)
+    reaper.tick(on("default"))
+    with django_assert_num_queries(1):
+        reaper.tick(on("default"))
+
+
+def test_a_reaper_goes_on_when_its_table_is_dropped(db):
+    contact(seen_at=ago(0), grace_until=ago(0))
+    reaper = a_reaper(sweep_seconds=0.0)
+    reaper.tick(on("default"))
+    on("default")("DROP TABLE dhara_reaper", {})
+    task = a_task(State.RUNNING, lease_until=ago(60))
+    with pytest.raises(ProgrammingError), transaction.atomic():
+        reaper.tick(on("default"))
+    reaper.tick(on("default"))
     assert fresh(task).state == State.PENDING

@@ -25,6 +25,17 @@ class Rescued(NamedTuple):
     state: State
 
 
+class Contact(NamedTuple):
+    """What a reaper learns when it reaches the database."""
+
+    #: The database's time, in seconds since 1970.
+    now: float
+    #: Seconds until tasks may be rescued; 0 or less: at once.
+    grace_seconds: float
+    #: Are there runs whose lease has ended?
+    has_abandoned: bool
+
+
 #: After an outage, live workers get a grace period in which they can renew their leases. An outage is a time in which
 #: no reaper reached the database. `dhara_reaper` has a row for each backend with the last contact of any reaper, so a
 #: reaper that has just started knows about the outage, too. `pg_postmaster_start_time()` is not enough: it does not
@@ -61,23 +72,36 @@ existing AS (
     SELECT CASE WHEN seen_at < a_gap_ago THEN full_grace ELSE least(grace_until, full_grace) END AS grace_until
     FROM dhara_reaper, moment WHERE backend = %(backend)s
 )
-SELECT extract(epoch FROM greatest(
-    coalesce((SELECT grace_until FROM inserted), (SELECT grace_until FROM updated), (SELECT grace_until FROM existing),
-             full_grace),
-    pg_postmaster_start_time() + make_interval(secs => %(lease)s)) - statement_timestamp())::float8
+SELECT date_part('epoch', statement_timestamp()),
+       date_part('epoch', greatest(
+           coalesce((SELECT grace_until FROM inserted), (SELECT grace_until FROM updated),
+                    (SELECT grace_until FROM existing), full_grace),
+           pg_postmaster_start_time() + make_interval(secs => %(lease)s)) - statement_timestamp()),
+       ({abandoned}) IS NOT NULL
 FROM moment
 """
 
 
-def meet(execute: Execute, backend: str, *, lease_seconds: float, longest_gap: float) -> float:
-    """Record that a reaper has reached the database. Returns the seconds until tasks may be rescued; 0 or less: now.
+def meet(execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float) -> Contact:
+    """Record that a reaper has reached the database. While all workers live, it needs no other statement.
 
     Args:
         lease_seconds: length of the grace period after an outage.
         longest_gap: it was an outage if no reaper of this backend reached the database for more seconds than this.
     """
-    [[seconds]] = execute(_MEET, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
-    return float(seconds)
+    statement = _MEET.format(abandoned=_any_abandoned(alias))
+    [row] = execute(statement, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
+    return Contact(*row)
+
+
+def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
+    """Return whether there are runs whose lease has ended."""
+    return bool(execute(_any_abandoned(alias), {"backend": backend}))
+
+
+@cache
+def _any_abandoned(alias: str) -> str:
+    return compiled(Task.objects.abandoned().filter(backend=text("%(backend)s")).values_list("id"), alias, limit="1")
 
 
 #: A lost run that had not started does not count as an attempt. After so many interruptions it does, since the task
@@ -159,12 +183,6 @@ def rescue(
         Rescued(id_, function, queue, State(state))
         for id_, function, queue, state in execute(statement, parameters | followers)
     ]
-
-
-def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
-    """Return whether there are runs whose lease has ended."""
-    runs = Task.objects.abandoned().filter(backend=text("%(backend)s")).values_list("id")
-    return bool(execute(compiled(runs, alias, limit="1"), {"backend": backend}))
 
 
 #: After an outage of the database: live workers could not renew their leases, so ended leases do not mean dead workers.

@@ -17,7 +17,7 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Rescued
+from django_dhara.lifecycle import Contact, Rescued
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.waker import Waker
@@ -72,6 +72,7 @@ class Reaper:
         #: Set from the start: a reaper that could not reach the database at first was cut off like the workers.
         self._last_contact = monotonic()
         self._grace_ends = self._sweep_at = 0.0
+        self._has_table = False
         #: Until when a rescue is valid, by the database's clock, in seconds since 1970.
         self._good_until = 0.0
         #: Expired leases are renewed instead of rescued until a whole pass that begins after this time; 0: they are
@@ -84,32 +85,41 @@ class Reaper:
 
     def tick(self, execute: Execute) -> None:
         """Rescue all tasks whose lease has expired, unless workers still have time to renew after an outage."""
-        self._record_contact(execute)
+        has_abandoned = self._record_contact(execute)
         now = monotonic()
         if now >= max(self._sweep_at, self._grace_ends):
             self._sweep_at = now + self._options.sweep_seconds
             if self._renews_until:
                 self._renew_expired(execute)
-            else:
+            elif has_abandoned:
                 self._sweep(execute)
         now = monotonic()
         self.due_at = now + min(self._options.sweep_seconds, self._longest_gap / 2)
-        self.is_waiting = now < self._grace_ends and lifecycle.has_abandoned(execute, self._alias, self._backend)
+        self.is_waiting = now < self._grace_ends and has_abandoned
         if self.is_waiting:
             self.due_at = min(self.due_at, self._grace_ends)
 
-    def _record_contact(self, execute: Execute) -> None:
+    def _record_contact(self, execute: Execute) -> bool:
+        """Returns whether any lease has expired."""
         gap = monotonic() - self._last_contact
-        [[now, has_table]] = execute(_CONTACT, {})
-        self._good_until = now + self._longest_gap
-        lease = self._options.lease_seconds
-        grace = 0.0  # before migration 0005; `rescue` still checks when the server started
-        if has_table:
-            grace = lifecycle.meet(execute, self._backend, lease_seconds=lease, longest_gap=self._longest_gap)
-        if gap > self._longest_gap:
-            grace = lease
+        contact = self._meet(execute)
+        self._good_until = contact.now + self._longest_gap
+        grace = self._options.lease_seconds if gap > self._longest_gap else contact.grace_seconds
         self._last_contact = monotonic()
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
+        return contact.has_abandoned
+
+    def _meet(self, execute: Execute) -> Contact:
+        """Before migration 0005 there is no grace period, but `rescue` still checks when the server started."""
+        if not self._has_table:
+            [[now, has_table]] = execute(_CONTACT, {})
+            if not has_table:
+                return Contact(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
+        lease, gap = self._options.lease_seconds, self._longest_gap
+        self._has_table = False  # look again after an error: the migration may have been reversed
+        contact = lifecycle.meet(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
+        self._has_table = True
+        return contact
 
     def on_shortage(self) -> None:
         self._renews_until = monotonic() + self._options.lease_seconds

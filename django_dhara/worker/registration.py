@@ -49,9 +49,12 @@ WHERE attrelid = to_regclass('dhara_worker') AND attname = 'memory_bytes' AND NO
 _MEMORY = """/* dhara:memory */
 UPDATE dhara_worker SET memory_bytes = %(memory)s
 WHERE id = (SELECT id FROM dhara_worker WHERE id = %(id)s FOR NO KEY UPDATE SKIP LOCKED)
+RETURNING 1
 """
 #: How often to look for the column `memory_bytes`, which tables of the first release lack.
 LOOK_AGAIN_SECONDS = 60.0
+#: A smaller change of the memory, as a share of it, is not written.
+MEMORY_STEP = 0.01
 
 _APPLIED = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
 
@@ -65,10 +68,13 @@ class Registration:
         self._id, self._options, self._wanted = id_, options, wanted
         self._memory_at = self._look_at = 0.0
         self._has_memory = False
+        #: The bytes in the row.
+        self._memory = 0
         #: The number in the row; None: not known.
         self._slots: int | None = options.slots
 
     def register(self, execute: Execute) -> None:
+        self._memory = 0
         if self._slots != self._options.slots:
             self._slots = None
         execute(
@@ -112,8 +118,8 @@ class Registration:
         self._slots = slots
 
     def tell_memory(self, execute: Execute, children: Iterable[int]) -> None:
-        """Update the memory of this process and its children about as often as the heartbeat. The statement is a
-        separate one, so that its failure costs no lease."""
+        """Update the memory of this process and its children if it has changed, at most as often as the heartbeat. The
+        statement is a separate one, so that its failure costs no lease."""
         now = monotonic()
         if now < self._memory_at:
             return
@@ -121,14 +127,16 @@ class Registration:
         if not self._has_memory and now >= self._look_at:
             self._look_at = now + LOOK_AGAIN_SECONDS
             self._has_memory = bool(execute(_HAS_MEMORY, {}))
-        if self._has_memory and (resident := memory.resident(children)) is not None:
+        resident = memory.resident(children) if self._has_memory else None
+        if resident is not None and abs(resident - self._memory) > resident * MEMORY_STEP:
             self._write_memory(execute, resident)
 
     def _write_memory(self, execute: Execute, resident: int) -> None:
         try:
-            execute(_MEMORY, {"id": self._id, "memory": resident})
+            if execute(_MEMORY, {"id": self._id, "memory": resident}):
+                self._memory = resident
         except psycopg.errors.UndefinedColumn:  # the migration was reversed
-            self._has_memory = False
+            self._has_memory, self._memory = False, 0
 
     def draining(self, execute: Execute) -> None:
         execute(_DRAINING, {"id": self._id})

@@ -170,9 +170,19 @@ def test_memory_is_not_written_where_there_is_no_column_until_there_is_one(here,
     assert Worker.objects.get().memory_bytes == pytest.approx(memory.resident(), rel=0.3)
 
 
-def test_a_column_that_goes_away_again_harms_nothing(here):
+def test_memory_is_written_again_when_it_has_changed(here, monkeypatch):
+    written = []
+    for resident in (1000, 1005, 995, 1020, 900):
+        monkeypatch.setattr(memory, "resident", lambda children, resident=resident: resident)
+        here()
+        written.append(Worker.objects.get().memory_bytes)
+    assert written == [1000, 1000, 1000, 1020, 900]
+
+
+def test_a_column_that_goes_away_again_harms_nothing(here, monkeypatch):
     here()
     alter("DROP COLUMN memory_bytes")
+    monkeypatch.setattr(memory, "resident", lambda children: 1)
     assert [here(), here()] == [1, 0]
 
 
