@@ -241,6 +241,7 @@ EMPTY_SECONDS, MOST_LANES = 600, 1000
 #:   order and get equal shares of `limit`.
 #: - `trusted`: the tasks of each lane, up to its share, until `limit` tasks are locked.
 #: - `full_share`: the lanes that used their whole share, if others of the same priority did not and `room` is left.
+#:   None is left if the highest priority has filled the claim, which saves a sort.
 #: - `rest`: more tasks of these lanes. They come before tasks of a lower priority.
 #: - `suspect`: suspects, which have an index of their own.
 #: - `chosen`: the first `limit` of all these.
@@ -283,6 +284,7 @@ full_share AS MATERIALIZED (
                count(*) OVER (PARTITION BY queue, priority) AS taken,
                %(limit)s - count(*) OVER (ORDER BY priority DESC) AS room
         FROM trusted WHERE EXISTS (SELECT FROM due WHERE share < %(limit)s)
+            AND (SELECT count(*) FROM trusted WHERE priority = (SELECT max(priority) FROM due)) < %(limit)s
         ORDER BY queue, priority, run_at DESC, id DESC) AS last
     WHERE taken = share AND room > 0 ORDER BY priority DESC
 ),
