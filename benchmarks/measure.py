@@ -38,10 +38,17 @@ def rate(samples: Samples, low: float, high: float) -> float:
     return total * (high - low) / seconds if seconds > 0 else math.inf
 
 
-def seconds_left(samples: Samples) -> float:
-    """How long the rest takes at the rate so far; 0 until a fifth is done."""
+def rare_pause(samples: Samples, usual: float) -> float:
+    """Seconds until the next sample, if only the beginning and the end of a drain are needed.
+
+    Once a fifth is done, it is a third of the time that the rest should take. It never reaches past the expected end,
+    or a queue whose tasks take long to count would seem to end late.
+    """
     total, (now, left) = samples[0][1], samples[-1]
-    return 0.0 if left >= total * 0.8 else left * (now - _reached(samples, total * 0.95)) / (total * 0.95 - left)
+    if left >= total * 0.8:
+        return usual
+    rest = left * (now - _reached(samples, total * 0.95)) / (total * 0.95 - left)
+    return max(rest / 3, min(usual, rest))
 
 
 def _reached(samples: Samples, left: float) -> float:

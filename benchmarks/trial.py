@@ -14,7 +14,7 @@ import psycopg
 
 from benchmarks.contender import Contender, Count
 from benchmarks.environments import prepare
-from benchmarks.measure import seconds_left
+from benchmarks.measure import rare_pause
 from benchmarks.process import DriverFailed, Process
 from benchmarks.server import Server
 
@@ -192,7 +192,7 @@ class Trial:
                 worker.check()
             told(1 - now / max(samples[0][1], 1))
             pause = min(max((time.monotonic() - at) * _SHARE, _PAUSE_MIN_SECONDS), _PAUSE_MAX_SECONDS)
-            time.sleep(max(pause, seconds_left(samples) / 3) if rarely else pause)
+            time.sleep(max(rare_pause(samples, pause), _PAUSE_MIN_SECONDS) if rarely else pause)
         return samples
 
     def await_ready(self, workers: Sequence[Process], told: Told) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import arguments, pairs, plots, results, table
-from benchmarks.measure import medians, percentile, rate
+from benchmarks.measure import medians, percentile, rare_pause, rate
 from benchmarks.ours.done import exact_rate
 from benchmarks.process import DriverFailed, Process
 from benchmarks.progress import Progress
@@ -101,6 +101,16 @@ def test_a_rate_is_taken_between_two_samples():
     samples = [(0.0, 100.0), (10.0, 50.0), (11.0, 0.0)]
     assert rate(samples, 0.5, 1.0) == pytest.approx(50)
     assert rate(samples, 0.25, 0.75) == pytest.approx(50 / 5.5)
+
+
+@pytest.mark.parametrize("usual", [0.03, 0.11, 0.2])
+def test_a_rate_does_not_depend_on_how_long_counting_takes(usual):
+    samples = [(0.0, 60_000.0)]
+    while samples[-1][1]:
+        at = samples[-1][0] + max(rare_pause(samples, usual), 0.005)
+        samples.append((at, max(60_000 - 29_000 * at, 0.0)))
+    assert rate(samples, 0.05, 1.0) == pytest.approx(29_000, rel=0.005)
+    assert len(samples) < 30
 
 
 def test_a_rate_needs_the_end():
