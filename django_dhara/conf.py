@@ -44,8 +44,9 @@ class Options:
     max_tasks_per_child: int = number(0, at_least=0, at_most=1_000_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number(100, at_least=0, at_most=10_000)
-    #: The most tasks that a worker claims ahead. It does so only while functions are short.
-    max_prefetch: int = number(500, at_least=0, at_most=10_000)
+    #: The most tasks that a worker claims ahead. It does so only while functions are short, and up to about 32 MB
+    #: of arguments.
+    max_prefetch: int = number(1000, at_least=0, at_most=10_000)
 
     #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
     lease_seconds: float = number(30.0, at_least=0.5, at_most=3600)

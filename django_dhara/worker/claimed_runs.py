@@ -39,6 +39,11 @@ STALE_SECONDS = 0.25
 MOST_ENDINGS = 2000
 
 
+def most_runs(options: Options) -> int:
+    """How many runs a worker can hold: each kind of function has its slots and its prefetch."""
+    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MOST_ENDINGS
+
+
 class ClaimedRuns:
     """The runs of one worker and the executors that run them.
 
@@ -83,7 +88,7 @@ class ClaimedRuns:
         self._prefetch = Prefetch(options.slots, options.max_prefetch)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
         self._kind_share = KindShare()
-        self._lease_backup = LeaseBackup(options, alarm)
+        self._lease_backup = LeaseBackup(options, alarm, most_runs(options))
         self._signal_thread = SignalThread(fail)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._plain_executor(fail)
@@ -201,6 +206,9 @@ class ClaimedRuns:
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
         suspects = {run for run in runs if run.claim.lost}
         self._kind_share.brought(len(coroutines), len(runs))
+        size = sum([len(run.claim.payload) for run in runs])
+        for prefetch in (self._prefetch, self._async_prefetch):
+            prefetch.brought(len(runs), size)
         self._runs |= dict.fromkeys(runs)
         self._open.update(runs)
         self._open_async |= coroutines

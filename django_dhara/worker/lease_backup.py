@@ -35,8 +35,6 @@ from django_dhara.worker.waker import Waker
 
 #: Seconds until another process is started after one that could not start or has died.
 AGAIN_SECONDS = 60.0
-#: Further rows, for runs that have ended and are not settled.
-SPARE_ROWS = 1000
 
 
 class LeaseBackup:
@@ -45,10 +43,11 @@ class LeaseBackup:
     Args:
         options: the worker's options.
         alarm: has the pipe to which signals are written. If it receives no signals, there is no backup process.
+        size: the most runs that have started and are not settled.
     """
 
-    def __init__(self, options: Options, alarm: Waker) -> None:
-        self._options, self._waker = options, alarm
+    def __init__(self, options: Options, alarm: Waker, size: int) -> None:
+        self._options, self._waker, self._size = options, alarm, size
         self._shared_runs: SharedRuns | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._start_at = 0.0
@@ -87,7 +86,7 @@ class LeaseBackup:
         self._end_process()
         try:
             if self._shared_runs is None:
-                self._shared_runs = SharedRuns(self._options.slots + self._options.async_concurrency + SPARE_ROWS)
+                self._shared_runs = SharedRuns(self._size)
             self._process = self._new_process(self._shared_runs.file)
         except OSError as error:  # out of memory, file descriptors or processes
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)

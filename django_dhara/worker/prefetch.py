@@ -7,9 +7,12 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from django_dhara import registry
+from django_dhara.run.executors import BRIEF_THREADS
 
 #: Prefetched tasks should start within this many seconds. More would only keep them from other workers.
 AHEAD_SECONDS = 0.05
+#: The arguments of prefetched tasks should fit into this many bytes.
+AHEAD_BYTES = 32_000_000
 #: Functions shorter than this many seconds do not wait for anything.
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average.
@@ -53,6 +56,7 @@ class Prefetch:
     def __init__(self, slots: int, limit: int) -> None:
         self.slots, self.limit = slots, limit
         self._mean = _UNKNOWN_MEAN
+        self._most = limit
 
     @property
     def is_brief(self) -> bool:
@@ -61,8 +65,13 @@ class Prefetch:
 
     @property
     def prefetch(self) -> int:
-        work = self.slots * AHEAD_SECONDS
-        return self.limit if work > self._mean * self.limit else int(work / max(self._mean, 1e-6))
+        work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * AHEAD_SECONDS
+        return self._most if work > self._mean * self._most else int(work / max(self._mean, 1e-6))
+
+    def brought(self, tasks: int, size: int) -> None:
+        """Record a claim of so many tasks, whose arguments have `size` bytes together."""
+        if size:
+            self._most = min(self.limit, AHEAD_BYTES * tasks // size)
 
     def ended(self, seconds: float) -> None:
         """Record that a function took `seconds`."""

@@ -75,6 +75,27 @@ def test_functions_that_nobody_has_seen_are_taken_for_long_ones():
     assert pace.room(0) == 4
 
 
+def after_many(seconds):
+    pace = Prefetch(20, 1000)
+    for _ in range(1000):
+        pace.ended(seconds)
+    return pace
+
+
+@pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 200), (0.002, 500), (0.1, 10), (2, 0)])
+def test_what_is_claimed_ahead_can_start_soon_on_the_threads_that_run_it(seconds, ahead):
+    assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
+
+
+def test_the_size_of_the_last_arguments_limits_the_prefetch():
+    pace = after_many(0.00001)
+    pace.brought(10, 10_000_000)
+    pace.brought(0, 0)
+    assert pace.prefetch == 32
+    pace.brought(10, 1000)
+    assert pace.prefetch == 1000
+
+
 @pytest.mark.fast
 def test_room_for_coroutines_limits_a_claim_only_where_there_are_some():
     mix = KindShare()
