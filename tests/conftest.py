@@ -33,8 +33,8 @@ def pytest_collection_modifyitems(items):
 
 
 @pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)
-def take_part(config, items):
-    """`PART=2/4` runs the second quarter of what was chosen."""
+def pytest_take_part(config, items):
+    """`PART=2/4` runs the second quarter of what was chosen. pytest finds a hook only if its name begins like this."""
     if "PART" not in os.environ:
         return
     part, parts = map(int, os.environ["PART"].split("/"))

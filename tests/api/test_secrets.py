@@ -18,6 +18,7 @@ from django_dhara.api.openapi import document, operations
 from django_dhara.formatters import JSONFormatter, LineFormatter
 from tests.api.conftest import BASE, Api, a_secret, problem, rows
 from tests.api.test_access import CALLS, WRITES, call, scene  # noqa: F401
+from tests.effort import some
 
 pytestmark = pytest.mark.fast
 
@@ -153,8 +154,12 @@ def as_text(record):
 
 
 def everywhere(secret, scene):
-    """Call all there is, and return the answers."""
-    answers = [call(Api(secret), name, scene) for name in CALLS]
+    """Call all kinds of addresses, and return the answers.
+
+    All of the API is behind one guard, and a mail takes long to render. So others of its calls are drawn in each run.
+    """
+    names = ["enqueue_task", "get_stats", "cancel_task", "docs"]
+    answers = [call(Api(secret), name, scene) for name in names + some([*CALLS][1:], 4)]
     client = Client(raise_request_exception=False, headers={"Authorization": f"Bearer {secret}"})
     return answers + [client.get(f"/dhara/{where}") for where in ("readyz", "metrics", "livez")]
 

@@ -31,10 +31,11 @@ launchers = Launchers()
 
 def until(condition, seconds=15.0):
     """Wait for something another process does, and return what `condition` then answers."""
-    deadline = monotonic() + seconds
+    began = monotonic()
     while not (answer := condition()):
-        assert monotonic() < deadline, f"waited {seconds:g} s in vain"
-        sleep(0.01)
+        waited = monotonic() - began
+        assert waited < seconds, f"waited {seconds:g} s in vain"
+        sleep(min(0.01 + waited / 50, 0.05))  # a long wait leaves the processors to others
     return answer
 
 

@@ -232,14 +232,14 @@ def test_an_atomic_function_commits_with_its_task_and_rolls_back_when_it_is_kill
     assert database.rows("SELECT text FROM app_note") == [("kept",)]
 
 
-@pytest.mark.parametrize("how", ["value", "system_exit", "interrupt", "odd_str", "base"])
-def test_whatever_a_function_raises_ends_its_run_and_not_the_child(worker, database, how):
+def test_whatever_a_function_raises_ends_its_run_and_not_the_child(worker, database):
     database.add("count", "before")
     child = where(database, "before")
-    task = database.add("raise_oddly", how, max_attempts=1)
-    until(lambda: database.states(task) == ["DEAD"])
-    database.add("count", "after")
-    assert where(database, "after") == child
+    for how in ("value", "system_exit", "interrupt", "odd_str", "base"):
+        task = database.add("raise_oddly", how, max_attempts=1)
+        until(lambda task=task: database.states(task) == ["DEAD"])
+        database.add("count", how)
+        assert where(database, how) == child, how
 
 
 def test_a_megabyte_goes_in_and_out(worker, database):
