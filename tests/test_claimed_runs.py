@@ -18,9 +18,9 @@ from tests.workers.harness import until
 
 
 @pytest.fixture
-def runs():
+def runs(request):
     backend = task_backends["default"]
-    options = replace(backend.settings, lease_seconds=600.0)
+    options = replace(backend.settings, lease_seconds=600.0, **getattr(request, "param", {}))
     with closing(Waker()) as waker:
         waker.hears_signals = True
         reports = Reports(waker.ring)
@@ -29,25 +29,43 @@ def runs():
 
 
 @pytest.fixture
-def run_many(runs, execute):
-    """Runs so many tasks, and settles none."""
+def take(runs, execute):
+    """Gives the worker so many brief tasks. None is ever settled."""
     [first] = claim(execute, a_task(), WORKER)
-
-    def run(count, **fields):
-        runs.take([replace(first, id=uuid4(), **fields) for _ in range(count)], lease_ends=inf)
-        until(lambda: runs.gather() or not runs.is_busy)
-
-    return run
+    return lambda count, **fields: runs.take([replace(first, id=uuid4(), **fields) for _ in range(count)], inf)
 
 
-def test_few_tasks_with_large_arguments_are_claimed_ahead(runs, run_many):
-    run_many(500)
-    run_many(1, payload='{"args": [1, 2], "kwargs": {}}'.ljust(1_000_000))
-    assert runs.demand(None).limit <= runs.slots + 32
+def gather_all(runs):
+    """The functions count as brief, however busy the machine was."""
+    until(lambda: runs.gather() or not runs.is_busy)
+    runs._prefetch._mean = 0.0
 
 
-def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(runs, run_many):
-    run_many(MOST_ENDINGS - 1)
-    run_many(1000)
+def test_few_tasks_with_large_arguments_are_claimed_ahead(runs, take):
+    take(1, payload='{"args": [1, 2], "kwargs": {}}'.ljust(1_000_000))
+    gather_all(runs)
+    assert runs.demand(None).limit == runs.slots + 32
+
+
+def test_nobody_looks_for_coroutines_behind_brief_functions_until_they_stall(runs, take):
+    gather_all(runs)
+    take(1010)
+    assert runs.demand(None).limit == 0
+    runs._prefetch.stalled()
+    assert runs.demand(None).limit > 0
+
+
+@pytest.mark.parametrize("runs", [{"max_prefetch": 0}], indirect=True)
+def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
+    """No waiting task would show that the functions have stalled."""
+    gather_all(runs)
+    take(runs.slots)
+    assert runs.demand(None).limit > 0
+
+
+def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(runs, take):
+    take(MOST_ENDINGS - 1)
+    take(1010)
+    gather_all(runs)
     seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._runs()
     assert sorted(seen) == sorted(run.key for run in runs.runs)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 #: Tasks that no thread has started after this many seconds return to the queue: another worker may be idle.
 STALE_SECONDS = 0.25
 #: With this many outcomes that the database has not accepted yet, nothing more is claimed.
-MOST_ENDINGS = 2000
+MOST_ENDINGS = 3000
 
 
 def most_runs(options: Options) -> int:
@@ -186,11 +186,16 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ claiming
 
     def demand(self, at_most: int | None) -> Demand:
-        """What to claim now. If only one kind of function has room, the other kind is left out."""
+        """What to claim now.
+
+        If only one kind of function has room, the other kind is left out. Such a claim reads past all tasks of that
+        kind, so it is not made if they have room again in a moment.
+        """
         plain = self._prefetch.room(len(self._open) - len(self._open_async)) if self._plain.is_ready else 0
         coroutines = self._async_prefetch.room(len(self._open_async))
         limit, no_room, kinds = self._kind_share.choose(plain, coroutines)
-        if self._signal_thread.is_full or len(self.endings) >= MOST_ENDINGS:
+        waits = (not plain and self._prefetch.has_room_soon) or (not coroutines and self._async_prefetch.has_room_soon)
+        if waits or self._signal_thread.is_full or len(self.endings) >= MOST_ENDINGS:
             limit = 0
         if at_most is not None:
             limit = min(limit, at_most)

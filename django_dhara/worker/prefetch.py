@@ -17,6 +17,9 @@ AHEAD_BYTES = 32_000_000
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average.
 _WEIGHT = 0.05
+#: The same for all runs of a large claim together. In each claim some runs are held up by the control loop, which would
+#: otherwise make the next one small.
+_CLAIM_WEIGHT = 4.0
 #: The assumed duration of unknown functions, in seconds. It is long, so that the first claim takes no more than can
 #: start at once.
 _UNKNOWN_MEAN = 1.0
@@ -56,7 +59,7 @@ class Prefetch:
     def __init__(self, slots: int, limit: int) -> None:
         self.slots, self.limit = slots, limit
         self._mean = _UNKNOWN_MEAN
-        self._most = limit
+        self._most, self._weight = limit, _WEIGHT
 
     @property
     def is_brief(self) -> bool:
@@ -68,14 +71,20 @@ class Prefetch:
         work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * AHEAD_SECONDS
         return self._most if work > self._mean * self._most else int(work / max(self._mean, 1e-6))
 
+    @property
+    def has_room_soon(self) -> bool:
+        """If there is no room, will there be in a moment? Should that be wrong, waiting tasks lead to `stalled`."""
+        return self.is_brief and self.prefetch > 0
+
     def brought(self, tasks: int, size: int) -> None:
         """Record a claim of so many tasks, whose arguments have `size` bytes together."""
         if size:
             self._most = min(self.limit, AHEAD_BYTES * tasks // size)
+            self._weight = min(_WEIGHT, _CLAIM_WEIGHT / tasks)
 
     def ended(self, seconds: float) -> None:
         """Record that a function took `seconds`."""
-        self._mean += (seconds - self._mean) * _WEIGHT
+        self._mean += (seconds - self._mean) * self._weight
 
     def stalled(self) -> None:
         """Nothing has started for a while, so the running functions must be long."""

@@ -87,6 +87,17 @@ def test_what_is_claimed_ahead_can_start_soon_on_the_threads_that_run_it(seconds
     assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
 
 
+def test_runs_that_the_control_loop_held_up_do_not_shrink_a_large_claim():
+    pace = after_many(0.00001)
+    pace.brought(1000, 30_000)
+    for seconds in (0.01, 0.01):
+        pace.ended(seconds)
+    assert pace.prefetch == 1000
+    for _ in range(20):
+        pace.ended(0.5)
+    assert pace.prefetch < 30
+
+
 def test_the_size_of_the_last_arguments_limits_the_prefetch():
     pace = after_many(0.00001)
     pace.brought(10, 10_000_000)
