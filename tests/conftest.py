@@ -22,13 +22,25 @@ sys.dont_write_bytecode = False
 
 #: Fixtures that start processes: workers, commands, servers.
 STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab"}
+#: Files that do not fit into the five minutes of `pytest`, which runs only their tests marked `fast`.
+LONG_FILES = (
+    "tests/doctor/test_schema.py",
+    "tests/doctor/test_server.py",
+    "tests/localdb/test_crashes.py",
+    "tests/localdb/test_surroundings.py",
+    "tests/test_admin_fleet.py",
+    "tests/test_admin_overview.py",
+    "tests/test_admin_schedules.py",
+    "tests/test_interleavings.py",
+)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Processes take time to start, so these are tests for CI; those marked `promise` run everywhere."""
     for item in items:
-        if STARTERS & set(item.fixturenames):
+        is_long = item.nodeid.startswith(LONG_FILES) and not item.get_closest_marker("fast")
+        if is_long or STARTERS & set(item.fixturenames):
             item.add_marker("thorough")
 
 

@@ -1113,7 +1113,7 @@ def project(tmp_path):
     def run(code, *flags):
         (tmp_path / "test_project.py").write_text(code)
         environment = {"PYTHONPATH": f"{tmp_path / 'site'}:{ROOT}", "PATH": "/usr/bin:/bin"}
-        command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *flags]
+        command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:schemathesis", *flags]
         return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
 
     return run
