@@ -6,6 +6,7 @@ import os
 import platform
 import re
 import subprocess
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable
@@ -39,10 +40,16 @@ def versions(server: str) -> dict[str, str]:
     return {
         "django_dhara": f"{django_dhara.__version__} ({_commit()})",
         "PostgreSQL": server,
-        "Python": platform.python_version(),
+        "Python": _python(),
         "Django": django.get_version(),
         "psycopg": psycopg.__version__,
     }
+
+
+def _python() -> str:
+    """Its version, and whether it says that it is an optimized build. Those of pyenv are not, unless asked for."""
+    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    return platform.python_version() + (" (optimized build)" if is_optimized else "")
 
 
 class BusyCores:
