@@ -47,6 +47,12 @@ def test_few_tasks_with_large_arguments_are_claimed_ahead(runs, take):
     assert runs.demand(None).limit == runs.slots + 32
 
 
+def test_a_task_that_was_deleted_before_its_arguments_were_read_ends_its_run_only(runs, take):
+    take(1, payload=None)
+    gather_all(runs)
+    assert [ending.outcome.verb for ending in runs.endings.values()] == ["discard"]
+
+
 def test_nobody_looks_for_coroutines_behind_brief_functions_until_they_stall(runs, take):
     gather_all(runs)
     take(1010)

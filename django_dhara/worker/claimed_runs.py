@@ -211,7 +211,7 @@ class ClaimedRuns:
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
         suspects = {run for run in runs if run.claim.lost}
         self._kind_share.brought(len(coroutines), len(runs))
-        size = sum([len(run.claim.payload) for run in runs])
+        size = sum([len(run.claim.payload or "") for run in runs])  # none if the row was deleted before it was read
         for prefetch in (self._prefetch, self._async_prefetch):
             prefetch.brought(len(runs), size)
         self._runs |= dict.fromkeys(runs)
