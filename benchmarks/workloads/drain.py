@@ -30,10 +30,10 @@ class W1(Workload):
         "worker process and then two, and what a task costs the server with one."
     )
     prediction = (
-        "As fast as graphile-worker, 13,000/s: 50 microseconds of Python and 65 of the server's for each task, on 1.5 "
-        "cores. Two processes fill both cores, which is 1.25 times as fast. A claim and a settle take 350 tasks each."
+        "0.9 x graphile-worker, 22,000/s: 30 microseconds of Python and 35 of the server's for each task, on 1.4 "
+        "cores. Two processes keep 1.8 busy, which is 1.3 times as fast. A claim and a settle take 600 tasks each."
     )
-    predicted = {"rate": 13_000, "rate_2": 16_300, "statements": 0.006, "commits": 0.006, "wal": 840}
+    predicted = {"rate": 22_000, "rate_2": 28_600, "statements": 0.0035, "commits": 0.0035, "wal": 840}
     metrics = (
         Metric("rate", "tasks/s, 1 process"),
         Metric("rate_2", "tasks/s, 2 processes"),

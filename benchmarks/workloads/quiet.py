@@ -89,8 +89,8 @@ class W6(Workload):
     name = "W6"
     title = "Idle cost"
     measures = "What an idle worker asks of the server and of a processor, over 20 seconds."
-    prediction = "1 statement a second, the poll, and 0.1 % of a core."
-    predicted = {"statements": 1.0, "cpu": 0.1}
+    prediction = "1.6 statements a second: the poll, two others in five seconds and two in ten; 0.2 % of a core."
+    predicted = {"statements": 1.6, "cpu": 0.2}
     metrics = (Metric("statements", "statements/s", 2), Metric("cpu", "% of a core", 3))
     primary = "statements"
     targets = (

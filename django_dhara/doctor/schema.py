@@ -270,7 +270,7 @@ REFERENCED = Trouble(
 TRIGGER = Trouble(
     "dhara.D049", Severity.INFO,
     "The table of tasks has a trigger",
-    "It runs for each changed task, inside the claim or settle of up to 500 tasks.",
+    "It runs for each changed task, inside the claim or settle of about 1,000 tasks.",
     "DROP TRIGGER {name} ON {table};\n"
     "Keep it if you need it. Signals of django_dhara cost less.",
 )  # fmt: skip
