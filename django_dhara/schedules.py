@@ -47,7 +47,8 @@ def set(name: str, when: Recurrence, call: Call) -> models.Schedule:  # noqa: A0
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
     wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
-    define(sql.on(backend.settings.database), backend.alias, [wanted])
+    with transaction.atomic(using=backend.settings.database):
+        define(sql.on(backend.settings.database), backend.alias, [wanted])
     return get(name, backend=backend.alias)
 
 

@@ -40,7 +40,7 @@ from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
 from django_dhara.humanize import plain as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, declared, recurrence_of
+from django_dhara.scheduling.define import MAX_NAME_LENGTH, declared, define, definition, recurrence_of
 from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
 from django_dhara.stats.trouble import of_schedules
 from django_dhara.tasks import Call, backend_of
@@ -239,7 +239,9 @@ def _check_owner(name: str, backend: DharaBackend, caller: Caller) -> None:
 
 def _set(name: str, when: Recurrence, call: Call, item: planned.NewSchedule) -> None:
     try:
-        schedules.set(name, when, call)
+        backend = backend_of(call.task)
+        wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+        define(sql.on(backend.settings.database), backend.alias, [wanted], by_api=True)
     except (ArgumentsError, PayloadError) as error:
         raise calls.unfit(error, item.payload) from None
     except ScheduleError as error:

@@ -13,6 +13,12 @@ from django.utils.translation import gettext_lazy as _
 from django_dhara.models.bounds import readable
 
 
+class ScheduleManager(models.Manager["Schedule"]):
+    def get_queryset(self) -> models.QuerySet[Schedule]:
+        """`by_api` is read only when it is used, because the tables of the previous release lack it."""
+        return super().get_queryset().defer("by_api")
+
+
 class Schedule(models.Model):
     """A call that is enqueued again and again."""
 
@@ -25,6 +31,8 @@ class Schedule(models.Model):
     backend = models.CharField(help_text="The alias in TASKS whose workers run it.")
     name = models.CharField()
     source = models.CharField(choices=Source.choices, help_text="Who made it, and may change it.")
+    #: Not a further `source`, because the previous release cannot show a source that it does not know.
+    by_api = models.BooleanField(null=True, help_text="For PROGRAM: the HTTP API made it. Empty: not known.")
     function = models.CharField(help_text="The dotted path of the function.")
     payload = models.JSONField(help_text='{"args": [...], "kwargs": {...}}')
     options = models.JSONField(default=dict, help_text="Of the call, where they differ from the function's own.")
@@ -48,6 +56,8 @@ class Schedule(models.Model):
     last_slot = models.DateTimeField(null=True)
     last_task_id = models.UUIDField(null=True)
     skipped = models.IntegerField(db_default=0, help_text="Slots in a row whose predecessor had not ended.")
+
+    objects = ScheduleManager()
 
     class Meta:
         db_table = "dhara_schedule"

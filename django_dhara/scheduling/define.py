@@ -18,6 +18,7 @@ from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError, ScheduleError
 from django_dhara.recurrence import Recurrence
+from django_dhara.scheduling import owners
 from django_dhara.tasks import Call, Task, bind_arguments
 from django_dhara.timing import utc
 
@@ -165,8 +166,11 @@ SELECT name, source FROM dhara_schedule WHERE backend = %(backend)s AND name = A
 """
 
 
-def define(execute: Execute, backend: str, definitions: Sequence[Definition]) -> None:
-    """Write schedules of one source.
+def define(execute: Execute, backend: str, definitions: Sequence[Definition], *, by_api: bool = False) -> None:
+    """Write schedules of one source. For the source PROGRAM it needs a transaction.
+
+    Args:
+        by_api: the HTTP API writes them, not the project's own code.
 
     Raises:
         ScheduleError: one of the names belongs to a schedule of another source.
@@ -181,6 +185,8 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition]) ->
     names, source = [each.name for each in definitions], definitions[0].source
     for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
         raise ScheduleError(f"there is a schedule {name!r} already, made by the {other.lower()}: use another name.")
+    if source == "PROGRAM":
+        owners.record(execute, backend, names, by_api=by_api)
 
 
 def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
@@ -210,6 +216,7 @@ def write_declared(execute: Execute, backend: str) -> None:
     Schedules of functions that this process does not have stay: a newer or older release may have them.
     """
     schedules: Mapping[str, Definition] = declared(backend)
+    owners.free_names(execute, backend, list(schedules))
     define(execute, backend, list(schedules.values()))
     functions = [*registry.imported(backend), *registry.aliases(backend)]
     execute(_END, {"backend": backend, "function": functions, "name": list(schedules)})

@@ -335,6 +335,9 @@ STATEMENT_BUSY = _of_workers("statement.busy", INFO, "Worker %(worker)s tries ag
 STATEMENT_FAILED = _of_workers("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
 SERVICE_WAITS = _of_workers("service.waits", WARNING, "%(service)s tries again: %(reason)s")
 SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "A schedule of the code is not written: %(reason)s")
+SCHEDULE_REPLACED = _of_workers(
+    "schedule.replaced", WARNING, "Schedule %(schedule)s is declared in code, and replaces the one made through the API"
+)
 SCHEDULE_BROKEN = _of_workers(
     "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and is tried again in an hour: %(reason)s"
 )

@@ -1,0 +1,50 @@
+"""Tells the schedules of the HTTP API from those of `schedules.set()`. Both have the source PROGRAM.
+
+The column `by_api` is empty in rows that the previous release wrote, and its tables lack the column. The API may have
+made any of those rows, so they are neither protected from the API nor replaced by the code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from django_dhara.database.sql import Execute
+from django_dhara.telemetry import log_lines
+
+_HAS_COLUMN = """/* dhara:has_owners */
+SELECT true FROM pg_attribute WHERE attrelid = to_regclass('dhara_schedule') AND attname = 'by_api'
+"""
+_NAMED = "backend = %(backend)s AND name = ANY (%(name)s) AND source = 'PROGRAM'"
+
+#: The program can take a schedule over from the API, but not the other way around.
+_RECORD = f"""/* dhara:schedule_owner */
+UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_NAMED} AND (by_api IS NULL OR (by_api AND NOT %(by_api)s))
+"""
+
+
+def record(execute: Execute, backend: str, names: Sequence[str], *, by_api: bool) -> None:
+    """Record who has written these schedules. Call it in the transaction that wrote them."""
+    if execute(_HAS_COLUMN, {}):
+        execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})
+
+
+_IS_PROTECTED = f"/* dhara:schedule_owner */ SELECT true FROM dhara_schedule WHERE {_NAMED} AND NOT by_api"
+
+
+def is_protected(execute: Execute, backend: str, name: str) -> bool:
+    """Whether `schedules.set()` or an import is known to have written this schedule."""
+    return bool(execute(_HAS_COLUMN, {}) and execute(_IS_PROTECTED, {"backend": backend, "name": [name]}))
+
+
+_FREE = f"""/* dhara:free_schedule_names */
+WITH removed AS (DELETE FROM dhara_schedule WHERE {_NAMED} AND by_api RETURNING id, name),
+history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
+SELECT name FROM removed
+"""
+
+
+def free_names(execute: Execute, backend: str, names: Sequence[str]) -> None:
+    """Remove the API's schedules with these names, which the code declares. A token must not keep them from running."""
+    if names and execute(_HAS_COLUMN, {}):
+        for (name,) in execute(_FREE, {"backend": backend, "name": list(names)}):
+            log_lines.SCHEDULE_REPLACED.log(schedule=name)
