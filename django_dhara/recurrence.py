@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
-from functools import lru_cache
+from functools import cache, lru_cache
 from hashlib import blake2b
 from itertools import islice, pairwise
 from typing import Any, Literal, TypedDict, Unpack
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, available_timezones
 
 from django.conf import settings
 
+from django_dhara.conf import shown
+from django_dhara.cron_syntax import read_line, warnings_of
+from django_dhara.durations import to_seconds, to_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.timing import Cron, Interval, Timing, utc
 
@@ -79,10 +84,18 @@ class Recurrence:
             yield slot
             slot = self.after(slot)
 
+    def warnings(self) -> list[str]:
+        """Sentences that say what the cron line means, if that is probably not what its author expects."""
+        return warnings_of(self.line) if self.line else []
+
     def delay(self, name: str, slot: datetime) -> timedelta:
         """The jitter of a slot of the schedule `name`: the same in all processes."""
         digest = blake2b(f"{name} {slot.timestamp()}".encode(), digest_size=8).digest()
         return self.jitter * (int.from_bytes(digest) / 2**64)
+
+
+#: When a schedule is due. A cron line is short for `cron(line)`, and a length of time for `every(length)`.
+Times = Recurrence | str | timedelta | float
 
 
 class Options(TypedDict, total=False):
@@ -111,6 +124,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     """Run at the times of a cron line, such as `"0 3 * * *"`: minute, hour, day of month, month, day of week.
 
     Args:
+        line: up to 1,000 characters. It may start with `CRON_TZ=Europe/Berlin` and end with a comment.
         tz: the time zone, such as "Europe/Berlin". Default: TIME_ZONE of the settings. A fixed time runs once on the
             days on which clocks change.
         options: see `Options`.
@@ -120,11 +134,18 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     """
     if not isinstance(line, str):
         raise ScheduleError(f"cron needs a line such as '0 3 * * *', not {line!r}.")
-    return _made(line=" ".join(line.split()), tz=_zone_name(tz), **_checked(**options))
+    try:
+        stored, own_zone = read_line(line)
+    except ValueError as error:
+        raise ScheduleError(f"{error}.") from None
+    zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
+    if len(zones) > 1:
+        raise ScheduleError(f"{line!r} has its own time zone, which is not {tz!r}: give only one of them.")
+    return _made(line=stored, tz=next(iter(zones), ""), **_checked(**options))
 
 
 def every(
-    interval: timedelta | None = None,
+    interval: timedelta | float | None = None,
     /,
     *,
     days: float = 0,
@@ -136,7 +157,7 @@ def every(
     """Run at equal distances, such as `every(minutes=5)`: at 0, 5, 10 … minutes past the hour.
 
     Args:
-        interval: as a timedelta, in place of `days`, `hours`, `minutes` and `seconds`. At least a second.
+        interval: seconds or a timedelta, in place of `days`, `hours`, `minutes` and `seconds`. At least a second.
         options: see `Options`.
 
     Raises:
@@ -144,10 +165,11 @@ def every(
     """
     parts = {"days": days, "hours": hours, "minutes": minutes, "seconds": seconds}
     try:
-        length = (timedelta() if interval is None else interval) + timedelta(**parts)
+        base = timedelta() if interval is None else to_timedelta(interval)
+        length = None if base is None else base + timedelta(**parts)
     except (TypeError, ValueError, OverflowError):
         length = None
-    if not isinstance(length, timedelta) or not SHORTEST <= length <= LONGEST:
+    if length is None or not SHORTEST <= length <= LONGEST:
         given = [] if interval is None else [repr(interval)]
         given += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
         raise ScheduleError(
@@ -157,13 +179,23 @@ def every(
     return _made(interval=length, **_checked(**options))
 
 
+def to_recurrence(times: object) -> Recurrence:
+    """Return the recurrence for any form of `Times`.
+
+    Raises:
+        ScheduleError: the value is not valid.
+    """
+    if isinstance(times, Recurrence):
+        return times
+    if isinstance(times, str):
+        return cron(times)
+    if (interval := to_timedelta(times)) is not None:
+        return every(interval)
+    raise ScheduleError(f"schedule must be made by cron() or every(), or be a cron line or an interval, not {times!r}.")
+
+
 def _made(**named: Any) -> Recurrence:
-    try:
-        made = Recurrence(**named)
-    except ScheduleError:
-        raise
-    except ValueError as error:
-        raise ScheduleError(f"{error}.") from None
+    made = Recurrence(**named)
     if made.jitter and made.missed <= 1:
         _check_jitter(made)
     return made
@@ -227,8 +259,8 @@ def _overlaps(overlap: str | None, missed: str | int) -> bool:
 
 
 def _jitter(jitter: object) -> timedelta:
-    seconds = jitter.total_seconds() if isinstance(jitter, timedelta) else jitter
-    if not isinstance(seconds, (int, float)) or isinstance(seconds, bool) or not 0 <= seconds <= 86_400:
+    seconds = to_seconds(jitter)
+    if not 0 <= seconds <= 86_400:
         raise ScheduleError(f"jitter must be a timedelta or seconds, between 0 and 86400, not {jitter!r}.")
     return timedelta(seconds=seconds)
 
@@ -243,11 +275,11 @@ def _span(start: Any, end: Any) -> dict[str, datetime | None]:
 
 
 def _zone_name(tz: object) -> str:
-    if tz is None or isinstance(tz, str):
-        return tz or ""
-    if not isinstance(tz, tzinfo):
+    """The name to store, spelled as in the time zone database."""
+    if not isinstance(tz, str | tzinfo | None):
         raise ScheduleError(f"tz must be the name of a time zone, such as 'Europe/Berlin', not {tz!r}.")
-    return getattr(tz, "key", None) or str(tz)
+    name = getattr(tz, "key", None) or str(tz or "").strip()
+    return name and str(zone(name))
 
 
 def _aware(when: datetime | None) -> datetime | None:
@@ -255,15 +287,32 @@ def _aware(when: datetime | None) -> datetime | None:
 
 
 def zone(name: str) -> tzinfo:
-    """The time zone with this name; empty: TIME_ZONE of the settings.
+    """The time zone with this name, in upper or lower case; empty: TIME_ZONE of the settings.
 
     Raises:
         ScheduleError: there is none.
     """
-    try:
+    with suppress(OSError, ValueError, LookupError):  # a folder, a path outside the database, an unknown name
         return ZoneInfo(name or settings.TIME_ZONE)
-    except (OSError, ValueError, LookupError):  # a folder, a path outside the database, an unknown name
-        raise ScheduleError(f"there is no time zone {name!r}; its name is like 'Europe/Berlin'.") from None
+    if known := _zone_names().get(name.strip().lower().replace(" ", "_")):
+        return ZoneInfo(known)
+    raise ScheduleError(f"there is no time zone {shown(name)}; its name is like 'Europe/Berlin'.{_offset_hint(name)}")
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
+
+
+def _offset_hint(name: str) -> str:
+    """`UTC+2` is not accepted, because POSIX reads it as two hours behind UTC, and most people as two hours ahead."""
+    offset = re.fullmatch(r"(?:UTC|GMT)? ?([+-][0-9]{1,2})(?::?00)?", name, re.IGNORECASE)
+    hours = int(offset[1]) if offset else 0
+    if not hours or not -12 <= hours <= 14:
+        return ""
+    return (
+        f" For UTC{hours:+} all year, without daylight saving time, write 'Etc/GMT{-hours:+}' (the sign is reversed)."
+    )
 
 
 @lru_cache(maxsize=10_000)

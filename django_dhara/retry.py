@@ -1,23 +1,26 @@
 """Backoff policies: when to retry a failed task.
 
-A policy is a callable `backoff(exception, task_result)` that returns the seconds to wait, or None for no retry. The
+A policy is a callable `backoff(exception, task_result)` that returns the time to wait, or None for no retry. The
 name and the arguments follow Django's open proposals for retries. `task_result.attempts` is the number of the attempt
-that failed.
+that failed. Each length of time is a number of seconds or a timedelta.
 """
 
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from random import uniform
 from typing import TYPE_CHECKING, Any, TypeAlias
+
+from django_dhara.durations import to_seconds, to_timedelta
 
 if TYPE_CHECKING:
     from django.tasks import TaskResult
 
 __all__ = ["MAX_DELAY", "NEVER", "Backoff", "by_exception", "constant", "delay_from", "exponential", "full_jitter"]
 
-#: Returns the seconds until the next attempt, or None for no retry.
-Backoff: TypeAlias = Callable[[BaseException, "TaskResult[..., Any]"], float | None]
+#: Returns the time until the next attempt, or None for no retry.
+Backoff: TypeAlias = Callable[[BaseException, "TaskResult[..., Any]"], float | timedelta | None]
 
 #: The longest delay, in seconds. A longer one is refused: it is probably in milliseconds, or a timestamp.
 MAX_DELAY = 31 * 24 * 3600.0
@@ -26,7 +29,9 @@ MAX_DELAY = 31 * 24 * 3600.0
 LAST_RESORT = 60.0
 
 
-def full_jitter(attempt: int, *, base: float, cap: float, random: Callable[[float, float], float] = uniform) -> float:
+def full_jitter(
+    attempt: int, *, base: float | timedelta, cap: float | timedelta, random: Callable[[float, float], float] = uniform
+) -> float:
     """Draw a delay in seconds between 0 and `base * 2 ** (attempt - 1)`, at most `cap`.
 
     The delay is drawn from the whole interval, so that tasks that failed together are not retried together. This is
@@ -35,10 +40,11 @@ def full_jitter(attempt: int, *, base: float, cap: float, random: Callable[[floa
 
     Args:
         attempt: the number of the attempt that failed, from 1; smaller numbers count as 1.
-        base: the upper limit after the first attempt, in seconds.
-        cap: the highest upper limit, in seconds. The delay is 0 if `base` or `cap` is not positive.
+        base: the upper limit after the first attempt.
+        cap: the highest upper limit. The delay is 0 if `base` or `cap` is not positive.
         random: returns a number between its two arguments; for tests.
     """
+    base, cap = to_seconds(base), to_seconds(cap)
     if base <= 0 or cap <= 0:
         return 0.0
     doublings = max(attempt - 1, 0)
@@ -51,11 +57,11 @@ def full_jitter(attempt: int, *, base: float, cap: float, random: Callable[[floa
 class Exponential:
     """The policy that `exponential` returns."""
 
-    base: float = 1.0
-    cap: float = 300.0
+    base: float | timedelta = 1.0
+    cap: float | timedelta = 300.0
 
     def __post_init__(self) -> None:
-        if not (_is_delay(self.base) and _is_delay(self.cap) and 0 < self.base <= self.cap):
+        if not 0 < to_seconds(self.base) <= to_seconds(self.cap) <= MAX_DELAY:
             raise ValueError(
                 f"exponential backoff needs 0 < base <= cap in seconds, not {self.base!r} and {self.cap!r}"
             )
@@ -68,16 +74,16 @@ class Exponential:
 class Constant:
     """The policy that `constant` returns."""
 
-    seconds: float
+    seconds: float | timedelta
 
     def __post_init__(self) -> None:
-        if not _is_delay(self.seconds):
+        if not 0 <= to_seconds(self.seconds) <= MAX_DELAY:
             raise ValueError(
                 f"a constant backoff is a number of seconds from 0 to {MAX_DELAY:.0f}, not {self.seconds!r}"
             )
 
     def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float:
-        return float(self.seconds)
+        return to_seconds(self.seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,19 +105,19 @@ class ByException:
     policies: tuple[tuple[type[BaseException], Backoff], ...]
     default: Backoff = field(default_factory=Exponential)
 
-    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float | None:
+    def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float | timedelta | None:
         for kind, policy in self.policies:
             if isinstance(exception, kind):
                 return policy(exception, task_result)
         return self.default(exception, task_result)
 
 
-def exponential(base: float = 1.0, cap: float = 300.0) -> Exponential:
+def exponential(base: float | timedelta = 1.0, cap: float | timedelta = 300.0) -> Exponential:
     """Return a policy with a random delay whose upper limit doubles with each attempt (see `full_jitter`).
 
     Args:
-        base: the upper limit after the first attempt, in seconds.
-        cap: the highest upper limit, in seconds.
+        base: the upper limit after the first attempt.
+        cap: the highest upper limit.
 
     Raises:
         ValueError: unless 0 < base <= cap <= `MAX_DELAY`.
@@ -119,22 +125,23 @@ def exponential(base: float = 1.0, cap: float = 300.0) -> Exponential:
     return Exponential(base, cap)
 
 
-def constant(seconds: float) -> Constant:
-    """Return a policy that always waits the same number of seconds, without jitter.
+def constant(seconds: float | timedelta) -> Constant:
+    """Return a policy that always waits the same time, without jitter.
 
     Raises:
-        ValueError: if `seconds` is not a number from 0 to `MAX_DELAY`.
+        ValueError: if `seconds` is not a length of time from 0 to `MAX_DELAY`.
     """
     return Constant(seconds)
 
 
 def by_exception(
-    mapping: Mapping[type[BaseException], Backoff | float | None], default: Backoff | None = None
+    mapping: Mapping[type[BaseException], Backoff | float | timedelta | None],
+    default: Backoff | float | timedelta | None = None,
 ) -> ByException:
     """Return a policy that depends on the exception: the first class in `mapping` that it is an instance of decides.
 
     Args:
-        mapping: exception classes, each with a policy, a number of seconds, or None for no retry.
+        mapping: exception classes, each with a policy, seconds or a timedelta, or None for no retry.
         default: the policy for all other exceptions; `exponential()` if omitted.
 
     Raises:
@@ -151,12 +158,12 @@ def _exception_class(kind: object) -> type[BaseException]:
     raise TypeError(f"by_exception maps exception classes to policies; {kind!r} is not an exception class")
 
 
-def _policy(value: Backoff | float | None) -> Backoff:
+def _policy(value: Backoff | float | timedelta | None) -> Backoff:
     if value is None:
         return NEVER
     if callable(value):
         return value
-    if isinstance(value, int | float):
+    if isinstance(value, int | float) or to_timedelta(value) is not None:
         return Constant(value)
     raise TypeError(f"a backoff policy is a callable, a number of seconds or None, not {value!r}")
 
@@ -197,14 +204,11 @@ def _ask(
 
 
 def _checked(answer: object) -> float:
-    if isinstance(answer, bool) or not isinstance(answer, int | float):
-        raise TypeError(f"a backoff policy must return seconds or None, not a {type(answer).__qualname__}")
-    if not 0 <= answer < math.inf:
-        raise ValueError(f"a backoff policy must return zero or more seconds, not {float(answer)}")
-    if answer > MAX_DELAY:
+    seconds = to_seconds(answer)
+    if math.isnan(seconds) and type(answer) not in (int, float):
+        raise TypeError(f"a backoff policy must return seconds, a timedelta or None, not a {type(answer).__qualname__}")
+    if not 0 <= seconds < math.inf:
+        raise ValueError(f"a backoff policy must return zero or more seconds, not {seconds}")
+    if seconds > MAX_DELAY:
         raise ValueError(f"a backoff policy must return at most {MAX_DELAY:.0f} s")
-    return float(answer)
-
-
-def _is_delay(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value <= MAX_DELAY
+    return seconds

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from inspect import Parameter, signature
 from typing import Any
 
@@ -11,12 +14,17 @@ from django.core.checks import CheckMessage, Error, Warning
 
 from django_dhara import conf, registry, topics
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import DjangoTask, task_backends
-from django_dhara.errors import ArgumentsError
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.limiting.rules import Rule, rule_of
-from django_dhara.tasks import Task, bind_arguments
+from django_dhara.recurrence import Recurrence
+from django_dhara.scheduling.define import definition
+from django_dhara.tasks import Call, Task, bind_arguments
+from django_dhara.timing import utc
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+#: A time this close to the check was probably read from the clock while its module was imported.
+_JUST_NOW = timedelta(minutes=2)
 
 
 def check_declared() -> Iterator[CheckMessage]:
@@ -34,6 +42,7 @@ def check_declared() -> Iterator[CheckMessage]:
         return
     for task in _scheduled():
         yield from _check_schedules(task)
+    yield from _check_schedule_names()
     yield from _check_limits()
     yield from _check_followers()
     yield from _check_loops()
@@ -60,6 +69,56 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
             hint="Give the function another backend: @task(backend=...).",
             id="dhara.W013",
         )
+    for recurrence in task.schedule:
+        yield from _check_storable(task, recurrence)
+        yield from _check_times(_name_of(task, recurrence), recurrence)
+
+
+def _name_of(task: Task, recurrence: Recurrence) -> str:
+    return f"{task.module_path} {recurrence.name}".strip()
+
+
+def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
+    """Build the row as a worker does when it starts."""
+    name = _name_of(task, recurrence)
+    try:
+        configured = task.using(**recurrence.using) if recurrence.using else task
+        call = Call(configured, tuple(recurrence.args), recurrence.kwargs)
+        definition(name, "CODE", replace(recurrence, args=(), kwargs={}), call)
+    except (DharaError, InvalidTask) as error:
+        yield Error(
+            f"The schedule {conf.shown(name)} cannot be stored, so it never runs: {error}",
+            hint="Correct it on the function's @task. Its name is the function's name, a space, and its own name.",
+            id="dhara.E016",
+        )
+
+
+def _check_schedule_names() -> Iterator[CheckMessage]:
+    names = Counter((task.backend, _name_of(task, each)) for task in _scheduled() for each in task.schedule)
+    for (_, name), count in names.items():
+        if count > 1:
+            yield Error(
+                f"{count} schedules have the name {conf.shown(name)}, so only one of them runs.",
+                hint="Give them different names: cron(..., name=...).",
+                id="dhara.E016",
+            )
+
+
+def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
+    for warning in recurrence.warnings():
+        yield Warning(f"The schedule {name!r} may not run when you expect.", hint=warning, id="dhara.W016")
+    for option, when in (("start", recurrence.start), ("end", recurrence.end)):
+        if when is not None and (when.microsecond not in (0, 999_999) or _is_just_now(when)):
+            yield Warning(
+                f"The {option} of the schedule {name!r} seems to be computed from the current time. Each worker that "
+                "starts then resets the schedule, which may never run if workers restart often.",
+                hint=f"Leave out {option}, or use a fixed time, such as datetime(2030, 1, 1, tzinfo=UTC).",
+                id="dhara.W017",
+            )
+
+
+def _is_just_now(when: datetime) -> bool:
+    return abs(datetime.now(UTC) - utc(when)) < _JUST_NOW
 
 
 def _check_limits() -> Iterator[CheckMessage]:

@@ -1,17 +1,20 @@
-"""The checks of a task's options. A mistake is reported where the option is given, not when the task runs."""
+"""Converts and checks a task's options. A mistake is reported where the option is given, not when the task runs."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Never
+from uuid import UUID
 
 from django.conf import settings
 
+from django_dhara import retry
 from django_dhara.compat import InvalidTask
 from django_dhara.dependencies.after import WHEN
+from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds, to_timedelta
 from django_dhara.encoding.payload import check_text
 from django_dhara.unique import Unique
 
@@ -38,13 +41,69 @@ class NoDelay(Delay):
     """The delay of a task whose `run_after` is not a timedelta."""
 
 
+def convert_options(task: Task) -> None:
+    """Give each option the one type that the rest of the code reads, such as seconds for a timeout.
+
+    Raises:
+        InvalidTask: (Django's) a value cannot be converted.
+    """
+    for option, convert in _CONVERSIONS.items():
+        if (value := getattr(task, option)) is not None:
+            object.__setattr__(task, option, convert(value, option))
+
+
+def time_or_delay(value: object, option: str) -> datetime | timedelta:
+    """Return a datetime as it is, and seconds or a timedelta as a timedelta.
+
+    Raises:
+        InvalidTask: (Django's) the value is none of these.
+    """
+    converted = value if isinstance(value, datetime) else to_timedelta(value)
+    if converted is None:
+        is_timestamp = SMALLEST_TIMESTAMP <= to_seconds(value) < math.inf
+        hint = " For a Unix timestamp, use datetime.fromtimestamp(value, UTC)." if is_timestamp else ""
+        raise InvalidTask(f"{option} must be a datetime or a timedelta, or seconds from now, not {value!r}.{hint}")
+    return converted
+
+
+def _timeout(value: object, option: str) -> float:
+    seconds = to_seconds(value)
+    if not 0 < seconds < math.inf:
+        raise InvalidTask(f"{option} must be a positive number of seconds or a timedelta, not {value!r}.")
+    return value if isinstance(value, int) else seconds
+
+
+def _backoff(value: object, option: str) -> object:
+    if callable(value):
+        return value
+    seconds = to_seconds(value)
+    if not 0 <= seconds <= retry.MAX_DELAY:
+        raise InvalidTask(
+            f"{option} must be callable as backoff(exception, task_result), or seconds or a timedelta of up to 31 "
+            f"days, not {value!r}."
+        )
+    return retry.constant(seconds)
+
+
+def _key(value: object, option: str) -> object:
+    """A primary key is a natural idempotency key, whichever type it has."""
+    return str(value) if isinstance(value, UUID) or _whole(value) else value
+
+
+_CONVERSIONS: dict[str, Callable[[object, str], object]] = {
+    "timeout": _timeout,
+    "soft_timeout": _timeout,
+    "backoff": _backoff,
+    "expires": time_or_delay,
+    "idempotency_key": _key,
+}
+
+
 def check_options(task: Task) -> None:
     """Raises InvalidTask (Django's), which names the value."""
     _check_priority(task.priority)
     _check_budgets(task)
     _check_names(task)
-    if task.backoff is not None and not callable(task.backoff):
-        raise InvalidTask(f"backoff must be callable as backoff(exception, task_result), not {task.backoff!r}.")
     if task.atomic and iscoroutinefunction(task.func):
         raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
     if task.metadata is not None and not isinstance(task.metadata, Mapping):
@@ -61,9 +120,6 @@ def _check_budgets(task: Task) -> None:
     for option, count in (("max_attempts", task.max_attempts), ("max_lost", task.max_lost)):
         if count is not None and not (_whole(count) and 1 <= count <= 10_000):
             raise InvalidTask(f"{option} must be a whole number between 1 and 10000, not {count!r}.")
-    for option, seconds in (("timeout", task.timeout), ("soft_timeout", task.soft_timeout)):
-        if seconds is not None and not _seconds(seconds):
-            raise InvalidTask(f"{option} must be a positive number of seconds, not {seconds!r}.")
     if task.soft_timeout and task.timeout and task.soft_timeout > task.timeout:
         raise InvalidTask(f"soft_timeout ({task.soft_timeout:g} s) must not exceed timeout ({task.timeout:g} s).")
 
@@ -130,7 +186,3 @@ def _check_time(task: Task) -> None:
 
 def _whole(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
-
-
-def _seconds(value: object) -> bool:
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value) and value > 0

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Self, overload
+from uuid import UUID
 
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
@@ -15,13 +16,15 @@ from django_dhara import celery_names, registry
 from django_dhara.arguments import bind_arguments as bind_arguments  # noqa: PLC0414
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.dependencies.after import After, When, after_of
+from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
+from django_dhara.errors import ScheduleError
 from django_dhara.limits import AnyLimit, TaskLimits, of_task
-from django_dhara.recurrence import Recurrence
+from django_dhara.recurrence import Recurrence, Times, to_recurrence
 from django_dhara.retry import Backoff
 from django_dhara.task_options import MAX_DELAY as MAX_DELAY  # noqa: PLC0414
 from django_dhara.task_options import MAX_KEY_LENGTH as MAX_KEY_LENGTH  # noqa: PLC0414
-from django_dhara.task_options import Delay, NoDelay, check_options
+from django_dhara.task_options import Delay, NoDelay, check_options, convert_options, time_or_delay
 from django_dhara.unique import Unique
 
 #: For the arguments of a schedule in code, as JSON.
@@ -38,7 +41,7 @@ class Task(DjangoTask):
 
     #: Number of failed runs after which the task is DEAD. If it is 1, so is the default of `max_lost`.
     max_attempts: int | None = field(default=None, compare=False)
-    #: `backoff(exception, task_result)` returns the seconds until the next attempt, or None for no retry. See `retry`.
+    #: `backoff(exception, task_result)` returns the time until the next attempt, or None for no retry. See `retry`.
     backoff: Backoff | None = field(default=None, compare=False)
     #: How long one run may take, in seconds.
     timeout: float | None = field(default=None, compare=False)
@@ -83,6 +86,7 @@ class Task(DjangoTask):
         __getattr__ = celery_names.missing_attribute
 
     def __post_init__(self) -> None:
+        convert_options(self)
         check_options(self)
         object.__setattr__(self, "delay", _callable(self.delay))
         if not self._is_routed:
@@ -109,32 +113,33 @@ class Task(DjangoTask):
         *,
         priority: int | None = None,
         queue_name: str | None = None,
-        run_after: datetime | timedelta | None = None,
+        run_after: datetime | timedelta | float | None = None,
         backend: str | None = None,
-        idempotency_key: str | None = None,
+        idempotency_key: str | UUID | int | None = None,
         max_attempts: int | None = None,
-        timeout: float | None = None,
-        soft_timeout: float | None = None,
+        timeout: float | timedelta | None = None,
+        soft_timeout: float | timedelta | None = None,
         max_lost: int | None = None,
         metadata: Mapping[str, Any] | None = None,
         unique: Unique | None = None,
         after: Any = None,
         when: When | None = None,
-        expires: datetime | timedelta | None = None,
+        expires: datetime | timedelta | float | None = None,
     ) -> Task:
         """Return a copy with other options. None leaves an option as it is.
 
         Args:
-            run_after: the earliest time to run, as an aware datetime or as a timedelta from the enqueue.
+            run_after: the earliest time to run, as an aware datetime, or as seconds or a timedelta from the enqueue.
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
                 call returns that task and adds none. A finished task exists for at least RETAIN_KEYED_SECONDS.
-                Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
-            timeout, soft_timeout: in seconds.
+                Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ. A UUID or an
+                integer is stored as text.
+            timeout, soft_timeout: seconds or a timedelta.
             unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
             after: the tasks to wait for: a result, its id, what `enqueue_many` has returned, or a list of these.
             when: "succeeded", the default: all of them have. "ended": all have ended, in any way. "dead": one is DEAD.
-            expires: the task is CANCELED if it has not started by then: an aware datetime, or a timedelta from the
-                enqueue.
+            expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a
+                timedelta from the enqueue.
 
         Raises:
             InvalidTask: (Django's) the backend cannot accept a value; the message names it.
@@ -155,12 +160,11 @@ class Task(DjangoTask):
             "expires": expires,
         }
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-        if soft_timeout is None and self.soft_timeout and isinstance(timeout, int | float):
-            changes["soft_timeout"] = min(self.soft_timeout, timeout)
-        if isinstance(run_after, timedelta):
-            changes |= {"delay": run_after, "run_after": None}
-        elif run_after is not None:
-            changes |= {"delay": None, "run_after": run_after}
+        if soft_timeout is None and self.soft_timeout and to_seconds(timeout) < self.soft_timeout:
+            changes["soft_timeout"] = timeout
+        if run_after is not None:
+            start = time_or_delay(run_after, "run_after")
+            changes["delay"], changes["run_after"] = (start, None) if isinstance(start, timedelta) else (None, start)
         return replace(self, **changes)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -221,14 +225,14 @@ def task(
     backend: str = "default",
     takes_context: bool = False,
     max_attempts: int | None = None,
-    backoff: Backoff | None = None,
-    timeout: float | None = None,
-    soft_timeout: float | None = None,
+    backoff: Backoff | float | timedelta | None = None,
+    timeout: float | timedelta | None = None,
+    soft_timeout: float | timedelta | None = None,
     max_lost: int | None = None,
     name: str | None = None,
     aliases: Sequence[str] = (),
     atomic: bool = False,
-    schedule: Recurrence | Sequence[Recurrence] = (),
+    schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
 ) -> Callable[[Callable[..., Any]], Task]: ...
@@ -244,14 +248,14 @@ def task(
     backend: str = "default",
     takes_context: bool = False,
     max_attempts: int | None = None,
-    backoff: Backoff | None = None,
-    timeout: float | None = None,
-    soft_timeout: float | None = None,
+    backoff: Backoff | float | timedelta | None = None,
+    timeout: float | timedelta | None = None,
+    soft_timeout: float | timedelta | None = None,
     max_lost: int | None = None,
     name: str | None = None,
     aliases: Sequence[str] = (),
     atomic: bool = False,
-    schedule: Recurrence | Sequence[Recurrence] = (),
+    schedule: Times | Sequence[Times] = (),
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
 ) -> Task | Callable[[Callable[..., Any]], Task]:
@@ -263,14 +267,25 @@ def task(
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
         name: what rows call the function, instead of its path. It can then be moved or renamed.
         aliases: earlier names or paths, which waiting tasks may still have.
-        max_attempts, max_lost, backoff, timeout, soft_timeout, atomic: see `Task`.
-        schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them.
+        max_attempts, max_lost, atomic: see `Task`.
+        backoff: the wait before each retry, as seconds or a timedelta, or a policy from `retry`.
+        timeout, soft_timeout: seconds or a timedelta; see `Task`.
+        schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
+            cron line, seconds or a timedelta also work.
         unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
         limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
 
     Raises:
         InvalidTask: (Django's) an option or the function is not valid.
     """
+
+    # `Task` converts these to the types of its fields, as it does for Django's own `@task`.
+    converted: dict[str, Any] = {
+        "backoff": backoff,
+        "timeout": timeout,
+        "soft_timeout": soft_timeout,
+        "schedule": schedule,
+    }
 
     def decorate(func: Callable[..., Any]) -> Task:
         return Task(
@@ -281,16 +296,13 @@ def task(
             run_after=None,
             takes_context=takes_context,
             max_attempts=max_attempts,
-            backoff=backoff,
-            timeout=timeout,
-            soft_timeout=soft_timeout,
             max_lost=max_lost,
             stored_name=name,
             aliases=(aliases,) if isinstance(aliases, str) else aliases,
             atomic=atomic,
-            schedule=(schedule,) if isinstance(schedule, Recurrence) else schedule,
             unique=unique,
             limits=(limits,) if isinstance(limits, AnyLimit) else limits,
+            **converted,
         )
 
     return decorate if function is None else decorate(function)
@@ -299,10 +311,12 @@ def task(
 def _schedules(task: Task) -> tuple[Recurrence, ...]:
     """The schedules of a task, checked: each has a name if there are several, and arguments that fit the function."""
     given: Any = task.schedule  # Django's own `@task` takes any value
-    schedules = (given,) if isinstance(given, Recurrence) else tuple(given)
+    is_several = isinstance(given, Iterable) and not isinstance(given, str | bytes | Mapping)
+    try:
+        schedules = tuple(map(to_recurrence, given if is_several else [given]))
+    except ScheduleError as error:
+        raise InvalidTask(f"{task.module_path}: {error}") from None
     for each in schedules:
-        if not isinstance(each, Recurrence):
-            raise InvalidTask(f"schedule must be made by cron() or every(), not {each!r}.")
         bind_arguments(task, tuple(each.args), each.kwargs)
         payload.encode(each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
     names = [each.name for each in schedules]

@@ -216,19 +216,22 @@ def _offset(zone: tzinfo, moment: datetime) -> timedelta:
     return moment.astimezone(zone).utcoffset() or timedelta()
 
 
-def cron_line(text: str) -> str:
+def cron_line(text: str, *, shown: str = "") -> str:
     """Return a cron line that cronsim can read.
+
+    Args:
+        shown: the line as the user wrote it, for the message.
 
     Raises:
         ValueError: says what is wrong with it.
     """
     line = NICKNAMES.get(text.strip().lower(), text)
     if line.strip().startswith("@"):
-        raise ValueError(f"{text!r} is no cron line: of the names, there are {', '.join(NICKNAMES)}")
+        raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
     fields = line.split()
     # cronsim takes six, the first for seconds. Elsewhere the sixth is a year.
     if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} fields":
-        raise ValueError(f"{text!r} is no cron line: {fault}. It has five fields: {FIELDS}")
+        raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
     return " ".join(fields)
 
 

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from inspect import Parameter, signature
 from typing import Any, Literal
 
+from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
 
 #: Chosen arguments may be as long as all arguments.
@@ -46,7 +47,7 @@ class Unique:
             raise ValueError(f"until must be 'started' or 'ended', not {until!r}.")
         if max_wait is not None and not replace:
             raise ValueError("max_wait limits how often a call is replaced: use it with replace=True.")
-        seconds = max_wait.total_seconds() if isinstance(max_wait, timedelta) else max_wait
+        seconds = None if max_wait is None else to_seconds(max_wait)
         if seconds is not None and not 0 < seconds <= 36_500 * 86_400:
             raise ValueError(f"max_wait must be a positive number of seconds or a timedelta, not {max_wait!r}.")
         self.arguments, self.until, self.replace, self.max_wait = arguments, until, replace, seconds

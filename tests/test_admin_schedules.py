@@ -314,7 +314,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
         ({"kwargs": "[]"}, "kwargs", "Write an object"),
         ({"kwargs": '{"c": 1}'}, "args", "unexpected keyword"),
         ({"args": "[1, 2, 3]", "kwargs": ""}, "args", "too many positional"),
-        ({"cron": "0 25 * * *"}, "cron", "is no cron line"),
+        ({"cron": "0 25 * * *"}, "cron", "is not a cron line"),
         ({"cron": "0 0 30 2 *"}, "cron", "bad day-of-month"),
         ({"cron": ""}, "cron", "not both"),
         ({"interval_0": "5"}, "cron", "not both"),

@@ -409,7 +409,7 @@ def test_arguments_that_cannot_be_stored_are_refused_by_path_and_harm_no_transac
         {"idempotency_key": ""},
         {"idempotency_key": "x" * 256},
         {"idempotency_key": "\ud800"},
-        {"idempotency_key": 7},
+        {"idempotency_key": 7.5},
         {"metadata": [1]},
         {"max_attempts": 0},
         {"timeout": float("nan")},
@@ -420,7 +420,7 @@ def test_arguments_that_cannot_be_stored_are_refused_by_path_and_harm_no_transac
         {"run_after": timedelta(seconds=-1)},
         {"run_after": timedelta.max},
         {"run_after": "tomorrow"},
-        {"run_after": 60},
+        {"run_after": "60"},
     ],
     ids=str,
 )

@@ -332,7 +332,7 @@ def test_a_retry_does_not_expire():
         (lambda: echo.using(when="dead").enqueue(), "add after="),
         (lambda: echo.using(after=uuid4()).enqueue(), "cannot be waited for"),
         (lambda: echo.using(after=uuid4(), unique=Unique()).enqueue(), "unique task cannot wait"),
-        (lambda: echo.using(expires=60), "not 60"),
+        (lambda: echo.using(expires="60"), "not '60'"),
         (lambda: echo.using(expires=datetime(2030, 1, 1)), "aware"),
         (lambda: echo.using(expires=timedelta(1), run_after=timedelta(2)), "longer than run_after"),
         (lambda: chain(echo.bind(), echo), "chain takes calls made by task.bind"),

@@ -61,7 +61,7 @@ def test_a_cron_line_may_be_spelt_in_the_usual_ways(line, slot):
         *((line, "hour (0-23)") for line in ("0 25 * * *", "0 24 * * *", "0 ? * * *")),
         *((line, "minute (0-59)") for line in ("*/0 * * * *", "60 * * * *", "H * * * *", "-5 * * * *")),
         *((line, "month (1-12 or JAN-DEC)") for line in ("0 3 1 MÄR *", "0 3 1 Mai *", "0 3 1 0 *")),
-        *((line, "week (0-7 or SUN-SAT)") for line in ("0 3 * * MI", "0 3 * * MON-SUN", "0 3 * * 8", "0 3 * * 1#6")),
+        *((line, "week (0-7 or SUN-SAT)") for line in ("0 3 * * MI", "0 3 * * 8", "0 3 * * 1#6")),
         *((line, "day of month (1-31)") for line in ("0 3 30 2 *", "0 3 32 * *", "0 3 */31 * MON#2")),
         *((line, "@daily") for line in ("@reboot", "@every 5m", "@")),
         *(
@@ -132,7 +132,7 @@ def test_an_option_that_cannot_be_is_refused(options, remedy):
     ("given", "shown"),
     [
         ({}, "every()"),
-        ({"interval": 5}, "every(5)"),
+        ({"interval": 0.5}, "every(0.5)"),
         ({"interval": "5m"}, "every('5m')"),
         ({"minutes": "5"}, "every(minutes='5')"),
         ({"minutes": -5}, "every(minutes=-5)"),

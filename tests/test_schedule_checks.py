@@ -1,7 +1,11 @@
 """System checks of schedules and subscribers, all without a database."""
 
+from dataclasses import replace
+from datetime import UTC, date, datetime, time, timedelta
+
 import django
 import pytest
+from django.utils import timezone
 
 from django_dhara import Limit, Rate, checks, every, registry, topics
 from django_dhara.tasks import task
@@ -114,3 +118,60 @@ def test_a_module_that_cannot_be_imported_is_told(monkeypatch):
     [(id_, text)] = found()
     assert id_ == "dhara.W015"
     assert text.endswith("some tasks are missing: ImportError: no such thing")
+
+
+@pytest.mark.parametrize(
+    ("name", "told"),
+    [("x" * 250, "1 to 255 characters"), ("a\0b", "a control character"), ("a\ud800", "a lone surrogate")],
+    ids=["long", "NUL", "surrogate"],
+)
+def test_reports_a_schedule_name_that_cannot_be_stored(name, told):
+    task(schedule=[every(hours=1, name=name), every(hours=2, name="fine")])(first)
+    [(id_, text)] = found()
+    assert id_ == "dhara.E016"
+    assert told in text
+
+
+@pytest.mark.parametrize(
+    ("using", "told"),
+    [({"metadata": {"a": "\0"}}, "metadata"), ({"priority": 101}, "priority"), ({"idempotency_key": "a"}, "key")],
+)
+def test_reports_options_of_a_schedule_that_cannot_be_stored(using, told):
+    task(schedule=replace(every(hours=1), using=using))(first)
+    [(id_, text)] = found()
+    assert id_ == "dhara.E016"
+    assert told in text
+
+
+def test_accepts_the_longest_name_of_a_schedule():
+    task(name="a", schedule=every(hours=1, name="x" * 253, args=[1]))(first)
+    assert found() == []
+
+
+def test_reports_schedules_that_would_share_a_row():
+    task(name="report daily", schedule=every(days=1))(first)
+    task(name="report", schedule=every(days=1, name="daily"))(second)
+    assert found() == [("dhara.E016", "2 schedules have the name 'report daily', so only one of them runs.")]
+
+
+def test_warns_about_a_misleading_cron_line():
+    task(schedule="*/90 * * * *")(first)
+    [warning] = checks.check_declared()
+    assert warning.id == "dhara.W016"
+    assert "every(minutes=90)" in warning.hint
+
+
+@pytest.mark.parametrize("option", ["start", "end"])
+@pytest.mark.parametrize(
+    ("make", "is_reported"),
+    [
+        (timezone.now, True),
+        (lambda: timezone.localtime().replace(tzinfo=None, microsecond=0), True),
+        (lambda: timezone.now().replace(microsecond=5) + timedelta(days=1), True),
+        (lambda: datetime(2020, 1, 1, 3, tzinfo=UTC), False),
+        (lambda: datetime.combine(date(2020, 1, 1), time.max, UTC), False),
+    ],
+)
+def test_warns_about_a_time_that_is_read_from_the_clock(option, make, is_reported):
+    task(schedule=every(hours=1, **{option: make()}))(first)
+    assert [(id_, f"The {option} of" in text) for id_, text in found()] == [("dhara.W017", True)] * is_reported

@@ -61,7 +61,7 @@ def test_the_next_runs_are_shown_while_somebody_types(browse, office):
         page.fill("#id_time_zone", "Asia/Tokyo")
         page.wait_for_selector("#dhara-preview >> text=/Mon .* 09:30 JST/")
         page.fill("#id_cron", "30 9 * *")
-        page.wait_for_selector("#dhara-preview >> text=/is no cron line/")
+        page.wait_for_selector("#dhara-preview >> text=/is not a cron line/")
         page.fill("#id_cron", "30 9 * * 1")
         page.fill("#id_args", '["x"]')
         page.get_by_role("button", name="Save").click()

@@ -1,0 +1,32 @@
+"""Lengths of time. Wherever django_dhara takes one, it may be a number of seconds or a timedelta."""
+
+import math
+from datetime import timedelta
+from decimal import Decimal
+from numbers import Real
+
+#: About 32 years. A larger number is almost certainly a Unix timestamp, such as `time.time() + 30`.
+SMALLEST_TIMESTAMP = 10**9
+
+
+def to_seconds(value: object) -> float:
+    """Return a number or a timedelta as seconds.
+
+    Any other value gives NaN, which is outside of every range. So the caller's check of the range also refuses it.
+    """
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, Real | Decimal):
+        return math.nan
+    try:
+        return float(value)
+    except (OverflowError, ValueError):  # an integer of hundreds of digits, or Decimal("sNaN")
+        return math.nan
+
+
+def to_timedelta(value: object) -> timedelta | None:
+    """Return seconds or a timedelta as a timedelta. Any other value gives None, and so does a Unix timestamp."""
+    if isinstance(value, timedelta):
+        return value
+    seconds = to_seconds(value)
+    return timedelta(seconds=seconds) if abs(seconds) < SMALLEST_TIMESTAMP else None
