@@ -6,6 +6,7 @@ Both forms are short for `using(after=...)`, which builds any graph.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from time import sleep
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -14,8 +15,9 @@ from django.db import transaction
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.database import sql
 from django_dhara.dependencies.after import When
-from django_dhara.dependencies.links import ANY_STATUS, chunks
+from django_dhara.dependencies.links import ANY_STATUS
 from django_dhara.operate import operations
+from django_dhara.operate.locking import PAUSES, locked
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call, backend_of
 
@@ -62,7 +64,7 @@ def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> Tas
 
 
 #: The tasks that links connect with one of them, in either direction.
-_MEMBERS = f"""/* dhara:flow */
+_WALK = f"""/* dhara:flow */
 WITH RECURSIVE node(id) AS (
     SELECT %(id)s::uuid
     UNION
@@ -70,12 +72,26 @@ WITH RECURSIVE node(id) AS (
         SELECT owner_id FROM dhara_link WHERE upstream_id = node.id AND kind <> 'WATCH'
         UNION ALL
         SELECT upstream_id FROM dhara_link WHERE {ANY_STATUS} AND owner_id = node.id OFFSET 0) AS next
-)
+)"""
+_MEMBERS = f"""{_WALK}
 SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task WHERE id = node.id OFFSET 0) AS task {{}}
 """
 _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
-_UNLINK = "/* dhara:unlink */ DELETE FROM dhara_link WHERE upstream_id = ANY (%(id)s::uuid[])"
+#: Sets are nodes, too.
+_NODES = f"{_WALK} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
+#: A task that has begun to wait for a set since the flow was read is not among the nodes, and keeps its link.
+_UNLINK = f"""/* dhara:unlink */
+DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
+    SELECT link.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
+        SELECT ctid FROM dhara_link
+        WHERE ({ANY_STATUS} AND owner_id = given.id) OR (upstream_id = given.id AND owner_id = '{UUID(int=0)}')
+        FOR UPDATE SKIP LOCKED) AS link))
+"""
+_STILL_LINKED = """/* dhara:still_linked */
+SELECT true FROM unnest(%(id)s::uuid[]) AS given(id)
+WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = given.id AND kind <> 'WATCH' OFFSET 0) LIMIT 1
+"""
 
 
 class Flow:
@@ -123,20 +139,41 @@ class Flow:
         """Delete all its tasks. Returns their number.
 
         Raises:
-            ValueError: some have not ended. Nothing was deleted.
+            ValueError: some have not ended, or another task needs one. Nothing was deleted.
         """
-        with transaction.atomic(using=self._database):
-            states = dict(self._states())
-            left = sum(state not in FINAL for state in states.values()) or self._delete(list(states))
-            if left:
-                raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
-        return len(states)
+        ids = self._ended(dict(self._states()))
+        with locked(self._database, ids, "UPDATE"):
+            # The flow may have changed before the lock.
+            nodes: dict[UUID, str] = dict(sql.on(self._database)(_NODES, {"id": self.id}))
+            members = self._ended({id_: state for id_, state in nodes.items() if state})
+            if not members:
+                raise TaskResultDoesNotExist(str(self.id))
+            if not (set(members) <= set(ids) and self._unlink(list(nodes)) and self._delete(members)):
+                raise ValueError(
+                    "Another task still needs a task of this flow: a follower that has not completed, or a task that "
+                    "is being enqueued. Try again later, or delete that task first."
+                )
+        return len(members)
 
-    def _delete(self, ids: list[UUID]) -> int:
-        """Returns how many are left, because somebody has revived them meanwhile."""
-        for chunk in chunks(ids):
-            sql.on(self._database)(_UNLINK, {"id": sql.array(chunk)})
-        return len(ids) - len(operations.change_each("delete", ids, database=self._database))
+    @staticmethod
+    def _ended(states: dict[UUID, str]) -> list[UUID]:
+        if left := sum(state not in FINAL for state in states.values()):
+            raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
+        return list(states)
+
+    def _unlink(self, nodes: list[UUID]) -> bool:
+        """Delete the links within the flow. False: a new task waits for one of its sets, or is about to."""
+        execute, given = sql.on(self._database), {"id": sql.array(nodes)}
+        for seconds in PAUSES:
+            sleep(seconds)
+            execute(_UNLINK, given)
+            if not execute(_STILL_LINKED, given):
+                return True
+        return False
+
+    def _delete(self, ids: list[UUID]) -> bool:
+        """Returns whether all of them are gone."""
+        return [*operations.change_each("delete", ids, database=self._database).values()].count("deleted") == len(ids)
 
     @property
     def _database(self) -> str:

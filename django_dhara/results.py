@@ -147,7 +147,8 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
                 "revived it, the transaction is above READ COMMITTED: call wait() outside of it."
             )
         last = self.errors[-1] if self.errors else None
-        why = self.reason or (last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path))
+        error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
+        why = (self.is_canceled and self.reason) or error
         raise TaskFailed(f"Task {self.id} of {self.task.module_path} is {self.state}: {why}")
 
     def refresh(self) -> None:

@@ -33,6 +33,8 @@ REVIVABLE = (State.DEAD, State.CANCELED)
 #: Reasons for which a task is CANCELED, as they are stored.
 EXPIRED = "It expired before it could start."
 NOT_NEEDED = "None of the tasks that it waited for is dead."
+#: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.
+DISCARDED = "It was discarded."
 
 
 class Arrow(NamedTuple):

@@ -24,7 +24,7 @@ from django_dhara.dependencies.advance import Advance
 from django_dhara.lifecycle import release, take
 from django_dhara.models import Link, Task
 from django_dhara.operate.operations import change
-from django_dhara.states import CalledOff, Failed, State
+from django_dhara.states import DISCARDED, CalledOff, Failed, State
 from tests.app.limited import sync
 from tests.app.steps import echo
 from tests.effort import times
@@ -55,9 +55,10 @@ class Node:
     state: str = "WAITING"
     failures: int = 0
     is_asked_to_stop: bool = False
+    is_discarded: bool = False
 
     def states(self):
-        return {self.state}.union(*(part.states() for part in self.parts))
+        return {self.state, *["CANCELED"] * self.is_discarded}.union(*(part.states() for part in self.parts))
 
     @property
     def verdict(self):
@@ -253,11 +254,11 @@ class World:
     def revive(self, nodes=None):
         self.change("revive", nodes := nodes or self.some(self.having("DEAD", "CANCELED"), 4))
         for node in nodes:
-            node.state, node.failures, node.is_asked_to_stop = "WAITING", 0, False
+            node.state, node.failures, node.is_asked_to_stop, node.is_discarded = "WAITING", 0, False, False
 
     def copy(self):
         """A copy takes the place of its original, and adds its own parts."""
-        fresh = {"state": "WAITING", "failures": 0, "is_asked_to_stop": False}
+        fresh = {"state": "WAITING", "failures": 0, "is_asked_to_stop": False, "is_discarded": False}
         ids = self.change("copy", self.some(self.having("DEAD", "CANCELED"), 3)).copies
         copies = {old: replace(self.nodes[old], id=new, parts=[], **fresh) for old, new in ids.items()}
         self.nodes |= {node.id: node for node in copies.values()}
@@ -276,7 +277,10 @@ class World:
         self.forget()
 
     def forget(self):
-        """A success that is gone stays one. A failure that is gone counts as canceled."""
+        """A success that is gone stays one. A failure that is gone counts as canceled, as does a discarded one."""
+        for id_ in Task.objects.filter(reason=DISCARDED).values_list("id", flat=True):
+            assert self.nodes[id_].state == "DEAD"
+            self.nodes[id_].is_discarded = True
         for id_ in set(self.nodes) - set(Task.objects.values_list("id", flat=True)):
             node = self.nodes.pop(id_)
             assert node.state in ENDED

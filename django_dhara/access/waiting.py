@@ -58,5 +58,5 @@ def keys(task: Task) -> list[tuple[str, str]]:
 
 def reason(task: Task) -> str | None:
     """Why a task was canceled, unless somebody asked for that."""
-    is_from_function = task.reason and task.reason != EXPIRED and not task.awaits
+    is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

@@ -4,6 +4,7 @@
     inputs.py    results as arguments
     links.py     the rows that say who waits for whom
     connect.py   the links of new tasks
+    pins.py      keep their upstreams until those links are committed
     advance.py   what follows when tasks have ended
     sweep.py     the same for ends that nobody has followed up
     watch.py     `result.wait()`

@@ -14,6 +14,7 @@ from django_dhara.database import sql
 from django_dhara.dependencies import links
 from django_dhara.dependencies.after import TaskSet
 from django_dhara.dependencies.links import CANCELED, DEAD, OPEN, NewLink
+from django_dhara.dependencies.pins import pin
 from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.operate.follow_up import follow_up
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from django_dhara.enqueue import Row
 
 #: Until the commit nobody sees the new links. So both statements lock what could be deleted meanwhile. Tasks
-#: that have not ended are not locked: claims would pass over them.
+#: that have not ended are not locked: claims would pass over them. A pin protects those.
 _IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
 _MISSING = """/* dhara:missing */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -44,7 +45,9 @@ def connect(database: str, rows: Sequence[Row]) -> None:
             sets[each] = each.id = str(uuid4())  # the sweep may be deleting what is left under its old id
             new += [NewLink(sets[each], member, "PART") for member in each.members]
     new += [link for row in rows for link in _links_of(row, sets)]
-    for chunk in links.chunks(list(dict.fromkeys(link.upstream for link in new if not link.is_set))):
+    upstreams = list(dict.fromkeys(link.upstream for link in new if not link.is_set))
+    pin(database, upstreams)
+    for chunk in links.chunks(upstreams):
         for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
             raise TaskResultDoesNotExist(
                 f"Task {missing} cannot be waited for: it is not in the database {database!r}. It was rolled back or "

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
+from django_dhara.states import DISCARDED
 
 T = TypeVar("T")
 
@@ -35,6 +36,8 @@ def has_link(owner: str, kind: str, status: int) -> str:
 
 #: Usually no link at all says that something has failed. One look then saves two for each task.
 ANY_FAILED = f"(SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL"
+#: SQL: was the row `task` canceled, discarded or deleted?
+WILL_NEVER_SUCCEED = f"(coalesce(task.state, 'CANCELED') = 'CANCELED' OR task.reason = '{DISCARDED}')"
 
 
 class NewLink(NamedTuple):
@@ -73,7 +76,7 @@ class Marked(NamedTuple):
 
 
 #: - `node`: those of the tasks and sets that somebody waits for.
-#: - `judged`: their status, with their parts. A task that was deleted counts as canceled.
+#: - `judged`: their status, with their parts. A task that was deleted or discarded counts as canceled.
 #: - `marked`: their links. None becomes OPEN again after a revive: `release` checks what has failed anyway.
 #: - `told`: processes that wait for a result. The owner of their link is the smallest id, so `node` sees it.
 #:
@@ -81,11 +84,11 @@ class Marked(NamedTuple):
 _MARK = f"""/* dhara:mark */
 WITH node AS MATERIALIZED (
     SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,
-           CASE WHEN link.is_set THEN 'COMPLETED'
-                ELSE coalesce((SELECT state FROM dhara_task WHERE id = given.id), 'CANCELED') END AS state
+           CASE WHEN link.is_set THEN 'COMPLETED' WHEN {WILL_NEVER_SUCCEED} THEN 'CANCELED' ELSE task.state END AS state
     FROM unnest(%(id)s::uuid[]) AS given(id)
     CROSS JOIN LATERAL (
         SELECT is_set, kind FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
+    LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = given.id OFFSET 0) AS task ON true
 ),
 judged AS MATERIALIZED (
     SELECT id, has_open,
@@ -137,27 +140,38 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True) -> M
     )
 
 
-#: Must this finished task stay? A completed one would count as canceled while a link to it is not marked.
-#: Nor may a failure go before it is marked, or a step before its parts have ended.
-#: And a task that may still run needs the results among its arguments, but it does not keep a failure that holds it up.
-IS_NEEDED = f"""EXISTS (
+#: Must this finished task stay? Pruning, discarding and deleting all ask this. It must while:
+#:
+#: - A link does not say yet how it has ended, or its parts have not ended. Without its row it would count as canceled.
+#: - It is DEAD, and a task that waits for that is not released yet.
+#: - A task that has not completed, and so may still run or be revived, has its result among its arguments. The
+#:   exception is a failure that keeps that task from starting.
+#: - A follower has not completed. Followers have no links, but their parent is the task that they follow, and the
+#:   parent of a copy is its original. Their payloads are small, so no large payload of another child is read.
+IS_NEEDED = f"""(EXISTS (
     SELECT FROM dhara_link AS link
     WHERE link.upstream_id = dhara_task.id AND (
         (dhara_task.state = 'COMPLETED' AND link.status <> {COMPLETED})
         OR link.status = {OPEN} OR {has_link("dhara_task.id", "PART", OPEN)}
-        OR (link.argument IS NOT NULL AND (
-            SELECT owner.state NOT IN ('COMPLETED', 'CANCELED')
-                   AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded')
+        OR ((link.argument IS NOT NULL OR dhara_task.state = 'DEAD') AND (
+            SELECT (dhara_task.state = 'DEAD' AND owner.state = 'HELD' AND owner.awaits = 'dead')
+                   OR (link.argument IS NOT NULL AND owner.state <> 'COMPLETED'
+                       AND (dhara_task.state = 'COMPLETED' OR owner.awaits IS DISTINCT FROM 'succeeded'))
             FROM dhara_task AS owner WHERE owner.id = link.owner_id)))
-    OFFSET 0)"""
-#: A CTE for statements with the CTE `deleted`. Those tasks take their links with them, and leave their sets if they
-#: have succeeded.
-UNLINK = f""", unlinked AS (
-    DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM dhara_link
-        WHERE ({ANY_STATUS} AND owner_id = ANY (ARRAY(SELECT id FROM deleted)))
-           OR (upstream_id = ANY (ARRAY(SELECT id FROM deleted)) AND kind = 'PART' AND status + 0 = {COMPLETED})
-        FOR UPDATE SKIP LOCKED))
+    OFFSET 0
+) OR EXISTS (
+    SELECT FROM dhara_task AS child
+    WHERE child.parent_id = dhara_task.id
+      AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500 THEN child.payload ? 'ended' END
+    OFFSET 0))"""
+#: The links that go with a task: its own, and its place in sets and among parts if it has succeeded.
+OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dhara_task.id
+    UNION ALL
+    SELECT ctid FROM dhara_link WHERE upstream_id = dhara_task.id AND kind = 'PART' AND status + 0 = {COMPLETED}
+    OFFSET 0"""
+#: A CTE for a statement with the CTEs `deleted` and `own`, which has the `OWN_LINKS` of each task.
+UNLINK = """, unlinked AS (
+    DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own WHERE id IN (SELECT id FROM deleted)))
 )"""
 #: CTEs for the statement with the CTE `copied`. A copy takes the place of its original, and waits for the same tasks.
 #: Tasks that were released already keep the original. Either end of a link, or both, may have been copied.

@@ -7,6 +7,7 @@
     settle.py  what a run and its worker write: settle, start, renew, report, beat
     rescue.py  what the reaper writes: rescue, spare, prune
     change.py  what people ask for: cancel, revive, copy, run now, put off, move, delete
+    remove.py  the deletion of finished tasks, for prune and delete
     ended.py   what follows from an end, for all of the above
     held.py    what they need to know about held tasks
     contents.py the large columns of claimed tasks

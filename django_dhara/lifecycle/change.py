@@ -12,9 +12,10 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
-from django_dhara.dependencies.links import IS_NEEDED, RELINK, UNLINK
+from django_dhara.dependencies.links import RELINK
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
 #: will not be retried. `finished`: it had already finished, and nothing was changed.
@@ -120,16 +121,10 @@ _PUT_OFF = _MOVE.format(
     answer="snoozed",
 )
 
-#: The attempts are deleted, too, as by `prune`.
-_DELETE = """/* dhara:delete */
-WITH held AS MATERIALIZED (
-    SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('COMPLETED', 'DEAD', 'CANCELED') {unneeded}
-    ORDER BY id FOR UPDATE {skip_locked}
-),
-deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY(SELECT id FROM held)) RETURNING id, backend),
-history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted))){unlink}
-SELECT id, 'deleted', backend, NULL FROM deleted
-"""
+_IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
+_TO_DELETE = (
+    "SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"
+)
 
 #: The idempotency key of a copy. Because of it, a task is copied only once after each run, even by concurrent requests.
 _COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
@@ -161,8 +156,6 @@ _WITH_HELD = {
     "waits_as": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
     "waits_for": ", line, awaits",
     "reset": ", expires_at = NULL, reason = NULL",
-    "unneeded": f"AND NOT {IS_NEEDED}",
-    "unlink": UNLINK,
     "relink": RELINK,
 }
 _WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
@@ -234,8 +227,21 @@ def put_off_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: 
 
 
 def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """Delete finished tasks with their attempts, unless other tasks still need them; `wait` as in `cancel_all`."""
-    return _change(execute, _DELETE, list(ids), "state IN ('COMPLETED', 'DEAD', 'CANCELED') {unneeded}", wait=wait)
+    """Delete finished tasks with their attempts, unless other tasks still need them; `wait` as in `cancel_all`.
+
+    A DEAD task that is still needed is "discarded": its row stays, but nothing waits for its success any longer.
+    """
+    has_links, rest = can_hold(execute), set(ids)
+    applies = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
+    locked = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
+    deleted, discarded = remove(execute, "delete", locked, {"id": list(rest)}, has_links=has_links)
+    if deleted and (kept := rest.difference(deleted)):  # the deleted tasks may be the ones that needed these
+        again = remove(execute, "delete", locked, {"id": list(kept)}, has_links=has_links)
+        deleted, discarded = deleted + again.deleted, list({*discarded, *again.discarded}.difference(again.deleted))
+    tally = Tally({answer: done for answer, done in (("deleted", deleted), ("discarded", discarded)) if done})
+    if rest := rest.difference(deleted, discarded):
+        _count_unchanged(execute, tally, applies, {"id": list(rest)})
+    return tally
 
 
 def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
@@ -261,7 +267,7 @@ def _change(
     tally = Tally({})
     done = set()
     parameters = {"id": ids, **given}
-    parts = _WITH_HELD if statement in (_REVIVE, _COPY, _DELETE) and can_hold(execute) else _WITHOUT_HELD
+    parts = _WITH_HELD if statement in (_REVIVE, _COPY) and can_hold(execute) else _WITHOUT_HELD
     statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", after_the_end=MARK, **parts)
     statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)

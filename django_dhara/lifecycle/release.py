@@ -7,7 +7,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.dependencies.links import ANY_FAILED, CANCELED, DEAD, OPEN, has_link
+from django_dhara.dependencies.links import ANY_FAILED, CANCELED, DEAD, OPEN, WILL_NEVER_SUCCEED, has_link
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.models import AWAITING
 from django_dhara.states import EXPIRED, NOT_NEEDED
@@ -34,16 +34,16 @@ def _first(condition: str, statuses: str, answer: str = "true") -> str:
                 SELECT upstream_id, is_set FROM dhara_link
                 WHERE status IN ({statuses}) AND owner_id = node.id AND kind = 'PART' OFFSET 0) AS part)
         SELECT {answer} FROM node
-        LEFT JOIN LATERAL (SELECT state, function FROM dhara_task WHERE id = node.id OFFSET 0) AS task ON true
+        LEFT JOIN LATERAL (SELECT state, function, reason FROM dhara_task WHERE id = node.id OFFSET 0) AS task ON true
         WHERE {condition} LIMIT 1)"""
 
 
 _FAILED = f"{DEAD}, {CANCELED}"
 _CAUSE = _first(
-    "NOT node.is_set AND coalesce(task.state, 'CANCELED') = 'CANCELED'",
+    f"NOT node.is_set AND {WILL_NEVER_SUCCEED}",
     str(CANCELED),
-    """'It waited for ' || coalesce(task.function, 'task') || ' ' || node.id
-       || CASE WHEN task.state IS NULL THEN ', which was deleted.' ELSE ', which was canceled.' END""",
+    """'It waited for ' || coalesce(task.function, 'task') || ' ' || node.id || ', which was '
+       || CASE task.state WHEN 'CANCELED' THEN 'canceled.' WHEN 'DEAD' THEN 'discarded.' ELSE 'deleted.' END""",
 )
 _HAS_DEAD = _first("task.state = 'DEAD'", _FAILED)
 _IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED)

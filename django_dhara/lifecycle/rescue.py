@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, compiled, condition, text
-from django_dhara.dependencies.links import IS_NEEDED, UNLINK
+from django_dhara.dependencies.links import IS_NEEDED
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
+from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
 
@@ -246,15 +247,6 @@ def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
     return compiled(held.select_for_update(skip_locked=True, no_key=True), alias, limit="%(limit)s")
 
 
-#: The attempts are deleted by the same statement: they have no foreign key that could do it.
-_PRUNE = """/* dhara:prune */
-WITH held AS MATERIALIZED ({finished}),
-deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY(SELECT id FROM held)) RETURNING id),
-history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted))){unlink}
-SELECT count(*) FROM deleted
-"""
-
-
 def prune(
     execute: Execute,
     alias: str,
@@ -267,21 +259,24 @@ def prune(
 ) -> int:
     """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago. Returns how many.
 
-    Tasks that others still need are kept.
+    Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`.
 
     Args:
         keyed_older_than: the seconds for tasks with an idempotency key, if that is longer.
     """
     parameters = {**_ages(backend, older_than, keyed_older_than), "limit": limit}
-    [[count]] = execute(_prune(alias, state, has_links=can_hold(execute)), parameters)
-    return int(count)
+    has_links = can_hold(execute)
+    while True:
+        removed = remove(execute, "prune", _prune(alias, state, has_links=has_links), parameters, has_links=has_links)
+        if removed.deleted or len(removed.discarded) < limit:
+            return len(removed.deleted)
 
 
 def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
     """Count the tasks that `prune` would delete without its limit."""
-    expired = _expired(state, has_links=can_hold(execute))
+    expired = _expired(state, f"NOT {IS_NEEDED}" if can_hold(execute) else "true")
     statement = f"SELECT count(*) FROM ({compiled(expired.values_list('id'), alias)}) AS expired"
     [[count]] = execute(statement, _ages(backend, older_than, keyed_older_than))
     return int(count)
@@ -293,15 +288,15 @@ def _ages(backend: str, older_than: float, keyed_older_than: float) -> dict[str,
 
 @cache
 def _prune(alias: str, state: State, *, has_links: bool = True) -> str:
-    locked = _expired(state, has_links=has_links).values_list("id").select_for_update(skip_locked=True)
-    return _PRUNE.format(finished=compiled(locked, alias, limit="%(limit)s"), unlink=UNLINK if has_links else "")
+    expired = _expired(state, IS_REMOVABLE if has_links else "true")
+    return compiled(expired.values_list("id").select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
 
-def _expired(state: State, *, has_links: bool) -> TaskQuerySet:
+def _expired(state: State, applies: str) -> TaskQuerySet:
     """Tasks of a backend whose retention in `state` is over. SQL parameters: `backend`, `age`, `keyed_age`."""
     old = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
     unkeyed_or_older = condition(
         "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
-    return (ended.filter(condition(f"NOT {IS_NEEDED}")) if has_links else ended).order_by("finished_at")
+    return ended.filter(condition(applies)).order_by("finished_at")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -155,6 +156,15 @@ def _changed(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
 
 def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
     """Change any number of tasks, and wait for those that are locked. Returns what was done, by id."""
+    from django_dhara.operate.locking import locked
+
+    if transaction.get_autocommit(using=database):  # no lock outlasts its statement
+        return _change_in_chunks(verb, ids, database)
+    with locked(database, ids, "UPDATE" if verb == "delete" else "NO KEY UPDATE"):
+        return _change_in_chunks(verb, ids, database)
+
+
+def _change_in_chunks(verb: Verb, ids: Sequence[UUID], database: str) -> dict[UUID, str]:
     done: dict[UUID, str] = {}
     for chunk in chunks(ids, 1000):
         tally = change(verb, chunk, database=database)
@@ -165,7 +175,7 @@ def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID,
 
 
 def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False, **arguments: object) -> Tally:
-    """Change the tasks with these ids in one statement. Workers and signals are notified at the commit.
+    """Change the tasks with these ids at once. Workers and signals are notified at the commit.
 
     Args:
         database: the alias in DATABASES that holds them.
@@ -191,7 +201,9 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "snooze": lifecycle.put_off_all,
         "delete": lifecycle.delete_all,
     }
-    tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
+    # A deletion keeps its locks from one statement to the next.
+    with transaction.atomic(using=database, savepoint=False) if verb == "delete" else nullcontext():
+        tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
     _follow_at_commit(database, tally)
     return tally
 
@@ -205,7 +217,7 @@ def _follow_at_commit(database: str, tally: Tally) -> None:
         transaction.on_commit(partial(announce_canceled, database, canceled), using=database, robust=True)
     if tally.copies:
         _announce_copied(database, list(tally.copies.values()))
-    ended = [*(canceled or ()), *tally.changed.get("deleted", ())]
+    ended = [*(canceled or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
     waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
     if ended or waiters:
         transaction.on_commit(partial(follow_up, database, ended, waiters), using=database, robust=True)

@@ -149,9 +149,16 @@ class FlowAdmin(TaskActionsAdmin):
         try:
             count = _perform(action, wish, task)
         except ValueError:
-            return self._refused(request, task, _("Nothing was deleted: this flow has not ended. Cancel it first."))
+            return self._refused(request, task, _why_kept(task))
         self.message_user(request, summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS)
         return HttpResponseRedirect(self.list_address if action.verb.change == "delete" else page)
+
+
+def _why_kept(task: Any) -> str:
+    counts = steps.counts(flow.read(task.database, task.pk).members.values())
+    if counts.keys() <= {*FINAL, ""}:
+        return _("Nothing was deleted: another task still needs a task of this flow.")
+    return _("Nothing was deleted: this flow has not ended. Cancel it first.")
 
 
 def _perform(action: Action, wish: Wish, task: Any) -> int:

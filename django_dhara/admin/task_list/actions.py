@@ -142,7 +142,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return self._confirmation(request, asked, context, errors)
         done = self._perform(request, wish, task.database, [task.pk])
         if asked is wishes.DELETE and done.refused and task.state in FINAL:
-            message = _("Other tasks still need this task. Delete it when they have completed, or cancel them first.")
+            message = _("Other tasks still need this task. Delete it when they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
         back = _back(request) if asked is wishes.RETRY else ""
         return HttpResponseRedirect(back or self._after(wish, task.pk, done))

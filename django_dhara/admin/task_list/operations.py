@@ -177,6 +177,14 @@ DELETE = Verb(
     change="delete",
     answers={
         "deleted": (ngettext_lazy("%(count)s deleted", "%(count)s deleted", "count"), "Deleted."),
+        "discarded": (
+            ngettext_lazy(
+                "%(count)s discarded but kept, since other tasks still need it",
+                "%(count)s discarded but kept, since other tasks still need them",
+                "count",
+            ),
+            "Discarded, and kept for other tasks.",
+        ),
     },
     refused=ngettext_lazy(
         "%(count)s had not finished, or other tasks need it",

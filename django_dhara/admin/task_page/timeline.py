@@ -21,7 +21,7 @@ from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import age, allowed, first_line, moment, name, span, visible, worker_name
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
+from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, QUEUED, State
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -49,6 +49,7 @@ def standing(scene: TaskData) -> Iterator[SafeString | str]:
             yield from _running(scene)
         case State.DEAD:
             yield from _dead(scene)
+            yield from _reason(scene)
         case State.COMPLETED | State.CANCELED:
             yield _ended(scene)
             yield from _reason(scene)
@@ -89,6 +90,7 @@ def _reason(scene: TaskData) -> Iterator[SafeString | str]:
     known = {
         EXPIRED: _("It expired before it could start."),
         NOT_NEEDED: _("None of the tasks that it waited for is dead."),
+        DISCARDED: _("It was discarded, and is kept only because other tasks still need it."),
         waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),
     }
     if reason := waiting.reason(scene.task):

@@ -4,6 +4,7 @@ import dataclasses
 from typing import Any
 
 from django.core.management.base import CommandParser
+from django.db import transaction
 
 from django_dhara import lifecycle
 from django_dhara.conf import Options
@@ -34,17 +35,17 @@ class Command(flags.Command):
         backend = flags.backend(given["backend"])
         options = _with_retention(backend.settings, given)
         execute = sql.on(options.database)
-        for state, seconds in maintenance.retention(options):
-            if given["dry_run"]:
-                count = _count(execute, options, backend.alias, state, seconds)
-                self.stdout.write(f"{state}: {count} would be deleted")
-            else:
-                count = _delete(execute, options, backend.alias, state, seconds)
-                self.stdout.write(f"{state}: {count} deleted")
-        if not given["dry_run"]:
-            for tidy in maintenance.record_jobs(options):
-                while tidy(execute):
-                    pass
+        if given["dry_run"]:
+            for state, seconds in maintenance.retention(options):
+                self.stdout.write(
+                    f"{state}: {_count(execute, options, backend.alias, state, seconds)} would be deleted"
+                )
+            return
+        for state, count in _delete(execute, options, backend.alias).items():
+            self.stdout.write(f"{state}: {count} deleted")
+        for tidy in maintenance.record_jobs(options):
+            while tidy(execute):
+                pass
 
 
 def _with_retention(options: Options, given: dict[str, Any]) -> Options:
@@ -60,10 +61,15 @@ def _count(execute: sql.Execute, options: Options, backend: str, state: State, s
     )
 
 
-def _delete(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
-    total = 0
-    while count := maintenance.prune(
-        execute, alias=options.database, backend=backend, options=options, state=state, seconds=seconds
-    ):
-        total += count
-    return total
+def _delete(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
+    """Go on until nothing is left in any state: a deleted task may have been the last one that needed another."""
+    retention = dict(maintenance.retention(options))
+    totals, before = dict.fromkeys(retention, 0), None
+    while totals != before:
+        before = totals.copy()
+        for state, seconds in retention.items():
+            with transaction.atomic(using=options.database):
+                totals[state] += maintenance.prune(
+                    execute, alias=options.database, backend=backend, options=options, state=state, seconds=seconds
+                )
+    return totals

@@ -1,0 +1,79 @@
+"""The deletion of finished tasks, for the pruner and for operators alike. `links.IS_NEEDED` says which ones must stay.
+
+It takes two statements, because a statement judges by the snapshot from before it got its locks, and would miss the
+links of an enqueue that has committed in between. The first statement locks the rows, and the second one judges them.
+
+An operator's transaction holds the locks from one to the other. A worker opens no transaction, in which it could
+freeze. So the first statement also returns the `xmax` of each row, which names the last transaction that has locked it.
+An enqueue locks the finished tasks that it links to, and the second statement leaves rows whose `xmax` has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, array
+from django_dhara.dependencies.links import IS_NEEDED, OWN_LINKS, UNLINK
+from django_dhara.dependencies.pins import IS_PINNED
+from django_dhara.states import DISCARDED
+
+#: Is there anything to do about this finished task? A DEAD one that must stay is discarded instead, once.
+IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR NOT {IS_NEEDED})"
+
+
+class Removed(NamedTuple):
+    """The tasks that were deleted, and the DEAD ones that were discarded but are still needed."""
+
+    deleted: list[UUID]
+    discarded: list[UUID]
+
+
+_LOCK = f"""/* dhara:{{verb}} */
+WITH held AS MATERIALIZED ({{locked}})
+SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id) FROM held WHERE NOT {IS_PINNED}
+"""
+_STILL_HELD = """/* dhara:remove */
+WITH held AS MATERIALIZED (
+    SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
+        SELECT id, state FROM dhara_task WHERE id = given.id AND xmax::text = given.locker
+        FOR UPDATE SKIP LOCKED) AS task
+)"""
+#: The attempts have no foreign key that could delete them.
+_DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
+history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
+
+#: A task goes only together with all its links, since nothing would delete the others later. A link that is locked, or
+#: has changed since the snapshot, keeps it for now.
+_REMOVE = f"""{_STILL_HELD},
+unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
+own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),
+locked AS MATERIALIZED (
+    SELECT ctid AS place FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own)) FOR UPDATE SKIP LOCKED
+),
+{_DELETE.format("SELECT id FROM unneeded EXCEPT SELECT id FROM own WHERE place NOT IN (SELECT place FROM locked)")}
+{UNLINK},
+discarded AS (
+    UPDATE dhara_task SET reason = '{DISCARDED}'
+    WHERE id = ANY (ARRAY(SELECT id FROM held WHERE state = 'DEAD' EXCEPT SELECT id FROM unneeded)) AND reason IS NULL
+    RETURNING id
+)
+SELECT id, true FROM deleted UNION ALL SELECT id, false FROM discarded
+"""
+_REMOVE_WITHOUT_LINKS = f"{_STILL_HELD}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
+
+
+def remove(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool) -> Removed:
+    """Delete finished tasks with their attempts and links, unless other tasks need them.
+
+    Args:
+        verb: the name of the statement in the server's log.
+        locked: a query that returns the ids of finished tasks, and locks their rows FOR UPDATE.
+        has_links: False for the tables of the first release.
+    """
+    rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
+    if rows:
+        ids, lockers = map(array, zip(*rows, strict=True))
+        rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": ids, "locker": lockers})
+    return Removed([id_ for id_, is_gone in rows if is_gone], [id_ for id_, is_gone in rows if not is_gone])

@@ -1,0 +1,242 @@
+"""A finished task stays while another one needs it, whoever tries to delete it and whenever."""
+
+from io import StringIO
+from uuid import UUID
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from django_dhara import Flow, batch, cancel, enqueue_many, lifecycle, registry, revive, search
+from django_dhara.dependencies import links, sweep
+from django_dhara.models import Link, Task
+from django_dhara.operate import bulk
+from django_dhara.operate.operations import change
+from django_dhara.states import DISCARDED, FINAL
+from django_dhara.testing import run_all, run_one
+from tests.app.steps import charge, echo, report
+from tests.sessions import wait
+from tests.test_flows import claim, do, end, here, now, prune, settle, states
+
+pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+
+
+def by_command(result):
+    days = [f"--{state.lower()}-days=0" for state in FINAL]
+    call_command("dhara_prune", *days, stdout=StringIO())
+
+
+def by_bulk_change(result):
+    bulk.step("default", bulk.create("default", "delete", search.parse(f"id:{result.id}")).pk)
+
+
+WAYS = {
+    "pruner": lambda result: prune(),
+    "dhara_prune": by_command,
+    "delete": lambda result: do("delete", result),
+    "bulk change": by_bulk_change,
+}
+every_way = pytest.mark.parametrize("remove", WAYS.values(), ids=WAYS)
+
+
+def exists(result):
+    return Task.objects.filter(id=result.id).exists()
+
+
+def prune_by(session, state="COMPLETED"):
+    return lifecycle.prune(session.execute, "default", "default", state, older_than=0, keyed_older_than=0)
+
+
+def prune_completed(result):
+    lifecycle.prune(here, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0)
+
+
+@pytest.fixture
+def followed(monkeypatch):
+    """`report` follows each end of `echo` and `charge`."""
+    for function in (echo, charge):
+        for state in FINAL:
+            monkeypatch.setitem(registry.followers, (function.module_path, state), {report.module_path: report})
+
+
+@every_way
+@pytest.mark.parametrize(("function", "state"), [(echo, "COMPLETED"), (charge, "DEAD")])
+def test_a_follower_keeps_the_task_that_it_follows(followed, remove, function, state):
+    result = function.enqueue()
+    run_one()
+    remove(result)
+    assert run_one().return_value[0] == state
+    remove(result)
+    assert not exists(result)
+
+
+def test_the_copy_of_a_follower_keeps_the_task_that_it_follows(followed):
+    echo.enqueue()
+    run_one()
+    end(runs := claim(), "discard")
+    change("copy", [runs[0].id], database="default")
+    assert (prune(), prune()) == (0, 0)
+    assert run_one().return_value[0] == "COMPLETED"
+
+
+def test_a_flow_is_not_deleted_while_a_follower_needs_a_member(followed):
+    result = echo.enqueue()
+    run_one()
+    with pytest.raises(ValueError, match="still needs"):
+        result.flow.delete()
+    run_one()
+    assert result.flow.delete() == 1
+
+
+@every_way
+@pytest.mark.parametrize("others", [0, 11])
+def test_a_discarded_task_cancels_its_branch_and_stays_readable(remove, others):
+    charged = charge.enqueue()
+    shipped = echo.using(after=[charged, *enqueue_many([echo.bind()] * others)]).enqueue()
+    closing = echo.using(when="ended", after=shipped).enqueue()
+    summary = report.using(when="ended", after=shipped).enqueue(charged)
+    run_all()
+    remove(charged)
+    sweep.sweep_all(here)
+    assert now(shipped).reason == f"It waited for tests.app.steps.charge {charged.id}, which was discarded."
+    assert (now(charged).state, charged.reason) == ("DEAD", DISCARDED)
+    assert [each.id for each in run_all()] == [closing.id, summary.id]
+    assert summary.wait() == ["DEAD", ["django_dhara.errors.Discard"]]
+    remove(charged)
+    assert not exists(charged)
+
+
+def test_a_discard_is_reported_once_and_undone_by_a_revive(commits):
+    charged = charge.enqueue()
+    shipped, _ = echo.enqueue(charged), report.using(when="ended", queue_name="other").enqueue(charged)
+    run_one()
+    assert do("delete", charged).changed == {"discarded": [UUID(charged.id)]}
+    assert (states(shipped), do("delete", charged).refused) == (["CANCELED"], 1)
+    revive(charged), revive(shipped)
+    run_all(queues=["default"])
+    assert (states(charged, shipped), charged.reason) == (["DEAD", "HELD"], None)
+
+
+def test_a_dead_task_stays_until_its_handler_is_released():
+    charged = charge.enqueue()
+    handler = echo.using(after=charged, when="dead").enqueue()
+    settle(claim(), "discard")
+    links.mark(here, [UUID(charged.id)])
+    prune()
+    sweep.sweep_all(here)
+    assert states(handler) == ["PENDING"]
+
+
+@pytest.mark.parametrize("remove", [WAYS["delete"], prune_completed], ids=["delete", "pruner"])
+def test_a_canceled_task_keeps_the_results_among_its_arguments(remove):
+    label = echo.enqueue("label")
+    shipped = echo.enqueue(label)
+    run_one()
+    cancel(shipped)
+    remove(label)
+    revive(shipped)
+    assert run_one().return_value == "label"
+
+
+def test_a_task_is_deleted_together_with_the_one_that_needs_it():
+    label = echo.enqueue()
+    shipped = echo.enqueue(label)
+    run_one()
+    cancel(shipped)
+    assert len(do("delete", label, shipped).changed["deleted"]) == 2
+
+
+def test_dhara_prune_also_deletes_what_its_deletions_have_freed():
+    shipped = echo.enqueue(echo.enqueue())
+    run_one()
+    cancel(shipped)
+    by_command(shipped)
+    assert not Task.objects.exists()
+
+
+def test_a_delete_that_has_waited_for_an_enqueue_sees_the_new_task(sessions):
+    operator, watcher = sessions(2)
+    label = echo.enqueue("label")
+    run_all()
+    with transaction.atomic():
+        shipped = echo.enqueue(label)
+        deletion = operator.start(lambda execute: lifecycle.delete_all(execute, [UUID(label.id)], wait=True))
+        assert not wait(deletion, operator, watcher)
+    assert deletion.result().refused == 1
+    assert run_one().id == shipped.id
+    assert shipped.wait() == "label"
+
+
+@pytest.mark.parametrize("statement", ["dhara:prune", "dhara:remove"])
+def test_the_pruner_sees_an_enqueue_that_commits_after_its_snapshot(sessions, statement):
+    pruner, watcher = sessions(2)
+    label = echo.enqueue("label")
+    run_all()
+
+    def execute(text, parameters):
+        pruner.holds = statement in text
+        return pruner.execute(text, parameters)
+
+    ages = {"older_than": 0, "keyed_older_than": 0}
+    with watcher.gate():
+        pruning = pruner.start(lambda _: lifecycle.prune(execute, "default", "default", "COMPLETED", **ages))
+        assert not wait(pruning, pruner, watcher)
+        echo.enqueue(label)
+    assert (pruning.result(), run_one().return_value) == (0, "label")
+
+
+@pytest.mark.parametrize("size", [1, 12])
+def test_a_flow_is_not_deleted_under_an_enqueue_that_waits_for_it(sessions, callers, size):
+    [watcher], [operator] = sessions(1), callers(1)
+    members = enqueue_many([charge.bind()] * size)
+    echo.using(after=members, when="ended").enqueue()
+    run_all()
+    with transaction.atomic():
+        shipped = echo.using(after=members).enqueue()
+        deletion = operator.start(Flow(members[0]).delete)
+        wait(deletion, operator, watcher)
+    with pytest.raises(ValueError, match="of this flow"):
+        deletion.result()
+    assert (run_all(), states(shipped, members[0])) == ([], ["HELD", "DEAD"])
+
+
+@pytest.mark.parametrize("size", [1, 12])
+def test_an_upstream_that_ends_before_its_waiter_commits_is_kept(sessions, callers, size):
+    [pruner], [worker] = sessions(1), callers(1)
+    members = enqueue_many([echo.bind()] * size)
+    with transaction.atomic():
+        waiter = echo.using(after=members).enqueue()
+        assert len(worker.start(run_all).result()) == size, "the open transaction does not delay them"
+        assert prune_by(pruner) == 0
+        assert lifecycle.delete_all(pruner.execute, [UUID(members[0].id)]).busy == 1
+    assert states(waiter) == ["PENDING"]
+    assert prune_by(pruner) == size
+
+
+def test_an_open_enqueue_keeps_only_its_own_upstreams(sessions):
+    [pruner] = sessions(1)
+    upstream, *_ = enqueue_many([echo.bind()] * 5)
+    run_all()
+    with transaction.atomic():
+        echo.enqueue(upstream)
+        assert prune_by(pruner) == 4
+
+
+def test_a_transaction_with_many_waiters_takes_few_locks():
+    members = enqueue_many([echo.bind()] * 100)
+    for member in members:
+        echo.enqueue(member)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+        assert 0 < cursor.fetchone()[0] < 20
+
+
+def test_a_task_is_not_deleted_without_a_link_that_is_locked(sessions):
+    [other] = sessions(1)
+    batch([echo.bind()] * 2, then=echo.bind())
+    run_all()
+    other.begin()
+    other.execute("SELECT true FROM dhara_link FOR KEY SHARE", {})
+    assert prune() == 2
+    other.end()
+    assert (prune(), Link.objects.count()) == (1, 0)
