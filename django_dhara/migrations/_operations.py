@@ -124,6 +124,16 @@ class ReplaceCheck(migrations.AlterConstraint):
     database_backwards = database_forwards
 
 
+class ReplaceTimesCheck(ReplaceCheck):
+    """Extend a CHECK of times to further columns. Times outside its bounds are first moved to the nearest bound."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        model, connection = to_state.apps.get_model(app_label, self.model_name), schema_editor.connection
+        if connection.vendor == "postgresql" and self.allow_migrate_model(connection.alias, model):
+            _briefly(schema_editor, _bounded(model))
+        super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
 class KeepHeldTasks(migrations.RunSQL):
     """Refuses to be reversed while tasks are HELD: what they wait for would be lost."""
 

@@ -12,7 +12,7 @@ if not apps.is_installed("django_dhara"):  # Django's own error would be about a
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.events import Event
-from django_dhara.models.keys import UniqueKey
+from django_dhara.models.keys import UniqueKey, UniqueStart
 from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
 from django_dhara.models.links import Link, Sweep
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
@@ -65,5 +65,6 @@ __all__ = [
     "TaskQuerySet",
     "Token",
     "UniqueKey",
+    "UniqueStart",
     "Worker",
 ]

@@ -22,3 +22,21 @@ class UniqueKey(models.Model):
 
     def __str__(self) -> str:
         return bytes(self.key).hex()
+
+
+class UniqueStart(models.Model):
+    """The newest task of a key that has started, for `Unique(replace=True)`. Older tasks must not run after it."""
+
+    key = models.BinaryField(primary_key=True)
+    task_id = models.UUIDField()
+    enqueued_at = models.DateTimeField(help_text="Of that task, which may have been pruned since.")
+    kept_until = models.DateTimeField()
+
+    class Meta:
+        db_table = "dhara_unique_start"
+        default_permissions = ()
+        constraints = (readable("dhara_unique_start_times", "enqueued_at", "kept_until"),)
+        indexes = (models.Index(name="dhara_unique_start_kept", fields=("kept_until",)),)
+
+    def __str__(self) -> str:
+        return bytes(self.key).hex()

@@ -75,7 +75,10 @@ class AppliedMigration(models.Model):
 
     class Meta:
         db_table = "dhara_migration"
-        constraints = (models.UniqueConstraint(name="dhara_migration_name", fields=("app", "name")),)
+        constraints = (
+            models.UniqueConstraint(name="dhara_migration_name", fields=("app", "name")),
+            readable("dhara_migration_times", "recorded_at", "accepted_at"),
+        )
 
     def __str__(self) -> str:
         return f"{self.app}.{self.name}"

@@ -30,7 +30,7 @@ WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lo
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
 
-#: The columns that the tables of the previous release lack.
+#: The columns that older tables lack.
 NEW_COLUMNS = ("line", "awaits", "expires_at", "reason")
 
 
@@ -194,6 +194,7 @@ class Task(models.Model):
                     "attempted_at",
                     "finished_at",
                     "cancel_requested_at",
+                    "expires_at",
                 ),
             ),
             readable("dhara_task_lease_time", "lease_until"),

@@ -51,6 +51,7 @@ class ReaperContact(models.Model):
 
     class Meta:
         db_table = "dhara_reaper"
+        constraints = (readable("dhara_reaper_times", "seen_at", "grace_until"),)
 
     def __str__(self) -> str:
         return self.backend

@@ -29,7 +29,7 @@ from django_dhara.worker import memory
 
 #: The newest migration that workers of this version need. By rule it is the newest one of the previous release: during
 #: a deploy the new code may run before the new migrations, or the other way round. See Release in CONTRIBUTING.md.
-NEEDED = "0004_dead_letters"
+NEEDED = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */
 INSERT INTO dhara_worker (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, lease_seconds,

@@ -46,7 +46,7 @@ def test_a_table_is_missing(patient):
     assert "sqlmigrate" in finding.do
 
 
-@pytest.mark.parametrize(("migration", "id_"), [("0001_initial", "dhara.D030"), ("0005_reapers", "dhara.D031")])
+@pytest.mark.parametrize(("migration", "id_"), [("0001_initial", "dhara.D030"), ("0013_time_checks", "dhara.D031")])
 def test_migrations_are_not_applied(patient, migration, id_):
     patient.does(f"UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name = '{migration}'")
     finding = patient.has(id_)
@@ -56,10 +56,10 @@ def test_migrations_are_not_applied(patient, migration, id_):
 
 def test_tables_of_an_older_version_are_no_drift(patient):
     patient.does(
-        "UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name > '0005'",
-        "DROP TABLE dhara_reaper",
+        "UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name > '0013'",
+        "DROP TABLE dhara_unique_start",
     )
-    assert patient.has("dhara.D031").what.startswith("0005_reapers, 0006")
+    assert patient.has("dhara.D031").what.startswith("0013_time_checks, 0014")
 
 
 def test_an_empty_database_has_one_trouble(patient):

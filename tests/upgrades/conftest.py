@@ -60,15 +60,19 @@ def garden(database, tmp_path):
     garden.end()
 
 
+def checked_out(commit, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("release")
+    try:
+        versions.files_of(commit, folder)
+    except (versions.NoHistory, FileNotFoundError) as error:
+        pytest.skip(f"needs the history of the repository: {error}")
+    return folder
+
+
 @pytest.fixture(scope="session")
 def folders(tmp_path_factory):
     """Where the code of each version lies."""
-    folder = tmp_path_factory.mktemp("previous")
-    try:
-        versions.files_of(versions.previous(), folder)
-    except (versions.NoHistory, FileNotFoundError) as error:
-        pytest.skip(f"needs the history of the repository: {error}")
-    return {"previous": folder, "present": versions.PROJECT}
+    return {"previous": checked_out(versions.previous(), tmp_path_factory), "present": versions.PROJECT}
 
 
 @pytest.fixture

@@ -8,10 +8,18 @@ from django_dhara.testing import enqueued, run_all
 from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
+from tests.upgrades import versions
+from tests.upgrades.conftest import checked_out
 from tests.upgrades.test_interrupted import connected, migrate, migrate_with_cuts, tables
 from tests.workers.harness import for_as_long_as, until
 
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    """In this module the previous version is the first release."""
+    return {"previous": checked_out(versions.FIRST, tmp_path_factory), "present": versions.PROJECT}
 
 
 @pytest.fixture
@@ -36,13 +44,11 @@ def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews,
     assert "Traceback" not in old.log
 
 
-def test_a_new_worker_on_old_tables_keeps_limits_after_the_migration(
-    crews, database, make_tables, connection, tmp_path
-):
+def test_a_new_worker_waits_for_the_tables_and_then_keeps_limits(crews, database, make_tables, connection, tmp_path):
     make_tables("previous")
-    worker, go = crews["present"].start(), tmp_path / "go"
+    worker, go = crews["present"].run("dhara_worker"), tmp_path / "go"
     older = database.add("", "page", str(go), function=render.module_path)  # the first release knows no limits
-    assert add.enqueue(1).wait(30) == 3
+    until(lambda: "Waiting for migrations" in worker.log, 30)
     migrate(connection)
     last = echo.enqueue(enqueue_many([render.bind("page", str(go))] * 3))
     until(lambda: database.effects("page") >= 2, 30)
@@ -56,7 +62,6 @@ def test_a_new_worker_on_old_tables_keeps_limits_after_the_migration(
     assert "ERROR" not in worker.log
 
 
-@pytest.mark.slow
 def test_what_the_first_release_has_written_opens_whole(both, crews, database, make_tables, connection):
     make_tables("previous")
     ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
@@ -79,7 +84,7 @@ def test_what_the_first_release_has_written_opens_whole(both, crews, database, m
 
 @pytest.mark.thorough
 def test_migrations_are_not_reversed_while_tasks_are_held(database, connection):
-    migrate(connection)
+    migrate(connection, [("dhara", "0011_limits_and_links")])
     first, made = add.enqueue(1), tables(connection)
     for function in (render, echo.using(after=first)):
         held = function.enqueue()

@@ -154,3 +154,14 @@ def test_a_database_without_the_queue_gets_nothing(kind, request, monkeypatch):
     migrate(elsewhere)
     assert tables(elsewhere) == set()
     migrate(elsewhere, ZERO)
+
+
+@pytest.mark.thorough
+def test_an_expiry_that_no_page_can_show_is_corrected_and_refused_from_then_on(connection, database):
+    migrate(connection, [("dhara", "0011_limits_and_links")])
+    database.add("add", 1)
+    database.rows("UPDATE dhara_task SET expires_at = 'infinity'")
+    migrate_with_cuts(connection)
+    assert database.value("SELECT expires_at = '9999-01-01Z' FROM dhara_task")
+    with pytest.raises(psycopg.errors.CheckViolation, match="dhara_task_times"):
+        database.rows("UPDATE dhara_task SET expires_at = 'infinity'")

@@ -1,7 +1,7 @@
-"""What was written against the first release finds its modules, names and arguments.
+"""What was written against a release finds its modules, names and arguments.
 
 `surface.json` has every module of commit 36add36 with its public names: a function with its arguments, a class with its
-members. Such a list is never edited.
+members. `surface_dc27481.json` has the same for that commit. Such a list is never edited.
 """
 
 import inspect
@@ -15,7 +15,10 @@ from django_dhara import _moved
 
 pytestmark = pytest.mark.fast
 
-SURFACE = json.loads(Path(__file__).with_name("surface.json").read_text(encoding="utf-8"))
+SURFACES = {
+    release: json.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
+    for release, name in (("36add36", "surface.json"), ("dc27481", "surface_dc27481.json"))
+}
 #: What nobody calls but the worker itself, and has to be told more than it was.
 INTERNAL = {
     "django_dhara.worker.hand.Hand",
@@ -39,13 +42,16 @@ def takes(function, arguments):
 
 
 def missing(thing, was, path):
-    """What a name of the first release has no more."""
+    """What a released name no longer has."""
     if path in INTERNAL:
         return
     if isinstance(was, list) and not takes(thing, was):
         yield f"{path}({', '.join(was)})"
     for name, arguments in was.items() if isinstance(was, dict) else ():
-        if name == "Meta" or name in getattr(thing, "base_fields", getattr(thing, "__annotations__", {})):
+        if name in ("Meta", "pk") or name in {
+            *getattr(thing, "base_fields", ()),
+            *getattr(thing, "__annotations__", ()),
+        }:
             continue  # Django takes it out of the class; or a field of a dataclass that has no default
         if not hasattr(thing, name):
             yield f"{path}.{name}"
@@ -53,14 +59,16 @@ def missing(thing, was, path):
             yield from missing(getattr(thing, name), arguments, f"{path}.{name}")
 
 
-@pytest.mark.parametrize("path", SURFACE)
-def test_a_module_of_the_first_release_has_all_its_names(path):
-    module = import_module(path)
-    gone = [name for name in SURFACE[path] if not hasattr(module, name)]
+@pytest.mark.parametrize("release", SURFACES)
+def test_the_modules_of_a_release_have_all_their_names(release):
+    gone = []
+    for path, names in SURFACES[release].items():
+        module = import_module(path)
+        for name, was in names.items():
+            gone += (
+                missing(getattr(module, name), was, f"{path}.{name}") if hasattr(module, name) else [f"{path}.{name}"]
+            )
     assert gone == []
-    assert [
-        line for name, was in SURFACE[path].items() for line in missing(getattr(module, name), was, f"{path}.{name}")
-    ] == []
 
 
 @pytest.mark.parametrize(("old", "new"), _moved.MOVED.items())

@@ -15,6 +15,8 @@ from tests.workers.harness import Crew, Process
 HERE = Path(__file__).parent
 
 NAMES = ("previous", "present")
+#: The first release. Its data opens in every later version.
+FIRST = "36add36a08f84050d141edcb0ed3b89f2f11345d"
 
 
 class NoHistory(Exception):
