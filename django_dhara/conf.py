@@ -2,6 +2,7 @@
 
 The option `lease_seconds` is `LEASE_SECONDS` in `TASKS[alias]["OPTIONS"]` and `DHARA_LEASE_SECONDS` in the environment.
 A worker's flag overrides the environment, the environment overrides OPTIONS, and OPTIONS override the defaults.
+An empty environment variable counts as unset.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara.durations import to_seconds
 from django_dhara.routes import Route
 from django_dhara.routes import parse as parse_routes
 
@@ -29,7 +31,7 @@ def number(default: float, *, at_least: float, at_most: float) -> Any:
 class Options:
     """The valid options of one queue backend. `read` builds them; `problems` lists the mistakes.
 
-    Durations are in seconds and sizes in bytes, as the names say.
+    Durations are in seconds and sizes in bytes, as the names say. A duration may be given as a timedelta.
     """
 
     #: The alias in DATABASES that holds the queue. To enqueue in your transaction, use `atomic(using=...)` with it.
@@ -199,15 +201,22 @@ def _defaults() -> dict[str, Any]:
 def _settings(
     alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None, flags: Mapping[str, Any]
 ) -> Iterator[tuple[str, str, Any]]:
-    environ = os.environ if environ is None else environ
     for name in OPTIONS:
         key = name.upper()
         if flags.get(name) is not None:
             yield name, f"--{name.replace('_', '-')}", flags[name]
-        elif f"DHARA_{key}" in environ:
-            yield name, f"environment variable DHARA_{key}", environ[f"DHARA_{key}"]
+        elif value := variable(f"DHARA_{key}", environ):
+            yield name, f"environment variable DHARA_{key}", value
         elif key in given:
             yield name, f"TASKS[{alias!r}]['OPTIONS'][{key!r}]", given[key]
+
+
+def variable(name: str, environ: Mapping[str, str] | None = None) -> str:
+    """The value of an environment variable without outer whitespace; empty if it is not set.
+
+    Docker Compose and Helm pass an empty value for a variable that was not set, so the two cannot be told apart.
+    """
+    return (os.environ if environ is None else environ).get(name, "").strip()
 
 
 def shown(raw: Any) -> str:
@@ -276,12 +285,13 @@ def _whole(raw: Any) -> int:
 
 
 def _real(raw: Any) -> float:
-    if isinstance(raw, bool) or not isinstance(raw, (int, float, str)):
-        raise ValueError("must be a number")
+    """Every option that is not a whole number is a duration."""
     try:
-        number = float(raw)
-    except (ValueError, OverflowError):
-        raise ValueError("must be a number") from None
+        number = float(raw) if isinstance(raw, str) else to_seconds(raw)
+    except ValueError:
+        number = math.nan
+    if math.isnan(number):
+        raise ValueError("must be a number")
     if not math.isfinite(number):
         raise ValueError("must be a finite number")
     return number

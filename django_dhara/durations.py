@@ -30,3 +30,15 @@ def to_timedelta(value: object) -> timedelta | None:
         return value
     seconds = to_seconds(value)
     return timedelta(seconds=seconds) if abs(seconds) < SMALLEST_TIMESTAMP else None
+
+
+def length_of(value: object, name: str) -> timedelta:
+    """Return seconds or a timedelta as a timedelta.
+
+    Raises:
+        ValueError: the value is neither. The message has `name`, the name of the argument.
+    """
+    length = to_timedelta(value)
+    if length is None:
+        raise ValueError(f"{name}={value!r} is not a length of time: use seconds or a timedelta.")
+    return length

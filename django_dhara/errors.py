@@ -29,6 +29,8 @@ DharaError
 from datetime import timedelta
 from typing import Any
 
+from django_dhara.durations import to_seconds
+
 __all__ = [
     "ArgumentsError",
     "Cancel",
@@ -138,7 +140,8 @@ class Discard(DharaError):
 
 class _Later(DharaError):
     def __init__(self, delay: float | timedelta = 0, message: str = "") -> None:
-        self.delay = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
+        given: object = delay  # text, too: it may come from a Retry-After header
+        self.delay = float(given) if isinstance(given, str | bytes) else to_seconds(given)
         if not 0 <= self.delay < float("inf"):
             raise ValueError(f"{type(self).__name__} needs a delay of zero or more seconds, not {delay!r}")
         super().__init__(message or f"again in {self.delay:g} s")

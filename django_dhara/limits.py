@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from datetime import datetime, timedelta
 from inspect import Parameter, signature
+from math import isnan
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -21,6 +22,7 @@ from asgiref.sync import sync_to_async
 from django_dhara import registry
 from django_dhara.compat import DjangoTask
 from django_dhara.database import sql
+from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
 from django_dhara.limiting import rules
 from django_dhara.limiting.lines import MAX_LINE_BYTES, MAX_VALUE_BYTES, key_of, value_of
@@ -112,33 +114,43 @@ class Rate(AnyLimit):
         self, number: int, seconds: float | timedelta = 1, *, burst: int | None = None, per: Per = None, name: str = ""
     ) -> None:
         super().__init__(check_number(number), per, name)
-        length: object = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
-        if not isinstance(length, (int, float)) or not 0.001 <= length <= MAX_SECONDS:
+        length = to_seconds(seconds)
+        if not 0.001 <= length <= MAX_SECONDS:
             raise ValueError(f"seconds must be a number or a timedelta from 1 ms to a year, not {seconds!r}.")
-        self.seconds, self.burst = float(length), None if burst is None else check_number(burst, "burst")
+        self.seconds, self.burst = length, None if burst is None else check_number(burst, "burst")
 
-    def take(self, key: object = None, *, timeout: float | None = None, backend: str = "default") -> None:
+    def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
         """Wait for a token of a named rate, in a function that makes many calls.
 
         Args:
             key: the value of `per`, if the rate has it.
+            timeout: seconds or a timedelta. None: no limit.
 
         Raises:
-            TimeoutError: there will be no token within `timeout` seconds.
+            TimeoutError: there will be no token within `timeout`.
         """
         for seconds in self._waits(key, timeout, backend):
             time.sleep(seconds)
 
-    async def atake(self, key: object = None, *, timeout: float | None = None, backend: str = "default") -> None:  # noqa: ASYNC109
+    async def atake(
+        self,
+        key: object = None,
+        *,
+        timeout: float | timedelta | None = None,  # noqa: ASYNC109
+        backend: str = "default",
+    ) -> None:
         """See `take()`."""
         waits = self._waits(key, timeout, backend)
         while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
             await asyncio.sleep(seconds)
 
-    def _waits(self, key: object, timeout: float | None, backend: str) -> Iterator[float]:
+    def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Iterator[float]:
         from django_dhara.limiting import tokens
 
-        return tokens.waits(backend, self, self._key(key), timeout)
+        seconds = None if timeout is None else to_seconds(timeout)
+        if seconds is not None and isnan(seconds):
+            raise ValueError(f"timeout must be seconds, a timedelta or None, not {timeout!r}.")
+        return tokens.waits(backend, self, self._key(key), seconds)
 
 
 def check_number(number: object, label: str = "the number of a limit") -> int:
@@ -214,7 +226,7 @@ def pause(
     *,
     key: object = None,
     reason: str = "",
-    until: datetime | timedelta | None = None,
+    until: datetime | timedelta | float | None = None,
     backend: str = "default",
 ) -> bool:
     """Let no more tasks of a function, a limit or a key start. Tasks that run continue.
@@ -223,7 +235,7 @@ def pause(
         what: a task, which needs no limits for this; a named limit; or the name of a limit.
         key: only this value of the limit's `per`.
         reason: shown with each task that waits because of it.
-        until: when the pause ends by itself.
+        until: when the pause ends by itself: a datetime, or seconds or a timedelta from now.
 
     Returns:
         False if it was paused already. It then gets the new reason and end.

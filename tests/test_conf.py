@@ -1,9 +1,11 @@
 """The options of a backend: what is taken, what is refused, and which source wins."""
 
 import math
+import re
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import get_commands, load_command_class
 
 from django_dhara import conf
 
@@ -82,6 +84,33 @@ def test_flags_win_over_the_environment_over_options_over_defaults():
     options = conf.read("default", given, environ, max_attempts=4, max_prefetch=None)
     assert (options.concurrency, options.max_lost, options.max_attempts) == (2, 3, 4)
     assert (options.notify, options.max_prefetch) == (False, conf.Options().max_prefetch)
+
+
+@pytest.mark.parametrize("blank", ["", " \t\n"])
+def test_an_empty_variable_counts_as_unset(blank):
+    given = {"CONCURRENCY": 2, "DATABASE": "queue", "HOOKS": ["a.B"], "LISTEN_DSN": "host=db"}
+    environ = {f"DHARA_{name.upper()}": blank for name in conf.OPTIONS}
+    assert conf.read("default", given, environ) == conf.read("default", given, {})
+
+
+@pytest.mark.parametrize("blank", ["", " \t\n"])
+def test_an_empty_variable_leaves_the_default_of_every_flag(blank, monkeypatch):
+    def flags():
+        names = [name for name, app in get_commands().items() if app == "django_dhara"]
+        parsers = [load_command_class("django_dhara", name).create_parser("manage.py", name) for name in names]
+        return [(action.dest, action.default, action.help) for parser in parsers for action in parser._actions]
+
+    unset = flags()
+    variables = set(re.findall(r"DHARA_\w+", str(unset)))
+    assert {"DHARA_QUEUES", "DHARA_CONCURRENCY", "DHARA_BACKEND", "DHARA_MIGRATE_WAIT"} < variables
+    for variable in variables:
+        monkeypatch.setenv(variable, blank)
+    assert flags() == unset
+
+
+def test_whitespace_around_a_variable_is_ignored():
+    options = conf.read("default", {}, {"DHARA_NOTIFY": "off\r", "DHARA_DATABASE": " queue\n"})
+    assert (options.notify, options.database) == (False, "queue")
 
 
 def test_the_source_that_wins_is_the_one_that_is_named():

@@ -435,7 +435,7 @@ def plain(a): ...
         (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. There are: api,"),
         (lambda: limits.set("pdf", 1, key=7), "has no key 7"),
         (lambda: limits.pause(sync, key=7), "pass the limit"),
-        (lambda: limits.pause(sync, until=5), "until must be"),
+        (lambda: limits.pause(sync, until="5"), "until must be"),
         (lambda: on(add, "dead")(sync), "cannot have per="),
         (lambda: sync.enqueue(add.enqueue(1)), "cannot be a result"),
     ],

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from django.utils import timezone
 
 from django_dhara.database import sql
+from django_dhara.durations import to_timedelta
 from django_dhara.encoding.payload import check_text
 from django_dhara.limiting.taker import lanes
 from django_dhara.models import PAUSED
@@ -59,7 +60,7 @@ def reset(subject: Subject) -> bool:
     return _write(subject, _RESET)
 
 
-def pause(subject: Subject, reason: str = "", until: datetime | timedelta | None = None) -> bool:
+def pause(subject: Subject, reason: str = "", until: datetime | timedelta | float | None = None) -> bool:
     """Returns False if it was paused already. It then gets the new reason and end.
 
     Raises:
@@ -68,12 +69,13 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | None
     reason = reason and check_text(reason, "reason", max_length=MAX_REASON_LENGTH)
     if isinstance(until, datetime) and timezone.is_naive(until):
         until = timezone.make_aware(until)
-    span: object = until - datetime.now(UTC) if isinstance(until, datetime) else until
-    if span is not None and not (isinstance(span, timedelta) and timedelta(0) < span <= MAX_DELAY):
-        raise ValueError(f"until must be a datetime or a timedelta within the next hundred years, not {until}.")
-    if isinstance(until, timedelta):
-        return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=until.total_seconds())
-    return _write(subject, _PAUSE, reason=reason or "", until=until and until.astimezone(UTC), seconds=None)
+    span = until - datetime.now(UTC) if isinstance(until, datetime) else to_timedelta(until)
+    if until is not None and not (span and timedelta(0) < span <= MAX_DELAY):
+        shown = until if isinstance(until, datetime | timedelta) else repr(until)
+        raise ValueError(f"until must be a datetime, a timedelta or seconds within a hundred years, not {shown}.")
+    if isinstance(until, datetime):
+        return _write(subject, _PAUSE, reason=reason or "", until=until.astimezone(UTC), seconds=None)
+    return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=span and span.total_seconds())
 
 
 def resume(subject: Subject) -> bool:

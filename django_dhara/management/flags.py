@@ -84,9 +84,9 @@ def add(
     **options: Any,
 ) -> None:
     """Add an option that can also be set by the environment variable `variable`. `read` converts both."""
-    if variable in os.environ:
+    if value := conf.variable(variable):
         try:
-            options["default"] = read(os.environ[variable])
+            options["default"] = read(value)
         except argparse.ArgumentTypeError as error:
             parser.error(f"environment variable {variable}: {error}")
     if "action" not in options:

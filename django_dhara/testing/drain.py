@@ -35,6 +35,7 @@ from django.utils import timezone, translation
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
+from django_dhara.durations import length_of
 from django_dhara.lifecycle import Claim
 from django_dhara.limiting import tokens
 from django_dhara.results import TaskResult
@@ -87,7 +88,7 @@ def run_all(
     backend: str = "default",
     max_runs: int = MAX_RUNS,
     include_scheduled: bool = False,
-    at: datetime | timedelta | None = None,
+    at: datetime | timedelta | float | None = None,
 ) -> list[TaskResult]:
     """Run all ready tasks, and those that become ready meanwhile, in this thread and on its connection.
 
@@ -96,8 +97,8 @@ def run_all(
         backend: the alias in TASKS of our real backend or of a `ManualBackend`.
         max_runs: the number of runs after which to give up.
         include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order of their times.
-        at: also run what is due at this time, or within this timedelta. Only the times in the rows change, not the
-            clock that functions read.
+        at: also run what is due at this time, or within these seconds or this timedelta. Only the times in the rows
+            change, not the clock that functions read.
 
     Returns:
         A result for each task that ran, with its current state, in the order of their first runs.
@@ -121,7 +122,7 @@ def run_one(
     queues: Iterable[str] | None = None,
     backend: str = "default",
     include_scheduled: bool = False,
-    at: datetime | timedelta | None = None,
+    at: datetime | timedelta | float | None = None,
 ) -> TaskResult | None:
     """Run the next task once, and return its result; None if there is none. Takes the arguments of `run_all`."""
     drain = _drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
@@ -151,10 +152,10 @@ def _drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> D
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
-def _horizon(at: datetime | timedelta | None, *, include_scheduled: bool) -> timedelta:
+def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool) -> timedelta:
     if at is None:
         return timedelta.max if include_scheduled else timedelta(0)
-    return at - timezone.now() if isinstance(at, datetime) else at
+    return at - timezone.now() if isinstance(at, datetime) else length_of(at, "at")
 
 
 def _too_many_runs(drain: Drain, max_runs: int) -> str:

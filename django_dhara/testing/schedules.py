@@ -12,6 +12,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from django_dhara.compat import DjangoTask
+from django_dhara.durations import length_of
 from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
 from django_dhara.recurrence import Recurrence
@@ -56,7 +57,7 @@ def fire_all(
     schedule: DjangoTask | str | None = None,
     /,
     *,
-    until: datetime | timedelta,
+    until: datetime | timedelta | float,
     since: datetime | None = None,
     backend: str | None = None,
 ) -> list[Fired]:
@@ -64,7 +65,7 @@ def fire_all(
 
     Args:
         schedule: take only the slots of this function, or of the schedule with this name.
-        until: the time of the last possible slot, or its distance from `since`.
+        until: the time of the last possible slot, or its distance from `since` in seconds or as a timedelta.
         since: go to this time first, in the past or in the future. By default each schedule continues after its last
             slot, or from now.
         backend: the alias in TASKS; by default that of the function, or "default".
@@ -76,7 +77,7 @@ def fire_all(
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
     found = _matching(standing(_alias(schedule, backend)), schedule)
-    end = utc(until) if isinstance(until, datetime) else utc(since or timezone.now()) + until
+    end = utc(until) if isinstance(until, datetime) else utc(since or timezone.now()) + length_of(until, "until")
     if since is not None:
         for each in found:
             each.go_to(utc(since))
