@@ -133,10 +133,10 @@ def _shorter_lines(parts: list[str]) -> Iterator[str]:
     if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
         yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
         return
-    for condition, five in (
-        ("the first field is for seconds", parts[1:6]),
-        ("it ends with a year or a command", parts[:5]),
-    ):
+    readings = {"the first field is for seconds": parts[1:6]}
+    if parts[5] != "?":
+        readings["it ends with a year or a command"] = parts[:5]
+    for condition, five in readings.items():
         with suppress(ValueError):  # then these are not the five fields that were meant
             yield f"If {condition}, write {cron_line(_rewritten(five))!r}"
     if "?" in parts:

@@ -14,8 +14,9 @@ from django.db import transaction
 
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
-from django_dhara.recurrence import Recurrence, cron, every
+from django_dhara.recurrence import Times, cron, every, to_recurrence
 from django_dhara.tasks import Call, backend_of
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara import models
@@ -24,14 +25,15 @@ if TYPE_CHECKING:
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
 
 
-def set(name: str, when: Recurrence, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
+def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
     """Make a schedule, or change the one with this name. Nothing starts by that.
 
     A schedule whose times stay the same keeps its next slot; else it continues with the first slot from now.
+    If the cron line is one that is often misread, a warning in the log says what it means.
 
     Args:
         name: unique in the backend, up to 255 characters.
-        when: from `cron()` or `every()`.
+        when: from `cron()` or `every()`; or a plain cron line, seconds or a timedelta.
         call: from `task.bind(...)`.
 
     Raises:
@@ -40,8 +42,7 @@ def set(name: str, when: Recurrence, call: Call) -> models.Schedule:  # noqa: A0
     """
     from django_dhara.scheduling.define import define, definition
 
-    if not isinstance(when, Recurrence):
-        raise ScheduleError(f"schedule {name!r}: its times must be made by cron() or every(), not {when!r}.")
+    when = to_recurrence(when)
     if not isinstance(call, Call):
         raise ScheduleError(f"schedule {name!r}: its call must be made by task.bind(...), not {call!r}.")
     backend: DharaBackend = backend_of(call.task)
@@ -49,6 +50,9 @@ def set(name: str, when: Recurrence, call: Call) -> models.Schedule:  # noqa: A0
     wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
     with transaction.atomic(using=backend.settings.database):
         define(sql.on(backend.settings.database), backend.alias, [wanted])
+    for warning in when.warnings():
+        # Not a Python warning: the line often comes from a customer, and a filter could turn that into an error.
+        log_lines.SCHEDULE_MISLEADING.log_throttled(warning, schedule=name, reason=warning)
     return get(name, backend=backend.alias)
 
 

@@ -230,7 +230,7 @@ def cron_line(text: str, *, shown: str = "") -> str:
         raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
     fields = line.split()
     # cronsim takes six, the first for seconds. Elsewhere the sixth is a year.
-    if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} fields":
+    if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
         raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
     return " ".join(fields)
 

@@ -335,6 +335,13 @@ def test_errors_stand_beside_their_fields(client, fields, field, expected):
     assert not Schedule.objects.exists()
 
 
+def test_the_preview_and_the_page_say_what_a_misleading_line_means(client):
+    form = a_form(cron="*/90 * * * *", time_zone="europe/berlin")
+    assert "every(minutes=90)" in client.post(ADD, {**form, "preview": "1"}).content.decode()
+    assert "every(minutes=90)" in client.post(ADD, form, follow=True).content.decode()
+    assert schedules.get("mine").time_zone == "Europe/Berlin"
+
+
 def test_a_preview_saves_nothing(client):
     response = client.post(ADD, a_form(cron="", interval_0="5", name="", preview="1"))
     assert len(response.context["runs"]) == 5

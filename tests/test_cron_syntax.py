@@ -88,6 +88,7 @@ def test_a_line_and_tz_must_agree_on_the_time_zone():
     [
         ("0 30 3 * * *", "If the first field is for seconds, write '30 3 * * *'."),
         ("0 0 3 ? * 2 *", "write '0 3 * * 2'. Monday is day 1 of the week here"),
+        ("0 0 12 * * ?", "write '0 12 * * *'. Monday is day 1"),
         ("0 3 * * * 2030", "If it ends with a year or a command, write '0 3 * * *'."),
         ("0 3 * * * /usr/bin/backup --all", "or a command, write '0 3 * * *'."),
         ("*/30 * * * * *", "use every(seconds=30)."),

@@ -336,10 +336,19 @@ def test_schedules_of_the_program_stay_when_the_code_declares_none(hourly, monke
 # ------------------------------------------------------------------------------------------------------------ mistakes
 
 
+def test_set_takes_a_plain_line_and_logs_what_a_misleading_one_means(db, caplog):
+    assert schedules.set("nights", "0 22-6 * * ?", add.bind(1)).cron == "0 22-23,0-6 * * *"
+    assert schedules.set("hourly", HOUR, add.bind(1)).every_seconds == 3600
+    assert schedules.set("odd", "*/90 * * * *", add.bind(1)).cron == "*/90 * * * *"
+    [record] = [each for each in caplog.records if getattr(each, "dhara_event", "") == "schedule.misleading"]
+    assert (record.levelname, record.dhara_schedule) == ("WARNING", "odd")
+    assert "every(minutes=90)" in record.getMessage()
+
+
 @pytest.mark.parametrize(
     ("call", "error", "words"),
     [
-        (lambda: schedules.set("a", "0 3 * * *", add.bind(1)), ScheduleError, "made by cron"),
+        (lambda: schedules.set("a", None, add.bind(1)), ScheduleError, "made by cron"),
         (lambda: schedules.set("a", every(hours=1), add), ScheduleError, "bind"),
         (lambda: schedules.set("", every(hours=1), add.bind(1)), ScheduleError, "name of a schedule"),
         (lambda: schedules.set("a" * 256, every(hours=1), add.bind(1)), ScheduleError, "255"),

@@ -338,6 +338,9 @@ SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "A schedule of the c
 SCHEDULE_REPLACED = _of_workers(
     "schedule.replaced", WARNING, "Schedule %(schedule)s is declared in code, and replaces the one made through the API"
 )
+SCHEDULE_MISLEADING = _of_tasks(
+    "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
+)
 SCHEDULE_BROKEN = _of_workers(
     "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and is tried again in an hour: %(reason)s"
 )

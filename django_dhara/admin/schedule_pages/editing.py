@@ -83,12 +83,13 @@ class EditingAdmin(ReadOnlyAdmin):
         when = form.when or (schedule_text.stored(row) if row and not form.is_bound else None)
         alias = row.database if row else databases.chosen(request)
         page = self.address(row.key) if row else ""
+        errors = [error for field in ("cron", "time_zone", "interval") for error in form[field].errors]
         return self.answer(
             request,
             "form",
             title=title,
             form=form,
-            faults=[error for field in ("cron", "time_zone", "interval") for error in form[field].errors],
+            faults=[*errors, *(when.warnings() if when else ())],
             runs=schedule_text.preview(when, databases.now(alias)) if when else None,
             trail=self.trail((visible(row.name), page)) if row else self.trail(),
             back=page or self.list_address,

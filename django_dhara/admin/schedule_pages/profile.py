@@ -40,7 +40,7 @@ def page(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any]:
         "now": row.now,
         "badges": schedule_text.badges(row),
         "is_in_trouble": any(schedule_text.problems(row)),
-        "standing": [*standing(row)],
+        "standing": [*standing(row), *(when.warnings() if when else ())],
         "facts": [*facts(row, site)],
         "arguments": arguments,
         "arguments_shown": pretty(arguments.text, SHOWN),
