@@ -126,14 +126,18 @@ class Flow:
         return count
 
     def revive(self) -> int:
-        """Retry its dead and canceled tasks. Those that had not started wait for the others again. Returns how many."""
+        """Retry its dead and canceled tasks, and return how many. Each task that is yet to run waits for them again."""
         from django_dhara.lifecycle.change import HAS_NO_COPY
+        from django_dhara.lifecycle.release import wait_again
 
         without_copy = f"SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {HAS_NO_COPY}"
         with transaction.atomic(using=self._database):
-            failed = sql.array([id_ for id_, state in self._states() if state in REVIVABLE])
-            ids = [id_ for (id_,) in sql.on(self._database)(without_copy, {"id": failed})]
-            return len(operations.change_each("revive", ids, database=self._database))
+            execute, states = sql.on(self._database), self._states()
+            failed = sql.array([id_ for id_, state in states if state in REVIVABLE])
+            ids = [id_ for (id_,) in execute(without_copy, {"id": failed})]
+            if revived := list(operations.change_each("revive", ids, database=self._database)):
+                wait_again(execute, revived, [id_ for id_, state in states if state not in FINAL])
+        return len(revived)
 
     def delete(self) -> int:
         """Delete all its tasks. Returns their number.

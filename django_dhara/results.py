@@ -102,7 +102,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return None if text is None else plain(text)
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until the task has ended, refresh this result, and return what the function has returned.
+        """Wait until the task and its parts have ended, refresh this result, and return the function's value.
 
         It uses a database connection of its own while it waits.
 
@@ -111,26 +111,47 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
         Raises:
             WaitTimeout: the task has not ended in time.
-            TaskFailed: it is DEAD or CANCELED.
+            TaskFailed: it is DEAD or CANCELED, or one of its parts is.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
-        if watch := self._watch(timeout):
+        watch, has_ended = self._watch(timeout)
+        if not has_ended:
             watch.wait()
-        return self._outcome()
+        return self._outcome(watch)
 
     async def await_result(self, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
         """See `wait()`."""
-        if watch := await sync_to_async(self._watch)(timeout):
+        watch, has_ended = await sync_to_async(self._watch)(timeout)
+        if not has_ended:
             await watch.await_()
-        return await sync_to_async(self._outcome)()
+        return await sync_to_async(self._outcome)(watch)
 
-    def _watch(self, timeout: object) -> Any:
+    def _watch(self, timeout: object) -> tuple[Any, bool]:
+        """The backend's watch, and whether the task is known to have ended already."""
         watch = backend_of(self.task).watch(self.id, _seconds(timeout))
-        if watch.is_in_transaction:  # only this connection sees what `run_all()` has done in a TestCase
-            self.refresh()
-        return None if watch.is_in_transaction and self.is_finished else watch
+        if not watch.is_in_transaction:
+            return watch, False
+        self.refresh()  # only this connection sees what `run_all()` has done in a TestCase
+        part = watch.undone_part() if self.state == State.COMPLETED else None
+        return watch, part.has_failed if part else self.is_finished
 
-    def _outcome(self) -> Any:
+    def _outcome(self, watch: Any) -> Any:
+        self._refresh_after_wait()
+        part = watch.undone_part() if self.state == State.COMPLETED else None
+        if self.state == State.COMPLETED and part is None:
+            return self.return_value
+        if not (part.has_failed if part else self.is_finished):
+            raise IsolationError(
+                f"Task {self.id} has ended, but this connection reads {'a part' if part else 'it'} as "
+                f"{(part or self).state}. Unless somebody has just revived it, the transaction is above READ "
+                "COMMITTED: call wait() outside of it."
+            )
+        if part is None:
+            raise TaskFailed(f"Task {_failure(self)}")
+        failure = _failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
+        raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its part {failure}")
+
+    def _refresh_after_wait(self) -> None:
         try:
             self.refresh()
         except OperationalError:  # the wait has outlasted Django's connection
@@ -139,17 +160,6 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
                 raise
             connection.close()
             self.refresh()
-        if self.state == State.COMPLETED:
-            return self.return_value
-        if not self.is_finished:
-            raise IsolationError(
-                f"Task {self.id} has ended, but this connection reads it as {self.state}. Unless somebody has just "
-                "revived it, the transaction is above READ COMMITTED: call wait() outside of it."
-            )
-        last = self.errors[-1] if self.errors else None
-        error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
-        why = (self.is_canceled and self.reason) or error
-        raise TaskFailed(f"Task {self.id} of {self.task.module_path} is {self.state}: {why}")
 
     def refresh(self) -> None:
         """Read the task from the database again.
@@ -164,6 +174,14 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     async def arefresh(self) -> None:
         """See `refresh()`."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
+
+
+def _failure(result: TaskResult) -> str:
+    """The id and function of a DEAD or CANCELED task, and why it is so."""
+    last = result.errors[-1] if result.errors else None
+    error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
+    why = (result.is_canceled and result.reason) or error
+    return f"{result.id} of {result.task.module_path} is {result.state}: {why}"
 
 
 def _seconds(timeout: object) -> float:

@@ -7,6 +7,7 @@
     pins.py      keep their upstreams until those links are committed
     advance.py   what follows when tasks have ended
     sweep.py     the same for ends that nobody has followed up
+    cycles.py    parts that wait for their own step
     watch.py     `result.wait()`
     explain.py   what a task waits for, in words
 

@@ -9,7 +9,8 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute
 from django_dhara.dependencies import links
-from django_dhara.lifecycle.release import Decided, release
+from django_dhara.dependencies.cycles import parts_in_cycles
+from django_dhara.lifecycle.release import Decided, break_cycles, release
 
 #: Tasks in one statement.
 BATCH = 1000
@@ -47,6 +48,13 @@ class Advance:
         marked = links.mark(execute, ids, just_ended=just_ended)
         self.ended.update(marked.wholes, ids if marked.has_more else ())
         self.waiters.update(marked.waiters)
+
+    def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
+        """Cancel the parts in cycles that these tasks wait for, and keep what follows for the next steps."""
+        if ids and (parts := parts_in_cycles(execute, ids)):
+            canceled = break_cycles(execute, parts)
+            self.decided += canceled
+            self.ended.update(task.id for task in canceled)
 
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
         """Run statements until nothing is left, or `seconds` have passed."""

@@ -13,7 +13,7 @@ from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.dependencies import links
 from django_dhara.dependencies.after import TaskSet
-from django_dhara.dependencies.links import CANCELED, DEAD, OPEN, NewLink
+from django_dhara.dependencies.links import NOT_COMPLETED, OPEN, NewLink
 from django_dhara.dependencies.pins import pin
 from django_dhara.errors import LeaseLost, TaskCanceled
 from django_dhara.operate.follow_up import follow_up
@@ -66,18 +66,18 @@ def _links_of(row: Row, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
         yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets)
 
 
-#: Claims pass over the locked row, so no later run can complete the task before its parts are committed.
+#: It takes no lock. Claims would pass over the row, so a run that freezes before its commit would block the next one.
+#: If such a run commits after all, its parts are further ones, as after any retry.
 _FENCE = """/* dhara:fence */
 SELECT cancel_requested_at IS NOT NULL FROM dhara_task
-WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false) FOR KEY SHARE
+WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)
 """
 _WAITS_FOR_STEP = f"""/* dhara:cycle */
 WITH RECURSIVE reached(id) AS (
     SELECT unnest(%(parts)s::uuid[])
     UNION
     SELECT link.* FROM reached CROSS JOIN LATERAL (
-        SELECT upstream_id FROM dhara_link WHERE status IN ({OPEN}, {DEAD}, {CANCELED}) AND owner_id = reached.id
-        OFFSET 0) AS link
+        SELECT upstream_id FROM dhara_link WHERE {NOT_COMPLETED} AND owner_id = reached.id OFFSET 0) AS link
 )
 SELECT true FROM reached WHERE id = %(id)s LIMIT 1
 """
@@ -95,7 +95,7 @@ def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> No
     if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
         raise InvalidTask(CYCLE)
     links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
-    _look_at_commit(database, [str(step)], [])
+    _look_at_commit(database, [str(step)], [], [*map(UUID, parts)])
 
 
 _ENDED = f"""/* dhara:ended_upstreams */
@@ -105,11 +105,11 @@ WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = 
 """
 
 
-def _look_at_commit(database: str, owners: list[str], without_links: list[UUID]) -> None:
+def _look_at_commit(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()) -> None:
     """Upstreams that end before the commit do not see the new links. So the enqueue looks for those itself."""
-    transaction.on_commit(partial(_look, database, owners, without_links), using=database, robust=True)
+    transaction.on_commit(partial(_look, database, owners, without_links, parts), using=database, robust=True)
 
 
-def _look(database: str, owners: list[str], without_links: list[UUID]) -> None:
+def _look(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]) -> None:
     ended = [id_ for (id_,) in sql.on(database)(_ENDED, {"id": sql.array(owners)})]
-    follow_up(database, ended, without_links)
+    follow_up(database, ended, without_links, parts)

@@ -11,13 +11,14 @@ from typing import NamedTuple, TypeVar
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.states import DISCARDED
+from django_dhara.states import DISCARDED, NOT_NEEDED
 
 T = TypeVar("T")
 
 #: The values of `Link.Status`.
 OPEN, DEAD, CANCELED, COMPLETED = range(4)
 ANY_STATUS = f"status IN ({OPEN}, {DEAD}, {CANCELED}, {COMPLETED})"
+NOT_COMPLETED = f"status IN ({OPEN}, {DEAD}, {CANCELED})"
 #: Rows of one statement.
 CHUNK = 5000
 #: Who waits for a result listens here for the id of its task.
@@ -34,8 +35,10 @@ def has_link(owner: str, kind: str, status: int) -> str:
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
-#: Usually no link at all says that something has failed. One look then saves two for each task.
-ANY_FAILED = f"(SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL"
+#: Usually no link at all says that something has failed. One look then saves two for each task. After a large revive
+#: that look walks over many dead index entries, so a statement about few tasks does without it.
+ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
+    SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
 #: SQL: was the row `task` canceled, discarded or deleted?
 WILL_NEVER_SUCCEED = f"(coalesce(task.state, 'CANCELED') = 'CANCELED' OR task.reason = '{DISCARDED}')"
 
@@ -75,34 +78,40 @@ class Marked(NamedTuple):
     has_more: bool
 
 
+_NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
+                             AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0)
+                        THEN {COMPLETED} ELSE judged.status END"""
+
 #: - `node`: those of the tasks and sets that somebody waits for.
 #: - `judged`: their status, with their parts. A task that was deleted or discarded counts as canceled.
-#: - `marked`: their links. None becomes OPEN again after a revive: `release` checks what has failed anyway.
+#: - `locked`: their links that say something else. As a part of a task, a handler that was not needed counts as done.
 #: - `told`: processes that wait for a result. The owner of their link is the smallest id, so `node` sees it.
 #:
 #: A set that has a dead member keeps its status when its last member ends. Those who wait for it are returned as well.
 _MARK = f"""/* dhara:mark */
 WITH node AS MATERIALIZED (
     SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,
-           CASE WHEN link.is_set THEN 'COMPLETED' WHEN {WILL_NEVER_SUCCEED} THEN 'CANCELED' ELSE task.state END AS state
+           CASE WHEN link.is_set THEN 'COMPLETED'
+                WHEN {WILL_NEVER_SUCCEED} THEN 'CANCELED' ELSE task.state END AS state,
+           task.reason = '{NOT_NEEDED}' AS was_not_needed
     FROM unnest(%(id)s::uuid[]) AS given(id)
     CROSS JOIN LATERAL (
         SELECT is_set, kind FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
     LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = given.id OFFSET 0) AS task ON true
 ),
 judged AS MATERIALIZED (
-    SELECT id, has_open,
+    SELECT id, has_open, is_watched, was_not_needed,
            CASE WHEN state = 'CANCELED' OR ({ANY_FAILED} AND {has_link("node.id", "PART", CANCELED)}) THEN {CANCELED}
                 WHEN state = 'DEAD' OR ({ANY_FAILED} AND {has_link("node.id", "PART", DEAD)}) THEN {DEAD}
-                WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} END AS status
+                WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} ELSE {OPEN} END AS status
     FROM node
 ),
 locked AS MATERIALIZED (
-    SELECT link.*, judged.status FROM judged CROSS JOIN LATERAL (
-        SELECT ctid AS place FROM dhara_link
-        WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN (judged.status, {COMPLETED})
+    SELECT link.* FROM judged CROSS JOIN LATERAL (
+        SELECT ctid AS place, {_NEW_STATUS} AS status FROM dhara_link AS link
+        WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN ({_NEW_STATUS}, {COMPLETED})
         FOR NO KEY UPDATE SKIP LOCKED) AS link
-    WHERE judged.status IS NOT NULL LIMIT %(limit)s
+    LIMIT %(limit)s
 ),
 marked AS (
     UPDATE dhara_link AS link SET status = locked.status
@@ -113,8 +122,7 @@ told AS (
     DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
         SELECT upstream_id FROM dhara_link
         WHERE owner_id = '{UUID(int=0)}'
-          AND upstream_id = ANY (ARRAY(
-              SELECT id FROM node WHERE is_watched AND state IN ('COMPLETED', 'DEAD', 'CANCELED')))
+          AND upstream_id = ANY (ARRAY(SELECT id FROM judged WHERE is_watched AND status <> {OPEN}))
         FOR UPDATE SKIP LOCKED))
     RETURNING pg_notify('{CHANNEL}', upstream_id::text)
 )
@@ -127,7 +135,7 @@ WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.ha
 
 
 def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True) -> Marked:
-    """Write on the links to these tasks or sets how they have ended, if they have.
+    """Write on the links to these tasks or sets how they have ended, or that they have not.
 
     Args:
         just_ended: False returns only the owners of links that have changed.
@@ -172,6 +180,14 @@ OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dh
 #: A CTE for a statement with the CTEs `deleted` and `own`, which has the `OWN_LINKS` of each task.
 UNLINK = """, unlinked AS (
     DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own WHERE id IN (SELECT id FROM deleted)))
+)"""
+#: A CTE for the statement that revives the tasks of the CTE `held`. Links that still said they had failed would be
+#: checked again each time that another member of their set ends. The sweep reopens those that are locked now.
+REOPEN = f""", reopened AS (
+    UPDATE dhara_link SET status = {OPEN} WHERE ctid = ANY (ARRAY(
+        SELECT link.* FROM held CROSS JOIN LATERAL (
+            SELECT ctid FROM dhara_link WHERE upstream_id = held.id AND status + 0 IN ({DEAD}, {CANCELED})
+            FOR NO KEY UPDATE SKIP LOCKED) AS link))
 )"""
 #: CTEs for the statement with the CTE `copied`. A copy takes the place of its original, and waits for the same tasks.
 #: Tasks that were released already keep the original. Either end of a link, or both, may have been copied.

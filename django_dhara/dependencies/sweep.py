@@ -62,6 +62,7 @@ def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | Non
         given["owner"] = _NOBODY
     waiters = [id_ for (id_,) in execute(_WAITERS, given)]
     advance.waiters.update(waiters)
+    advance.break_cycles(execute, waiters)
     return [COMPLETED, str(waiters[-1]), _NOBODY] if len(waiters) == SLICE else None
 
 

@@ -8,18 +8,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from threading import Event
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 import psycopg
 from django.db import connections
 
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.database import notify
+from django_dhara.database import notify, sql
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.dependencies import links
 from django_dhara.errors import NotCommitted, WaitTimeout
 from django_dhara.lifecycle.held import can_hold
+from django_dhara.states import NOT_NEEDED, REVIVABLE, State
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -30,6 +31,34 @@ FIRST_POLL_SECONDS = 0.05
 LEAST_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
+
+#: The first part that is not done, among those that such links lead to.
+_FIRST_PART = f"""(
+    WITH RECURSIVE part(id) AS (
+        SELECT %(id)s::uuid
+        UNION
+        SELECT link.* FROM part CROSS JOIN LATERAL (
+            SELECT upstream_id FROM dhara_link
+            WHERE {{links}} AND owner_id = part.id AND kind = 'PART' OFFSET 0) AS link)
+    SELECT id::text, state FROM part
+    LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = part.id OFFSET 0) AS task ON true
+    WHERE id <> %(id)s::uuid AND coalesce({{states}}, true) AND reason IS DISTINCT FROM '{NOT_NEEDED}' LIMIT 1)"""
+_FAILED_PART = _FIRST_PART.format(
+    links=f"status IN ({links.DEAD}, {links.CANCELED})", states="state IN ('DEAD', 'CANCELED')"
+)
+_OPEN_PART = _FIRST_PART.format(links=links.NOT_COMPLETED, states="state <> 'COMPLETED'")
+_UNDONE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART} LIMIT 1"
+
+
+class Part(NamedTuple):
+    """A part that has not succeeded, or not yet. A deleted one has no state."""
+
+    id: str
+    state: str | None
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state is None or self.state in REVIVABLE
 
 
 class Watch:
@@ -44,7 +73,7 @@ class Watch:
         self._last_seen = ""
 
     def wait(self) -> None:
-        """Return when the task has ended. It outlasts an outage of the database; see `TaskResult.wait`."""
+        """Return when the task has ended, with its parts. It outlasts an outage of the database."""
         pause = FIRST_POLL_SECONDS
         with closing(self._session):
             while not self._is_abandoned.is_set() and not self._has_ended():
@@ -62,6 +91,12 @@ class Watch:
             self._is_abandoned.set()
             thread.shutdown(wait=False)
 
+    def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
+        """A part of the task that has failed, or else one that has not ended. By default on Django's connection."""
+        execute = execute or sql.on(self._options.database)
+        rows = execute(_UNDONE_PART, {"id": self._task}) if can_hold(execute) else ()
+        return Part(*rows[0]) if rows else None
+
     def _has_ended(self) -> bool:
         remaining = max(self._ends - monotonic(), LEAST_SECONDS)
         self._session.deadline_seconds = min(self._options.deadline_seconds, remaining)
@@ -77,8 +112,9 @@ class Watch:
     def _read(self) -> tuple[bool, str]:
         """Whether the task has ended, and its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
-            self._last_seen = f"it is {state}"
-            return has_ended, queue
+            part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
+            self._last_seen = f"its part {part.id} is {part.state}" if part else f"it is {state}"
+            return part.has_failed if part else has_ended, queue
         if self.is_in_transaction:
             raise NotCommitted(
                 f"Task {self._task} is not committed, so no worker can run it while this transaction is open. Call "

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
-from django_dhara.dependencies.links import RELINK
+from django_dhara.dependencies.links import RELINK, REOPEN
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import can_hold
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
@@ -74,7 +74,7 @@ _REVIVE = """/* dhara:revive */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
-)
+){reopen}
 UPDATE dhara_task AS task
 SET state = {waits_as}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL{reset}
@@ -157,6 +157,7 @@ _WITH_HELD = {
     "waits_for": ", line, awaits",
     "reset": ", expires_at = NULL, reason = NULL",
     "relink": RELINK,
+    "reopen": REOPEN,
 }
 _WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
 

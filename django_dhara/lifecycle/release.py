@@ -1,4 +1,7 @@
-"""The end of a wait: a task is released or canceled because of the tasks that it waits for, or it expires."""
+"""The end of a wait: a task is released or canceled because of the tasks that it waits for, or it expires.
+
+When its flow is revived, a released task can wait again.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,11 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.dependencies.links import ANY_FAILED, CANCELED, DEAD, OPEN, WILL_NEVER_SUCCEED, has_link
+from django_dhara.dependencies.links import ANY_FAILED, CANCELED, COMPLETED, DEAD, OPEN, WILL_NEVER_SUCCEED, has_link
+from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.models import AWAITING
-from django_dhara.states import EXPIRED, NOT_NEEDED
+from django_dhara.states import EXPIRED, IN_CYCLE, NOT_NEEDED
 
 
 class Decided(NamedTuple):
@@ -47,6 +51,11 @@ _CAUSE = _first(
 )
 _HAS_DEAD = _first("task.state = 'DEAD'", _FAILED)
 _IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED)
+
+#: A release clears `awaits`, so a handler notes in its metadata what it has waited for; see `wait_again`.
+_NOTE_DEAD = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
+            '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
+_IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
 
 #: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` looks at
 #:   their rows, once for all who wait for them.
@@ -91,6 +100,7 @@ decided AS (
     UPDATE dhara_task AS task
     SET state = CASE WHEN NOT starts THEN 'CANCELED' WHEN line IS NULL THEN 'PENDING' ELSE 'HELD' END,
         awaits = CASE WHEN NOT starts THEN awaits END,
+        metadata = CASE WHEN starts AND task.awaits = 'dead' THEN {_NOTE_DEAD} ELSE metadata END,
         run_at = CASE WHEN starts THEN greatest(run_at, statement_timestamp()) ELSE run_at END,
         finished_at = CASE WHEN NOT starts THEN statement_timestamp() END,
         reason = locked.reason
@@ -105,6 +115,57 @@ SELECT * FROM decided
 def release(execute: Execute, ids: Sequence[UUID]) -> list[Decided]:
     """held -> pending or canceled, for those of these tasks whose wait is over. A limited task joins its line."""
     return _decide(execute, _RELEASE, id=array(ids))
+
+
+#: Only a task with `when="ended"` or `"dead"` can have been released while one of its links is not COMPLETED. A handler
+#: is released while other upstreams still run, so it waits again only for a task that has just been revived.
+_WAIT_AGAIN = f"""/* dhara:wait_again */
+WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
+    SELECT *, false FROM unnest(%(id)s::uuid[], %(is_revived)s::bool[])
+    UNION
+    SELECT owner_id, is_revived, kind = 'AFTER' FROM unfinished CROSS JOIN LATERAL (
+        SELECT owner_id, kind FROM dhara_link
+        WHERE upstream_id = unfinished.id AND kind <> 'WATCH' AND status <> {COMPLETED} OFFSET 0) AS link
+    WHERE NOT is_waiter
+)
+UPDATE dhara_task SET state = 'HELD', awaits = CASE WHEN {_IS_HANDLER} THEN 'dead' ELSE 'ended' END
+WHERE id = ANY (ARRAY(
+    SELECT task.id FROM unfinished CROSS JOIN LATERAL (
+        SELECT id FROM dhara_task
+        WHERE id = unfinished.id AND coalesce(state IN ('PENDING', 'HELD') AND awaits IS NULL, false)
+          AND (is_revived OR NOT {_IS_HANDLER})
+        FOR NO KEY UPDATE SKIP LOCKED) AS task
+    WHERE is_waiter))
+"""
+
+
+def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
+    """pending -> held, for the tasks that were released after some of these had failed.
+
+    Args:
+        revived: tasks that this transaction has revived.
+        unfinished: other tasks that have not ended.
+    """
+    is_revived = [True] * len(revived) + [False] * len(unfinished)
+    execute(_WAIT_AGAIN, {"id": array([*revived, *unfinished]), "is_revived": array(is_revived)})
+
+
+_BREAK_CYCLE = f"""/* dhara:break_cycle */
+WITH decided AS (
+    UPDATE dhara_task SET state = 'CANCELED', finished_at = statement_timestamp(), reason = '{IN_CYCLE}'
+    WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND coalesce({AWAITING}, false)
+        FOR NO KEY UPDATE SKIP LOCKED))
+    RETURNING id, backend, queue, function, reason, state
+)
+{MARK}
+SELECT * FROM decided
+"""
+
+
+def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[Decided]:
+    """held -> canceled, for parts that wait for their own step."""
+    return _decide(execute, _BREAK_CYCLE, id=array(parts))
 
 
 OVERDUE = """SELECT id FROM dhara_task

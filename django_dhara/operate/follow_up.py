@@ -23,10 +23,11 @@ from django_dhara.states import NOT_NEEDED
 FOLLOW_SECONDS = 2.0
 
 
-def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()) -> None:
-    """Release or cancel what waits; the arguments are those of `Advance`."""
+def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = (), parts: Sequence[UUID] = ()) -> None:
+    """Release or cancel what waits; the arguments are those of `Advance`, and new parts that may close a cycle."""
     advance = Advance(ended, waiters)
-    if advance and can_hold(sql.on(database)):
+    if (advance or parts) and can_hold(sql.on(database)):
+        advance.break_cycles(sql.on(database), list(parts))
         decided = advance.run(sql.on(database), FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided if not task.reason}:
             wake(database, alias, queue)

@@ -41,6 +41,7 @@ from django_dhara.testing import graph
 from django_dhara.testing.memory import Entry, Memory, start
 
 if TYPE_CHECKING:
+    from django_dhara.dependencies.watch import Part
     from django_dhara.enqueue import Row
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Task
@@ -265,14 +266,22 @@ class _Watch:
     is_in_transaction = False
 
     def wait(self) -> None:
-        if self.entry.state not in FINAL:
+        part = self.undone_part() if self.entry.state is State.COMPLETED else None
+        if (part or self.entry).state not in FINAL:
+            seen = f"has completed, but its part {part.id} is {part.state}" if part else f"is {self.entry.state}"
             raise WaitTimeout(
-                f"Task {self.entry.id} is {self.entry.state}, and no worker runs tasks in memory. "
+                f"Task {self.entry.id} {seen}, and no worker runs tasks in memory. "
                 "Call run_all() first, or see what waits_for() says."
             )
 
     async def await_(self) -> None:
         self.wait()
+
+    def undone_part(self) -> Part | None:
+        from django_dhara.dependencies.watch import Part
+
+        part = graph.undone_part(self.entry)
+        return Part(str(part.id), part.state) if part else None
 
 
 def proceed(new: Iterable[Entry] = ()) -> None:

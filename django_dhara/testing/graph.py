@@ -50,7 +50,17 @@ def _verdict(entry: Entry) -> tuple[bool, str]:
 
 def upstreams(entry: Entry) -> list[Entry]:
     """The tasks that it waits for, with their parts."""
-    return _reached(entry.after, lambda each: each.parts)
+    return _reached(entry.after, _needed_parts)
+
+
+def undone_part(step: Entry) -> Entry | None:
+    """A part that has failed, or else one that has not ended."""
+    undone = [part for part in _reached(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
+    return min(undone, key=lambda part: part.state not in FINAL, default=None)
+
+
+def _needed_parts(step: Entry) -> list[Entry]:
+    return [part for part in step.parts if part.reason != NOT_NEEDED]
 
 
 def wait_for(parts: list[Entry], step: Entry) -> bool:

@@ -37,6 +37,13 @@ def grow(context, depth, last="echo"):
     context.add(grow.bind(depth - 1, last) if depth else globals()[last].bind())
 
 
+@task(takes_context=True)
+def charge_or_tell(context):
+    [charged] = context.add(charge.bind())
+    [handler] = context.add(echo.using(after=charged, when="dead").bind())
+    return handler.id
+
+
 @task(takes_context=True, max_attempts=1)
 def wait_for_itself(context):
     context.add([echo.using(after=context.task_result).bind()])
