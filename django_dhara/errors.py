@@ -178,7 +178,10 @@ class ChildDied(Recorded):
 
 
 class TaskTimeout(Recorded, TimeoutError):
-    """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time."""
+    """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
+
+    If another attempt follows, a function that is still running on a thread gets it from its next query.
+    """
 
 
 class TaskInterrupted(Recorded):

@@ -12,13 +12,16 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 from weakref import ReferenceType
 
 from django.conf import settings
 from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
 
 #: The transaction of an enqueue committed: `task_result`. (Django sends `task_enqueued` before the commit.)
 task_committed = Signal()
@@ -119,6 +122,8 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 
 #: The task whose function is running in this context. It becomes the parent of the tasks that the function enqueues.
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
+#: The run of that task.
+current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
 #: Set in a worker, which logs a summary each minute in place of some records. Elsewhere every record is written.
 sums_up = threading.Event()
 #: The fields of the log record about the run that a signal is being sent for.

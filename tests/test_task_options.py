@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from copy import copy
+from types import FunctionType, SimpleNamespace
 
 import pytest
 from django.db import transaction
@@ -23,7 +24,7 @@ from django_dhara.run import soft_timeout
 from django_dhara.scheduling.define import write_declared
 from django_dhara.testing import fire, run_all
 from tests import verbs
-from tests.app import hooked
+from tests.app import hooked, leaky
 from tests.app.tasks import add
 from tests.rows import a_task, ago
 
@@ -203,6 +204,17 @@ def test_malformed_options_in_a_row_stop_nothing(stored):
     assert [each.return_value for each in run_all()] == [3]
 
 
+# Functions whose body does not run
+
+
+@pytest.mark.parametrize("name", ["hidden_coroutine", "generator", "atomic_generator", "async_generator"])
+def test_a_function_whose_body_did_not_run_is_not_completed(name):
+    getattr(leaky, name).enqueue()
+    [result] = run_all()
+    assert (result.state, result.attempts) == ("DEAD", 1)
+    assert f"The body of tests.app.leaky.{name} did not run" in result.errors[0].traceback
+
+
 # Soft timeouts
 
 
@@ -258,6 +270,25 @@ def test_a_soft_timeout_is_not_swallowed_by_logging():
 
     with pytest.raises(SoftTimeout):
         soft_timeout.call(0.01, log_and_wait)
+
+
+@pytest.mark.parametrize("module", ["logging_app.tasks", "psycopg_jobs", "importlib_extras.tasks"])
+def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(module):
+    def wait():
+        time.sleep(5)
+
+    with pytest.raises(SoftTimeout):
+        soft_timeout.call(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
+
+
+def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypatch):
+    monkeypatch.setattr(soft_timeout, "_ring", lambda thread: None)
+    monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
+    logging.StreamHandler(SimpleNamespace(write=lambda text: soft_timeout.raise_if_due())).emit(
+        logging.makeLogRecord({})
+    )
+    with pytest.raises(SoftTimeout):
+        soft_timeout.raise_if_due()
 
 
 def test_a_soft_timeout_stops_the_tasks_of_a_group():

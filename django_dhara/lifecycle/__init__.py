@@ -10,6 +10,7 @@
     remove.py  the deletion of finished tasks, for prune and delete
     ended.py   what follows from an end, for all of the above
     held.py    what they need to know about held tasks
+    checkpoint.py the checkpoint that a function's own transaction writes
     contents.py the large columns of claimed tasks
     lanes.py   where a claim looks
     twins.py   whether a unique task waits already

@@ -29,9 +29,9 @@ from uuid import UUID
 from django_dhara import __version__, registry, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
-from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle import Claim
 from django_dhara.run import announcements, execution, isolation, stacks
+from django_dhara.run.checkpoints import refusal
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import call_coroutine
 from django_dhara.states import Outcome
@@ -201,7 +201,7 @@ class Child:
             while number != self._asked:  # older answers are for runs that were stopped while they waited
                 number, accepted = self._answers.get()
         if not accepted:
-            raise LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
+            raise refusal(run)
 
     # --------------------------------------------------------------------------------------------- the connection
 

@@ -15,7 +15,7 @@ from django_dhara.encoding import payload
 from django_dhara.limiting import tokens
 from django_dhara.operate.operations import checked_calls
 from django_dhara.results import in_django_time
-from django_dhara.run import soft_timeout
+from django_dhara.run import checkpoints, soft_timeout
 from django_dhara.scheduling.slots import SlotOf, slot_of
 from django_dhara.states import State
 from django_dhara.tasks import Call
@@ -101,26 +101,31 @@ class Context(TaskContext):
 
     @property
     def checkpoint(self) -> Any:
-        """The last value that `save_checkpoint` stored, in this attempt or an earlier one. None if there is none."""
-        return json.loads(self._run.claim.checkpoint) if self._run.claim.checkpoint else None
+        """The last value that `save_checkpoint` saved, in this attempt or an earlier one. None if there is none.
+
+        A value that was rolled back does not count.
+        """
+        text = checkpoints.current(self._run)
+        return json.loads(text) if text else None
 
     def save_checkpoint(self, value: Any) -> None:
-        """Store how far the work has come, for the next attempt. Returns when the value is stored.
+        """Store how far the work has come, for the next attempt.
+
+        Inside a transaction the checkpoint commits or rolls back with it. Otherwise it is stored before this returns.
 
         In an `async def` function use `await context.asave_checkpoint(value)`.
 
         Raises:
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
-            LeaseLost: this run has lost the task, and another may have it: stop.
+            LeaseLost: this run has lost the task, and another may have it: stop. A commit can raise it, too.
         """
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
-        self._run.reporter.checkpoint(self._run, text)
-        self._run.claim.checkpoint = text
+        checkpoints.save(self._run, text)
         soft_timeout.raise_if_due()
 
     async def asave_checkpoint(self, value: Any) -> None:
         """See `save_checkpoint()`."""
-        await sync_to_async(self.save_checkpoint, thread_sensitive=False)(value)
+        await sync_to_async(self.save_checkpoint)(value)  # on the thread that has the transactions
 
     def progress(self, value: Any) -> None:
         """Report how far the function is, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.

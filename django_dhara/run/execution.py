@@ -21,8 +21,8 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_dhara import hooks, lifecycle, registry, retry
-from django_dhara.compat import DjangoTask, TaskError, TaskResult, task_backends, task_started
+from django_dhara import hooks, lifecycle, registry
+from django_dhara.compat import DjangoTask, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
 from django_dhara.dependencies import inputs
@@ -32,7 +32,6 @@ from django_dhara.errors import (
     DharaError,
     Discard,
     PayloadError,
-    Retry,
     Snooze,
     TaskCanceled,
     TaskInterrupted,
@@ -41,9 +40,9 @@ from django_dhara.errors import (
 )
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.limiting import lines
-from django_dhara.run import soft_timeout
+from django_dhara.run import backoff, soft_timeout, unstarted
 from django_dhara.run.context import Context, result
-from django_dhara.signals import announce, calls_user_code, current_task, is_heard
+from django_dhara.signals import announce, calls_user_code, current_run, current_task, is_heard
 from django_dhara.states import (
     EXPIRED,
     CalledOff,
@@ -58,7 +57,7 @@ from django_dhara.states import (
     State,
     TimedOut,
 )
-from django_dhara.tasks import MAX_DELAY, Task
+from django_dhara.tasks import Task
 from django_dhara.telemetry import log_lines, tracing
 
 #: What a call of a function gives: its outcome, or something that leads to it.
@@ -133,6 +132,12 @@ class Run:
     at_risk: bool = False
     #: The control loop has decided the outcome (timeout, shutdown). What the function still returns is ignored.
     abandoned: bool = False
+    #: The run has exceeded its timeout, and another attempt follows.
+    is_superseded: bool = False
+    #: The function has got an exception for that already; see `overdue.py`.
+    was_stopped: bool = False
+    #: For an `async def` function: asgiref's key for the thread of its `sync_to_async` calls.
+    sync_context: Any = None
     #: The database has refused the lease: the run has lost its task.
     lost: bool = False
     #: The worker is about to stop.
@@ -258,7 +263,9 @@ def _within_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
 
 def _execute_plain(run: Run) -> Outcome:
     seconds = run.soft_timeout
-    return complete(run, soft_timeout.call(seconds, begin(run)) if seconds else begin(run)())
+    value = soft_timeout.call(seconds, begin(run)) if seconds else begin(run)()
+    unstarted.refuse(run, value)
+    return complete(run, value)
 
 
 def _execute_atomic(run: Run) -> Outcome:
@@ -348,6 +355,7 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
 def _announce_start(run: Run) -> None:
     """Send `task_started`, outside the transaction of an atomic run: a receiver's failed query would abort it."""
     current_task.set(run.claim.id)
+    current_run.set(run)
     try:
         if is_heard(task_started, logging.INFO):
             announce(task_started, run.backend, task_result=result(run, State.RUNNING))
@@ -375,7 +383,7 @@ def judge(run: Run, error: BaseException) -> Outcome:
     """Return the outcome of a function that raised `error`. It never raises, and all text in it can be stored."""
     run.exception = error
     if isinstance(error, Snooze):
-        return Snoozed(_own_delay(error))
+        return Snoozed(backoff.own_delay(error))
     if isinstance(error, CancelledError) and run.abandoned:
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
@@ -385,7 +393,7 @@ def judge(run: Run, error: BaseException) -> Outcome:
         return CalledOff(described.message or "The function raised Cancel.")
     if isinstance(error, Discard):
         return Discarded(described)
-    delay = _delay(run, error, described)
+    delay = backoff.delay(run, error, described)
     return Discarded(described) if delay is None else Failed(described, delay)
 
 
@@ -402,7 +410,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
     if run.seen:
         stack = payload.clean_text(payload.TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
         described = replace(described, traceback=stack + described.traceback)
-    delay = _delay(run, error, described)
+    delay = backoff.delay(run, error, described)
     return (Discarded(described) if delay is None else TimedOut(described, delay)), error
 
 
@@ -414,29 +422,3 @@ def interrupt(run: Run) -> Outcome:
 
 def describe(run: Run, error: BaseException) -> Error:
     return payload.describe_exception(error, max_bytes=run.options.max_traceback_bytes)
-
-
-def _delay(run: Run, error: BaseException, described: Error) -> float | None:
-    """Seconds until the next attempt, by the function's own policy or else the backend's. None: do not retry."""
-    if isinstance(error, Retry):
-        return _own_delay(error)
-    default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
-    own = run.task.backoff if isinstance(run.task, Task) else None
-    if own is None:
-        return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
-    failed = result(
-        run, State.PENDING, TaskError(exception_class_path=described.class_path, traceback=described.traceback)
-    )
-    delay, problem = retry.delay_from(own, error, failed, default=default)
-    if problem is not None:
-        log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=problem)
-    return delay
-
-
-def _own_delay(error: Snooze | Retry) -> float:
-    """The delay of the exception in seconds, or `LAST_RESORT` if a subclass has set something that is no delay."""
-    try:
-        delay = float(error.delay)
-    except BaseException:
-        delay = -1.0
-    return min(delay, MAX_DELAY.total_seconds()) if delay >= 0 else retry.LAST_RESORT

@@ -19,7 +19,7 @@ from types import TracebackType
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-from django_dhara.run import execution, isolation, stacks
+from django_dhara.run import execution, isolation, overdue, stacks
 from django_dhara.run.execution import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import log_lines
@@ -385,6 +385,8 @@ class AsyncExecutor(Executor):
 
     def _cancel(self, run: Run) -> None:
         if run in self._tasks:
+            if run.abandoned:
+                overdue.spare_cleanup(run)
             self._tasks[run].cancel()
 
     async def _run(self, run: Run) -> None:
@@ -413,17 +415,24 @@ async def call_coroutine(run: Run) -> Outcome:
     """Call an `async def` function, and close the connections that it has opened through `sync_to_async`."""
     isolation.fresh_numbers()
     async with ThreadSensitiveContext() as context:
+        run.sync_context = context
         outcome = await execution.aexecute(run)
         run.ended = monotonic()
         if context in SyncToAsync.context_to_thread_executor:
             await _clean_up(run)
+        run.sync_context = None  # leaving the block shuts the thread down
     return outcome
 
 
 async def _clean_up(run: Run) -> None:
     """Close the connections of the run's thread, which ends with the run."""
     try:
-        await sync_to_async(isolation.close_all, thread_sensitive=True)()
+        await sync_to_async(_close_connections, thread_sensitive=True)(run)
     except BaseException:  # canceled again, or a connection does not close: the run has ended anyway
         function = run.claim.function
         log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
+
+
+def _close_connections(run: Run) -> None:
+    isolation.after_run(run.claim.function)  # it warns of a transaction that was left open
+    isolation.close_all()

@@ -26,7 +26,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from django_dhara.compat import task_backends
-from django_dhara.run import soft_timeout
+from django_dhara.run import commits, overdue, soft_timeout
 from django_dhara.telemetry import log_lines
 
 #: Statements that change or may change the session beyond the transaction. DO and CALL may run anything. `SET LOCAL`
@@ -64,13 +64,16 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     connection.dhara_altered = False  # type: ignore[attr-defined]
     connection.dhara_fresh = _visible_state(connection)  # type: ignore[attr-defined]
     if _notice not in connection.execute_wrappers:
-        connection.execute_wrappers.append(_notice)
+        # Not at the end: the connection may open inside an `execute_wrapper()` block, which then removes the last one.
+        connection.execute_wrappers.insert(0, _notice)
+    commits.intercept(connection, "commit", overdue.guard_commit)
 
 
 def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     # str() of a statement composed by psycopg, as for the name of a tenant's schema, is not its SQL.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
     if "SAVEPOINT" not in text:  # `atomic()` must be able to clean up
+        overdue.raise_if_superseded()
         soft_timeout.raise_if_due()
     if _ALTERS_SESSION.search(text):
         context["connection"].dhara_altered = True

@@ -12,20 +12,27 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Coroutine
+from functools import cache, wraps
 from time import monotonic, sleep
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
+
+from psycopg import Cursor, ServerCursor
 
 from django_dhara.errors import SoftTimeout
 from django_dhara.run import stacks
 
 #: How often the alarms are checked while there are any.
 CHECK_SECONDS = 0.02
-#: An exception in these modules would leave a connection half used, which the function needs to save its work;
+#: An exception in these packages would leave a connection half used, which the function needs to save its work;
 #: `logging` would swallow it. So it waits until the function has left them, or until `raise_if_due`.
 _FRAGILE = (
     "psycopg",
+    "psycopg_binary",
+    "psycopg_c",
+    "psycopg_pool",
+    "psycopg2",
     "django.db.backends",
     "django.db.transaction",
     "django_dhara.run.context",
@@ -43,6 +50,7 @@ _watcher: threading.Thread | None = None
 
 def call(seconds: float, function: Callable[[], Any]) -> Any:
     """Call a plain function with a soft timeout."""
+    _check_before_queries()
     thread = threading.current_thread()
     handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
     try:
@@ -61,9 +69,39 @@ def raise_if_due() -> None:
     """Call it before fragile work. A function that does little else is never found outside of that."""
     if not (_alarms and _is_due(thread := threading.get_ident())):
         return
-    callers = {frame.f_code.co_name for frame, _ in walk_stack(sys._getframe())}  # noqa: SLF001
-    if callers.isdisjoint(_CALLBACKS) and _alarms.pop(thread, None) is not None:
+    if not would_be_swallowed() and _alarms.pop(thread, None) is not None:
         raise SoftTimeout
+
+
+def would_be_swallowed() -> bool:
+    """Is this thread in a callback or a log handler, from which an exception would not reach the function?"""
+    frames = walk_stack(sys._getframe())  # noqa: SLF001
+    return any(frame.f_code.co_name in _CALLBACKS or _is_in(frame, "logging") for frame, _ in frames)
+
+
+@cache
+def _check_before_queries() -> None:
+    """Make psycopg's cursors call `raise_if_due`, from the first use of a soft timeout in this process on.
+
+    A function's own connection has no execute wrappers, and a thread that runs one query after another lets other
+    threads run only while it is inside psycopg.
+    """
+    for cursor, name in ((Cursor, "execute"), (Cursor, "executemany"), (ServerCursor, "execute")):
+        setattr(cursor, name, _checking(getattr(cursor, name)))
+
+
+def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def checked(*args: Any, **kwargs: Any) -> Any:
+        if _alarms and _is_due(threading.get_ident()):
+            caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
+            if caller and _is_in(caller, "psycopg") and caller.f_code.co_name == "execute":  # that of the connection
+                caller = caller.f_back
+            if _can_raise_in(caller):
+                raise_if_due()
+        return method(*args, **kwargs)
+
+    return checked
 
 
 def _set_alarm(seconds: float) -> None:
@@ -108,9 +146,14 @@ def _can_raise_in(frame: FrameType | None) -> bool:
     for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
         if each.f_globals is globals():
             return each.f_code is call.__code__ and depth > 0
-        if str(each.f_globals.get("__name__")).startswith(_FRAGILE) or each.f_code.co_name in _CALLBACKS:
+        if _is_in(each, *_FRAGILE) or each.f_code.co_name in _CALLBACKS:
             break
     return False
+
+
+def _is_in(frame: FrameType, *packages: str) -> bool:
+    module = f"{frame.f_globals.get('__name__')}."
+    return any(module.startswith(f"{package}.") for package in packages)
 
 
 async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:

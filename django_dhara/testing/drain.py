@@ -287,8 +287,9 @@ class Drain:
     def _store_reports(self, run: Run) -> None:
         reports = run.reporter
         assert isinstance(reports, _Reports)
-        if reports.progress_text is not None or reports.checkpoint_text is not None:
-            self._store.report(run, reports.progress_text, reports.checkpoint_text)
+        checkpoint = run.claim.checkpoint if reports.has_checkpoint else None  # a commit may have written a newer one
+        if reports.progress_text is not None or checkpoint is not None:
+            self._store.report(run, reports.progress_text, checkpoint)
 
 
 class _Reports:
@@ -296,7 +297,7 @@ class _Reports:
 
     def __init__(self) -> None:
         self.progress_text: str | None = None
-        self.checkpoint_text: str | None = None
+        self.has_checkpoint = False
 
     def start(self, run: Run) -> bool:
         return True
@@ -305,7 +306,7 @@ class _Reports:
         self.progress_text = text
 
     def checkpoint(self, run: Run, text: str) -> None:
-        self.checkpoint_text = text
+        self.has_checkpoint = True
 
 
 def _keep_cause(run: Run) -> None:

@@ -16,7 +16,7 @@ from uuid import UUID
 from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
-from django_dhara.run import announcements, execution, stacks
+from django_dhara.run import announcements, execution, overdue, stacks
 from django_dhara.run.execution import Reporter, Run
 from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, ThreadExecutor
 from django_dhara.run.signal_thread import SignalThread
@@ -374,6 +374,7 @@ class ClaimedRuns:
 
     def _judge_overdue(self, run: Run, place: TracebackType | None) -> None:
         outcome, error = execution.time_out(run, place)
+        overdue.stop_if_retried(run, outcome)
         self._outbox.append((run, outcome, announcements.Raised(error), True))
         self._ring()
 

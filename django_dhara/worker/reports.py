@@ -9,8 +9,8 @@ from uuid import UUID
 
 from django_dhara import lifecycle
 from django_dhara.database.sql import Execute
-from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle import Report
+from django_dhara.run.checkpoints import refusal
 from django_dhara.run.execution import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.settling import UNSTORABLE
@@ -59,7 +59,7 @@ class Reports:
         self._ring()
         waiting.answered.wait()
         if not waiting.accepted:
-            raise LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
+            raise refusal(run)
 
     @property
     def is_urgent(self) -> bool:

@@ -1,0 +1,42 @@
+"""The delay before the next run of a task whose function has raised an exception."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django_dhara import retry
+from django_dhara.compat import TaskError
+from django_dhara.errors import Retry, Snooze
+from django_dhara.run.context import result
+from django_dhara.states import Error, State
+from django_dhara.tasks import MAX_DELAY, Task
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
+
+
+def delay(run: Run, error: BaseException, described: Error) -> float | None:
+    """Seconds until the next attempt, by the function's own policy or else the backend's. None: do not retry."""
+    if isinstance(error, Retry):
+        return own_delay(error)
+    default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
+    own = run.task.backoff if isinstance(run.task, Task) else None
+    if own is None:
+        return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
+    failed = result(
+        run, State.PENDING, TaskError(exception_class_path=described.class_path, traceback=described.traceback)
+    )
+    seconds, problem = retry.delay_from(own, error, failed, default=default)
+    if problem is not None:
+        log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=problem)
+    return seconds
+
+
+def own_delay(error: Snooze | Retry) -> float:
+    """The delay of the exception in seconds, or `LAST_RESORT` if a subclass has set something that is no delay."""
+    try:
+        seconds = float(error.delay)
+    except BaseException:
+        seconds = -1.0
+    return min(seconds, MAX_DELAY.total_seconds()) if seconds >= 0 else retry.LAST_RESORT

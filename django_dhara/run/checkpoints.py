@@ -1,0 +1,177 @@
+"""Makes a checkpoint commit or roll back with the transactions that are open when the function saves it.
+
+Writing it at once on the function's connection would lock the task's row until the commit, and so block the renewal of
+the lease and `cancel()`. Instead it waits among the connection's `on_commit` callbacks, which Django drops at a
+rollback, and is written just before the commit.
+
+That is possible only in a transaction on the queue's database that can update the task. In any other the checkpoint is
+stored right after the commit. If the worker dies in between, the next run repeats work, but it never skips any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+from psycopg.pq import TransactionStatus
+
+from django_dhara.backend import DharaBackend
+from django_dhara.database import sql
+from django_dhara.errors import LeaseLost
+from django_dhara.lifecycle.checkpoint import can_write_checkpoint, write_checkpoint
+from django_dhara.run import commits
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
+
+
+@dataclass(slots=True, eq=False)
+class _Checkpoint:
+    """A checkpoint that is not stored yet, and the connections whose transactions still have to commit."""
+
+    run: Run
+    text: str
+    waits_for: list[Any]
+
+    @property
+    def is_rolled_back(self) -> bool:
+        return not all(any(each.checkpoint is self for each in _callbacks(on)) for on in self.waits_for)
+
+
+@dataclass(slots=True, eq=False)
+class _Callback:
+    """The `on_commit` callback of a checkpoint on one connection. `savepoints` is how many had been created by then."""
+
+    checkpoint: _Checkpoint
+    connection: Any
+    savepoints: int
+
+    def __call__(self) -> None:
+        self.checkpoint.waits_for.remove(self.connection)
+        if not self.checkpoint.waits_for:
+            _store(self.checkpoint.run, self.checkpoint.text)
+
+
+def save(run: Run, text: str) -> None:
+    """Store a checkpoint now, or with the commit of the transactions that are open on this thread.
+
+    Raises:
+        LeaseLost: the run has lost its task.
+    """
+    open_ = _in_transaction()
+    if not open_:
+        _store(run, text)
+        return
+    if run.lost:
+        raise refusal(run)
+    checkpoint = _Checkpoint(run, text, list(open_))
+    for connection in open_:
+        _wait_for_commit(checkpoint, connection)
+
+
+def current(run: Run) -> str | None:
+    """The newest checkpoint that was not rolled back, as this thread sees it."""
+    for connection in _in_transaction():
+        if (callback := _newest(connection)) and callback.checkpoint.run is run:
+            return callback.checkpoint.text
+    return run.claim.checkpoint
+
+
+def refusal(run: Run) -> LeaseLost:
+    return LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
+
+
+def _store(run: Run, text: str) -> None:
+    if run.settled is None:  # otherwise the task is completed, and no run is left that could read the checkpoint
+        run.reporter.checkpoint(run, text)
+    run.claim.checkpoint = text
+
+
+def _in_transaction() -> list[Any]:
+    opened = connections.all(initialized_only=True)
+    return [connection for connection in opened if connection.connection is not None and not connection.autocommit]
+
+
+def _wait_for_commit(checkpoint: _Checkpoint, connection: Any) -> None:
+    commits.intercept(connection, "commit", _commit)
+    commits.intercept(connection, "savepoint_rollback", _savepoint_rollback)
+    callback = _Callback(checkpoint, connection, connection.savepoint_state)
+    # A loop may save thousands in one transaction. Without a savepoint between two of them, only the later one matters.
+    last = connection.run_on_commit[-1][1] if connection.run_on_commit else None
+    is_alone = isinstance(last, _Callback) and checkpoint.waits_for == last.checkpoint.waits_for == [connection]
+    if is_alone and last and last.savepoints == callback.savepoints:
+        connection.run_on_commit.pop()
+    if connection.in_atomic_block:
+        connection.on_commit(callback)
+    else:  # autocommit is switched off, and `on_commit()` refuses that
+        connection.run_on_commit.append((set(), callback, False))
+
+
+def _callbacks(connection: Any) -> Iterator[_Callback]:
+    """The callbacks of checkpoints that wait for this connection, the newest first."""
+    return (callback for _, callback, _ in reversed(connection.run_on_commit) if isinstance(callback, _Callback))
+
+
+def _newest(connection: Any) -> _Callback | None:
+    return next((callback for callback in _callbacks(connection) if not callback.checkpoint.is_rolled_back), None)
+
+
+def _drop_callbacks(connection: Any, since_savepoint: int = 0) -> None:
+    connection.run_on_commit = [
+        entry
+        for entry in connection.run_on_commit
+        if not (isinstance(entry[1], _Callback) and entry[1].savepoints >= since_savepoint)
+    ]
+
+
+def _savepoint_rollback(connection: Any, roll_back: Callable[[str], None], sid: str) -> None:
+    """Django drops callbacks only for the savepoints of `atomic()`, not for those of `savepoint()`.
+
+    It numbers the savepoints of a connection, and the number is the end of the name.
+    """
+    roll_back(sid)
+    if sid and (number := sid.rpartition("_x")[2]).isdecimal():
+        _drop_callbacks(connection, since_savepoint=int(number))
+
+
+def _commit(connection: Any, commit: Callable[[], None]) -> None:
+    """Commit, and store the newest checkpoint if this is the last transaction that it waits for."""
+    if connection.in_atomic_block or next(_callbacks(connection), None) is None:
+        commit()
+        return
+    callback = _newest(connection)
+    _drop_callbacks(connection)
+    if callback is None or _has_failed(connection):
+        commit()
+    elif _write_before_commit(callback.checkpoint, connection):
+        commit()
+        callback.checkpoint.run.claim.checkpoint = callback.checkpoint.text
+    else:
+        commit()
+        callback()
+
+
+def _has_failed(connection: Any) -> bool:
+    """After a failed query PostgreSQL answers COMMIT with a rollback, and Django does not notice."""
+    info = getattr(connection.connection, "info", None)
+    return getattr(info, "transaction_status", None) == TransactionStatus.INERROR
+
+
+def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
+    """Write the checkpoint in the connection's transaction. Returns False if that is not possible.
+
+    Raises:
+        LeaseLost: the run has lost its task. The transaction is rolled back.
+    """
+    run, execute = checkpoint.run, sql.on(connection.alias)
+    is_queue = connection.alias == run.options.database and issubclass(run.backend, DharaBackend)
+    if not is_queue or checkpoint.waits_for != [connection]:
+        return False
+    with commits.rollback_on_error(connection):
+        if not (run.is_atomic or can_write_checkpoint(execute)):  # an atomic run has just updated its task
+            return False
+        if run.lost or not write_checkpoint(execute, run.worker, *run.key, checkpoint.text):
+            raise refusal(run)
+    return True

@@ -1,0 +1,35 @@
+"""Lets a run act just before one of Django's connections commits. Django has a hook only for the time after a commit.
+
+The methods are replaced on the connection object, and stay replaced. The replacements keep no state of their own, so
+they do nothing in later runs that do not need them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+
+def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[..., None]) -> None:
+    """Have the method `name` call `replacement(connection, method, *arguments)`. Repeating this has no effect."""
+    installed = vars(connection).setdefault("dhara_intercepted", set())
+    if replacement not in installed:
+        installed.add(replacement)
+        setattr(connection, name, partial(replacement, connection, getattr(connection, name)))
+
+
+@contextmanager
+def rollback_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """For code that runs before a commit. `atomic()` itself rolls back only if the commit raises a DatabaseError."""
+    try:
+        yield
+    except BaseException:
+        try:
+            connection.rollback()
+        except Error:  # the connection is broken; `atomic()` does the same
+            connection.close()
+        raise

@@ -1,0 +1,55 @@
+"""Stops a thread that has exceeded its timeout from writing beside the task's next attempt.
+
+Python cannot stop a thread. So the thread's next query or commit through Django raises `TaskTimeout`. That happens only
+once, so that the transaction rolls back and the function can still clean up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import SyncToAsync
+
+from django_dhara.errors import TaskTimeout
+from django_dhara.run import commits, soft_timeout
+from django_dhara.signals import current_run
+from django_dhara.states import Outcome, TimedOut
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
+
+
+def stop_if_retried(run: Run, outcome: Outcome) -> None:
+    """Call it with the outcome of an overdue run before that is settled. The last attempt may still finish its work."""
+    has_attempts = run.claim.failures + 1 < run.claim.max_attempts
+    run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)
+
+
+def spare_cleanup(run: Run) -> None:
+    """Call it before an `async def` function is canceled, since the function gets a CancelledError of its own.
+
+    Only a `sync_to_async` call that is running at that moment has to be stopped. Later calls are the function's
+    cleanup. They run on the same thread, in the order of their submission.
+    """
+    thread = SyncToAsync.context_to_thread_executor.get(run.sync_context) if run.sync_context else None
+    if thread is None:
+        run.was_stopped = True
+    else:
+        thread.submit(setattr, run, "was_stopped", True)
+
+
+def raise_if_superseded() -> None:
+    """Call it before a query."""
+    run = current_run.get()
+    if run is not None and run.is_superseded and not run.was_stopped and not soft_timeout.would_be_swallowed():
+        run.was_stopped = True
+        raise TaskTimeout(f"the run has exceeded its timeout of {run.timeout:g} s, and another attempt follows")
+
+
+def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
+    """Replaces `commit()`, which does not pass through execute wrappers."""
+    if not connection.in_atomic_block:
+        with commits.rollback_on_error(connection):
+            raise_if_superseded()
+    commit()

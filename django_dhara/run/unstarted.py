@@ -1,0 +1,32 @@
+"""Recognizes a call that has returned without running the body of the function, so that the task does not complete."""
+
+from __future__ import annotations
+
+from inspect import unwrap
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.errors import Discard
+
+if TYPE_CHECKING:
+    from django_dhara.run.execution import Run
+
+_GENERATOR = "it contains `yield`. Remove that, or loop over the generator in another function."
+_COROUTINE = "it is `async def`, but a decorator around it is not. Use a decorator that supports `async def`."
+#: The attribute that has the code of each kind of object, and the reason why nothing ran.
+_LAZY: dict[type, tuple[str, str]] = {
+    GeneratorType: ("gi_code", _GENERATOR),
+    AsyncGeneratorType: ("ag_code", _GENERATOR),
+    CoroutineType: ("cr_code", _COROUTINE),
+}
+
+
+def refuse(run: Run, value: Any) -> None:
+    """Raise Discard if the function has returned its own generator or coroutine. A retry would not help."""
+    if type(value) not in _LAZY or run.task is None:
+        return
+    attribute, reason = _LAZY[type(value)]
+    if getattr(value, attribute) is getattr(unwrap(run.task.func), "__code__", None):
+        if type(value) is CoroutineType:
+            value.close()  # otherwise Python warns that it was never awaited
+        raise Discard(f"The body of {run.claim.function} did not run: {reason}")
