@@ -6,6 +6,7 @@ Both forms are short for `using(after=...)`, which builds any graph.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import accumulate, pairwise
 from time import sleep
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -14,7 +15,7 @@ from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.database import sql
-from django_dhara.dependencies.after import When
+from django_dhara.dependencies.after import LINKED_LATER, EmptyStage, When, after_of
 from django_dhara.dependencies.links import ANY_STATUS
 from django_dhara.operate import operations
 from django_dhara.operate.locking import PAUSES, locked
@@ -36,15 +37,43 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
     Returns:
         The result of the last step; its results if it is a list.
     """
+    from django_dhara.backend import DharaBackend  # its import reads the settings
+
     stages = [operations.checked_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
-    first = next((call for stage in stages for call in stage), None)
-    if first is None:
+    calls = [call for stage in stages for call in stage]
+    if not calls:
         return []
-    results = None
-    with backend_of(first.task).atomic():
-        for stage in stages:
-            results = operations.enqueue_many(stage, after=results)
-    return results[0] if results and isinstance(steps[-1], Call) else results
+    backend = backend_of(calls[0].task)
+    is_one_bulk = isinstance(backend, DharaBackend) and len({call.task.backend for call in calls}) == 1
+    with backend.atomic():
+        last = _enqueue_at_once(stages, backend.settings.database) if is_one_bulk else _enqueue_one_by_one(stages)
+    return last[0] if isinstance(steps[-1], Call) else last
+
+
+def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
+    """Insert all tasks, and then their links: a call with a key may turn out to be a task that exists already."""
+    from django_dhara.dependencies.connect import Waiter, connect
+
+    first, *others = filled = [stage for stage in stages if stage]
+    later = operations.with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
+    results = operations.enqueue_many(first + later)
+    enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, filled), initial=0))]
+    waiters = [
+        Waiter(result.id, upstreams)
+        for upstreams, stage in zip(map(after_of, enqueued), enqueued[1:], strict=False)
+        for result in stage
+        if not result.duplicate
+    ]
+    if waiters:
+        connect(database, waiters)
+    return enqueued[-1] if stages[-1] else EmptyStage(after_of(enqueued[-1]))
+
+
+def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
+    results = operations.enqueue_many(stages[0])
+    for stage in stages[1:]:
+        results = operations.enqueue_many(stage, after=results)
+    return results
 
 
 def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> TaskResult:

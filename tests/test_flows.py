@@ -197,6 +197,18 @@ def test_one_worker_sweeps_at_a_time():
     assert sweep.begin_turn(here, 60) == [1, "a", "b"]
 
 
+def test_a_chain_waits_for_steps_that_exist_already_and_for_further_upstreams():
+    known = charge.using(idempotency_key="once")
+    existing, other = known.enqueue(), echo.using(queue_name="other").enqueue()
+    last = chain(echo.bind(1), known.bind(), echo.using(after=other).bind(2), [echo.bind(3)] * 12, [])
+    after_all = echo.using(after=last).enqueue(4)
+    Note.objects.create()
+    assert [each.return_value for each in run_all(queues=["default"])] == ["paid", 1]
+    assert not Link.objects.filter(owner_id=existing.id).exists()
+    assert [each.return_value for each in run_all()] == [None, 2, *[3] * 12, 4]
+    assert after_all.flow.counts()["COMPLETED"] == 16
+
+
 def test_empty_steps_keep_the_order():
     assert batch([], then=echo.bind(0)).state == "PENDING"
     alert = batch([], then=echo.bind(), when="dead")

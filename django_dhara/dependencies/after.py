@@ -38,6 +38,10 @@ class After:
             yield from each.members
 
 
+#: For tasks that are inserted HELD, and whose links the caller adds in the same transaction: a set without members.
+LINKED_LATER = After(sets=(TaskSet(()),))
+
+
 class EmptyStage(list[Any]):
     """The results of no calls. Who waits for them waits for what those calls would have waited for."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID, uuid4
 
 from django.db import transaction
@@ -12,7 +12,7 @@ from django.db import transaction
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database import sql
 from django_dhara.dependencies import links
-from django_dhara.dependencies.after import TaskSet
+from django_dhara.dependencies.after import After, TaskSet
 from django_dhara.dependencies.links import NOT_COMPLETED, OPEN, NewLink
 from django_dhara.dependencies.pins import pin
 from django_dhara.errors import LeaseLost, TaskCanceled
@@ -31,7 +31,15 @@ WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id AND finished_at IS 
 """
 
 
-def connect(database: str, rows: Sequence[Row]) -> None:
+class Waiter(NamedTuple):
+    """A task that was inserted with `LINKED_LATER`, and what it waits for."""
+
+    id: str
+    after: After
+    inputs: tuple[str, ...] = ()
+
+
+def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
     """Insert the links of tasks that were just inserted. Call it in the same transaction.
 
     Raises:
@@ -39,7 +47,7 @@ def connect(database: str, rows: Sequence[Row]) -> None:
     """
     execute = sql.on(database)
     new: list[NewLink] = []
-    sets = {each: each.id for row in rows if row.after for each in row.after.sets}
+    sets = {each: each.id for row in rows if row.after for each in row.after.sets if each.members}
     for each, id_ in sets.items():
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
             sets[each] = each.id = str(uuid4())  # the sweep may be deleting what is left under its old id
@@ -58,12 +66,12 @@ def connect(database: str, rows: Sequence[Row]) -> None:
     _look_at_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
 
 
-def _links_of(row: Row, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
+def _links_of(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
     """Inputs come first: of two links to the same task the first is kept."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
         yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
-        yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets)
+        yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets if each.members)
 
 
 #: It takes no lock. Claims would pass over the row, so a run that freezes before its commit would block the next one.

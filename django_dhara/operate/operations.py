@@ -54,7 +54,7 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
     calls = checked_calls(calls, "enqueue_many")
     if after is not None or when is not None:
         upstreams = None if after is None else after_of(after)
-        calls = _waiting(calls, upstreams, when)
+        calls = with_upstreams(calls, upstreams, when)
         if upstreams and not calls:
             return EmptyStage(upstreams)
     if not calls:
@@ -76,7 +76,7 @@ def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
     return found
 
 
-def _waiting(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
+def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
     """The calls with further upstreams. Most of them have the same task, which is copied once."""
     copies: dict[int, Task] = {}
     for key, task in {id(call.task): call.task for call in calls}.items():
