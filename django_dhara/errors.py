@@ -3,7 +3,8 @@
 DharaError
 ├── PayloadError (ValueError)          arguments or a result that JSON or PostgreSQL cannot hold
 │   ├── PayloadTypeError (TypeError)   ... because of a value's type
-│   └── PayloadTooLarge                ... because of its size
+│   ├── PayloadTooLarge                ... because of its size
+│   └── ResultMissing                  a read of a result that could not be stored
 ├── ArgumentsError (TypeError)         a call that does not fit the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
 ├── IsolationError                     a conflict of keyed enqueues above READ COMMITTED
@@ -45,6 +46,7 @@ __all__ = [
     "PayloadTooLarge",
     "PayloadTypeError",
     "Recorded",
+    "ResultMissing",
     "Retry",
     "ScheduleError",
     "Snooze",
@@ -73,6 +75,10 @@ class PayloadTypeError(PayloadError, TypeError):
 
 class PayloadTooLarge(PayloadError):
     """The arguments exceed `MAX_PAYLOAD_BYTES`, or the result exceeds `MAX_RESULT_BYTES`."""
+
+
+class ResultMissing(PayloadError):
+    """The task is COMPLETED, but what its function returned could not be stored. The message names the cause."""
 
 
 class ArgumentsError(DharaError, TypeError):

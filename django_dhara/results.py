@@ -18,7 +18,7 @@ from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.encoding import payload
-from django_dhara.errors import IsolationError, TaskFailed, UnknownFunction
+from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import plain
 from django_dhara.states import State
 from django_dhara.task_options import NoDelay
@@ -73,6 +73,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     #: The number of attempts: failed and lost runs, and the current or successful one.
     counted: int = field(default=0, compare=False)
     #: Why it is CANCELED: it has expired, raised `Cancel`, or waited in vain. None if somebody has asked for it.
+    #: A COMPLETED task has one if its result could not be stored, and a DEAD one if it was discarded.
     reason: str | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:
@@ -80,6 +81,18 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
     def __post_init__(self) -> None:
         """Skip what Django does here: the arguments are already normalised."""
+
+    @property
+    def return_value(self) -> Any:
+        """What the function has returned.
+
+        Raises:
+            ValueError: (as in Django) the task has not succeeded.
+            ResultMissing: it has, but the value could not be stored. This is a ValueError, too.
+        """
+        if self.state == State.COMPLETED and self.reason:
+            raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
+        return super(TaskResult, self).return_value  # a class with slots is a copy, which super() does not find
 
     @property
     def attempts(self) -> int:
@@ -112,6 +125,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         Raises:
             WaitTimeout: the task has not ended in time.
             TaskFailed: it is DEAD or CANCELED, or one of its parts is.
+            ResultMissing: it has completed, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
         watch, has_ended = self._watch(timeout)

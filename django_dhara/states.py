@@ -36,6 +36,8 @@ NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
 #: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.
 DISCARDED = "It was discarded."
+#: How the warning about a result that was left out begins, and the reason of its COMPLETED task. The cause follows.
+STORED_AS_NULL, NOT_STORED = "stored as null: ", "Its result could not be stored: "
 
 
 class Arrow(NamedTuple):
@@ -107,6 +109,13 @@ class Completed:
     result: str
     warning: str | None = None
     verb = "complete"
+
+    @property
+    def reason(self) -> str | None:
+        """Why the result is missing. None if it was stored, even if it had to be changed."""
+        if self.warning and self.warning.startswith(STORED_AS_NULL):
+            return NOT_STORED + self.warning.removeprefix(STORED_AS_NULL)
+        return None
 
 
 @dataclass(frozen=True, slots=True)

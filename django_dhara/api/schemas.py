@@ -194,7 +194,10 @@ class Summary(BaseModel):
     finished_at: Told | None
     expires_at: Told | None = Field(description="It is canceled if it has not started by then.")
     when: When | None = Field(description="What it needs of other tasks, until it is released.")
-    reason: str | None = Field(description="Why it was canceled, unless somebody asked for that. `…` if redacted.")
+    reason: str | None = Field(
+        description="Why it was canceled, unless somebody asked for that; `…` if redacted. A COMPLETED task has one if "
+        "its result could not be stored, and a DEAD one if it was discarded."
+    )
 
 
 class Payload(BaseModel):

@@ -11,7 +11,7 @@ from uuid import UUID
 from django_dhara.compat import TaskResult
 from django_dhara.encoding import payload
 from django_dhara.encoding.jsonb import MAX_DEPTH
-from django_dhara.errors import Discard, PayloadTypeError
+from django_dhara.errors import Discard, PayloadTypeError, ResultMissing
 
 if TYPE_CHECKING:
     from django_dhara.conf import Options
@@ -68,11 +68,14 @@ def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> A
         results: by the id in the mark; None for a task that is gone.
 
     Raises:
-        Discard: such a task is needed.
+        Discard: such a task is needed, or a value that could not be stored.
     """
     if gone := next((id_ for id_, result in results.items() if result is None), None):
         raise Discard(f"The result of task {gone} is an argument of this task, but that task was deleted.")
-    return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
+    try:
+        return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
+    except ResultMissing as error:
+        raise Discard(f"An argument of this task is missing. {error}") from error
 
 
 def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any]) -> Any:

@@ -20,7 +20,7 @@ import django_dhara
 from django_dhara._moved import released_name
 from django_dhara.encoding.jsonb import MAX_DEPTH, Walk, compact, fitting, normalised, scalar, storable
 from django_dhara.errors import PayloadError, PayloadTypeError
-from django_dhara.states import Error
+from django_dhara.states import STORED_AS_NULL, Error
 
 __all__ = [
     "MAX_DEPTH",
@@ -199,7 +199,7 @@ def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
         plain = normalised(value, "result", Walk(max_bytes, mend=True))
         return fitting(compact(plain), "result", max_bytes), _one_line(f"changed to be storable: {first}")
     except BaseException as problem:  # noqa: BLE001 - see above
-        return "null", _one_line(f"stored as null: {_message(problem)}")
+        return "null", _one_line(STORED_AS_NULL + _message(problem))
 
 
 def clean_text(text: str, *, max_bytes: int) -> str:

@@ -19,6 +19,7 @@ from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
 from django_dhara.states import (
+    STORED_AS_NULL,
     CalledOff,
     Completed,
     Discarded,
@@ -52,8 +53,10 @@ class Ending(NamedTuple):
         """
         outcome: Outcome
         match self.outcome:
+            case Completed(result="null", warning=None):
+                outcome = self.outcome
             case Completed():
-                outcome = Completed("null")
+                outcome = Completed("null", f"{STORED_AS_NULL}the database refused it")
             case Failed() | TimedOut() | Discarded() | Interrupted():
                 outcome = replace(
                     self.outcome, error=Error("builtins.Exception", "could not be stored", "", "unstorable")
@@ -79,7 +82,7 @@ _NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITS_AS} ELSE held.
 _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
                      WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
-        reason = CASE held.verb WHEN 'call off' THEN held.message END"""
+        reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END"""
 
 #: The state 'RUNNING' is a column of `ending`, so that the planner does not see the constant in the condition.
 #: Otherwise it would read the index of running tasks, and if it expected few of them, once for each row of `ending`.
@@ -192,10 +195,10 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
 
 
 def _of_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
-    """The statement and its parameters; None unless all runs have succeeded."""
+    """The statement and its parameters; None unless all runs have succeeded, with results that need no change."""
     now = monotonic()
     ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
-    if {*map(type, outcomes)} != {Completed} or None in durations:
+    if {*map(type, outcomes)} != {Completed} or None in durations or any(each.warning for each in outcomes):
         return None
     return _COMPLETE, {
         "id": array(ids),
@@ -210,7 +213,8 @@ def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, 
     now = monotonic()
     columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
-    if "hold" in parameters["verb"] or "call off" in parameters["verb"]:
+    lacks_result = any(isinstance(each.outcome, Completed) and each.outcome.reason for each in endings)
+    if lacks_result or "hold" in parameters["verb"] or "call off" in parameters["verb"]:
         if can_hold(execute):
             return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
         if "hold" in parameters["verb"]:
@@ -235,7 +239,7 @@ def _columns(ending: Ending, now: float) -> tuple[Any, ...]:
     outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
     if isinstance(outcome, Completed):  # the usual outcome, so it skips the rest
         times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than all 17 digits
-        return ending.id, ending.lease, "complete", *times, None, outcome.result, None, None, None, None
+        return ending.id, ending.lease, "complete", *times, None, outcome.result, None, outcome.reason, None, None
     error: Error | None = None
     delay: float | None = None
     match outcome:

@@ -239,7 +239,7 @@ def _end(entry: Entry, outcome: Outcome) -> None:
     is_spent = entry.claim.failures >= entry.claim.max_attempts
     match outcome:
         case Completed():
-            entry.state = State.COMPLETED
+            entry.state, entry.reason = State.COMPLETED, outcome.reason
         case Discarded():
             entry.state = State.DEAD
         case Failed() | TimedOut() if is_spent:

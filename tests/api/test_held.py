@@ -10,7 +10,7 @@ from django_dhara.models import Override, Task
 from django_dhara.testing import run_all
 from tests.api.conftest import Api, a_secret, a_session, problem, rows
 from tests.app.limited import API, book, call, mail, reindex
-from tests.app.steps import charge, echo, find_nothing
+from tests.app.steps import charge, echo, find_nothing, give
 from tests.rows import a_task
 from tests.test_admin_held import REDACTED, use_old_tables
 
@@ -33,6 +33,14 @@ def test_a_task_waits_for_another_and_the_flow_is_changed_as_a_whole(api):
     assert [api.post(f"{flow}/{verb}").json()["changed"] for verb in ("retry", "cancel")] == [1, 2]
     assert api.delete(flow).json()["changed"] == 2
     problem(api.get(flow), 404)
+
+
+def test_a_task_says_why_its_result_is_missing(api):
+    given = give.enqueue("decimal")
+    run_all()
+    shown = api.get(f"/tasks/{given.id}").json()
+    assert (shown["status"], shown["result"]) == ("COMPLETED", None)
+    assert shown["reason"].startswith("Its result could not be stored: result.total: decimal.Decimal")
 
 
 def test_mistakes_of_an_enqueue_name_their_field(api):

@@ -1,5 +1,7 @@
 """Tasks for flows."""
 
+from decimal import Decimal
+
 from django_dhara import Cancel, Discard, task
 from tests.app.models import Note
 
@@ -25,6 +27,21 @@ def charge():
 @task
 def report(result):
     return [result.state.value, [error.exception_class_path for error in result.errors]]
+
+
+@task
+def give(what):
+    return {"decimal": {"total": Decimal("9.99")}, "large": "x" * 2_000_000, "nul": "\0", "none": None}[what]
+
+
+@task(atomic=True)
+def give_atomically(what):
+    return give.func(what)
+
+
+@task
+def use_result(result):
+    return result.return_value
 
 
 @task

@@ -109,3 +109,13 @@ def test_a_unique_task_can_retry_with_other_arguments(app):
     result = again.delay(0)
     run_all()
     assert result.get(timeout=5) == 7
+
+
+def test_a_result_that_could_not_be_stored_is_an_error_for_whoever_reads_it(app, echo, either_backend):
+    odd = app.task(name="odd")(lambda: {1, 2})
+    taker, ignorer = (odd.s() | echo.s()).delay(), (odd.s() | echo.si(7)).delay()
+    run_all()
+    assert (taker.parent.state, taker.state, ignorer.get()) == ("SUCCESS", "FAILURE", 7)
+    for read in (taker.parent.get, lambda: taker.parent.result, taker.get):
+        with pytest.raises(Exception, match=r"could not be stored.*set"):
+            read()

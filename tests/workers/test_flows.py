@@ -11,7 +11,7 @@ from django_dhara.dependencies import watch
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.models import Link
 from tests.app.limited import sync
-from tests.app.steps import echo, find_nothing, grow, total
+from tests.app.steps import echo, find_nothing, give, grow, total
 from tests.app.tasks import hold
 from tests.workers.harness import until
 
@@ -27,6 +27,23 @@ def test_a_burst_runs_a_flow_to_its_end(crew, flags):
     assert last.wait(0) == 66
     with pytest.raises(TaskFailed, match="CANCELED: It waited for"):
         skipped.wait(0)
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")])
+def test_a_result_that_could_not_be_stored_is_not_passed_on(crew, flags):
+    taker = echo.enqueue(give.enqueue("decimal"))
+    assert crew.run("dhara_worker", "--burst", *flags, **PROMPT).ends(30) == 0
+    with pytest.raises(TaskFailed, match=r"DEAD: .*could not be stored: result.*Decimal"):
+        taker.wait(0)
+
+
+def test_a_wait_is_woken_by_the_end_of_the_last_part(crew, callers, monkeypatch):
+    monkeypatch.setattr(watch, "FIRST_POLL_SECONDS", 100)
+    step, [caller] = grow.enqueue(2), callers(1)
+    waiting = caller.start(lambda: (step.wait(100), step.flow.counts()["COMPLETED"]))
+    until(Link.objects.exists)
+    crew.start(**PROMPT)
+    assert waiting.result(30) == (None, 4)
 
 
 def test_a_worker_is_killed_between_the_settle_and_the_release(crew, database, other_session, tmp_path):

@@ -21,7 +21,7 @@ from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import age, allowed, first_line, moment, name, span, visible, worker_name
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, QUEUED, State
+from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, State
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -93,7 +93,10 @@ def _reason(scene: TaskData) -> Iterator[SafeString | str]:
         DISCARDED: _("It was discarded, and is kept only because other tasks still need it."),
         waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),
     }
-    if reason := waiting.reason(scene.task):
+    reason = waiting.reason(scene.task)
+    if reason and reason.startswith(NOT_STORED):
+        yield format_html(_("Its result could not be stored: {}"), name(reason.removeprefix(NOT_STORED)))
+    elif reason:
         yield known.get(reason) or name(reason)
 
 

@@ -90,7 +90,7 @@ def successors(result: TaskResult) -> Iterator[TaskResult]:
     """The tasks that stand for this one: itself, or those that have replaced it."""
     open_ = [result]
     for each in open_:  # it grows
-        if each.state == State.COMPLETED and _values.kind_of(each.return_value) == _values.REPLACED:
+        if each.state == State.COMPLETED and not each.reason and _values.kind_of(each.return_value) == _values.REPLACED:
             for_each(each.return_value[_values.VALUE], lambda id_: open_.append(backend().get_result(id_)))
         else:
             yield each

@@ -16,7 +16,7 @@ from django_dhara.contrib.celery import _arguments, _lookup, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.exceptions import NotSupported, TaskError, TaskRevokedError
-from django_dhara.errors import TaskFailed, WaitTimeout
+from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.operate import operations
 from django_dhara.states import QUEUED, State
 
@@ -37,6 +37,12 @@ class _Status(NamedTuple):
     traceback: str | None = None
     #: The task that decides it.
     source: TaskResult | None = None
+
+
+class _Missing(NamedTuple):
+    """The value of a success whose result could not be stored. Only a read of it is an error, not one of the state."""
+
+    error: ResultMissing
 
 
 class AsyncResult:
@@ -85,7 +91,10 @@ class AsyncResult:
     @property
     def result(self) -> Any:
         """What the function has returned or raised, or its progress."""
-        return self._get_task_meta()["result"]
+        value = self._get_task_meta()["result"]
+        if isinstance(value, _Missing):
+            raise value.error
+        return value
 
     status, info = state, result
 
@@ -133,9 +142,12 @@ class AsyncResult:
 
         Raises:
             TimeoutError: it has not ended within `timeout` seconds.
+            ResultMissing: it has succeeded, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
         status = self._final_status(inf if timeout is None else timeout, interval)
+        if isinstance(status.value, _Missing):
+            raise status.value.error
         if propagate and status.state in states.PROPAGATE_STATES:
             raise status.value
         return status.value if status.state in states.READY_STATES else None
@@ -194,7 +206,7 @@ def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
     elif not _lookup.has_rows():
         source.wait()  # it raises that no worker runs tasks in memory
     else:
-        with suppress(TaskFailed, WaitTimeout):
+        with suppress(ResultMissing, TaskFailed, WaitTimeout):
             source.wait(min(seconds, interval) if source.state == State.HELD else seconds)
 
 
@@ -202,7 +214,7 @@ def _status_of(result: TaskResult) -> _Status:
     successors = list(_lookup.successors(result))
     source = next((each for each in successors if each.state != State.COMPLETED), None)
     if source is None:
-        return _Status(states.SUCCESS, _lookup.decode(result.return_value), source=[result, *successors][-1])
+        return _Status(states.SUCCESS, _value_of(result), source=[result, *successors][-1])
     source = _lookup.dead_upstream(source) or source
     if source.state == State.CANCELED:
         return _Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
@@ -213,6 +225,13 @@ def _status_of(result: TaskResult) -> _Status:
         state = states.FAILURE if source.state == State.DEAD else states.RETRY
         return _Status(state, _exception(source.errors[-1]), source.errors[-1].traceback, source)
     return _Status(states.PENDING, source=source)
+
+
+def _value_of(result: TaskResult) -> Any:
+    try:
+        return _lookup.decode(result.return_value)
+    except ResultMissing as error:
+        return _Missing(error)
 
 
 def _exception(error: StoredError) -> Exception:
