@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
+from contextlib import closing
 from copy import copy
 from datetime import datetime, timedelta
 from inspect import Parameter, signature
@@ -61,10 +62,11 @@ class AnyLimit:
         name = getattr(self.per, "__name__", "key") if callable(self.per) else self.per or ""
         return "key" if name == "<lambda>" else name
 
-    def throttle(self, seconds: float | timedelta, key: object = None, *, backend: str = "default") -> None:
+    def throttle(self, seconds: float | timedelta | str, key: object = None, *, backend: str = "default") -> None:
         """Hold a named limit back for `seconds`, in all workers. It takes effect at once, also in a transaction.
 
         Args:
+            seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
             key: the value of `per`, if the limit has it.
         """
         from django_dhara.limiting import tokens
@@ -122,6 +124,8 @@ class Rate(AnyLimit):
     def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
         """Wait for a token of a named rate, in a function that makes many calls.
 
+        If an exception interrupts the wait, the token is returned.
+
         Args:
             key: the value of `per`, if the rate has it.
             timeout: seconds or a timedelta. None: no limit.
@@ -129,8 +133,9 @@ class Rate(AnyLimit):
         Raises:
             TimeoutError: there will be no token within `timeout`.
         """
-        for seconds in self._waits(key, timeout, backend):
-            time.sleep(seconds)
+        with closing(self._waits(key, timeout, backend)) as waits:
+            for seconds in waits:
+                time.sleep(seconds)
 
     async def atake(
         self,
@@ -141,10 +146,14 @@ class Rate(AnyLimit):
     ) -> None:
         """See `take()`."""
         waits = self._waits(key, timeout, backend)
-        while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
-            await asyncio.sleep(seconds)
+        try:
+            while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
+                await asyncio.sleep(seconds)
+        except (Exception, asyncio.CancelledError):
+            await sync_to_async(waits.close)()  # on the same thread, so after a `next()` that is still running
+            raise
 
-    def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Iterator[float]:
+    def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Generator[float, None, None]:
         from django_dhara.limiting import tokens
 
         seconds = None if timeout is None else to_seconds(timeout)

@@ -7,5 +7,6 @@ room.py       how many more tasks each key lets start
 turns.py      which lines come next
 taker.py      a worker's way through all of this
 tokens.py     what a running function does: wait for a token, throttle a key
+waiter.py     reserves the token that a function waits for, and returns it
 explain.py    what a task waits for, in words
 """

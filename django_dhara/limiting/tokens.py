@@ -6,24 +6,29 @@ lock on the key's row would stop all its tasks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
-from datetime import timedelta
-from math import inf
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from math import inf, nan
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
+import psycopg
+from django.db import Error, connections
 
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.database.session import Session
+from django_dhara.database.session import Busy, Disconnected, Session
+from django_dhara.durations import to_seconds
 from django_dhara.limiting import rules
 from django_dhara.limiting.lines import keys_of, split
-from django_dhara.limiting.room import KEPT_UNTIL, TOKENS, Rooms
+from django_dhara.limiting.room import Rooms
+from django_dhara.limiting.waiter import Waiter
 from django_dhara.tasks import MAX_DELAY
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.limits import AnyLimit, Rate
@@ -35,18 +40,11 @@ is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
 
 _declared_at: dict[tuple[str, str], float] = {}
 
-#: Tokens may fall below zero: each caller reserves the next one and waits for it, so they are served in order.
-_RESERVE = f"""/* dhara:token */
-UPDATE dhara_limit_key AS known
-SET tokens = {TOKENS} - 1, counted_at = statement_timestamp(), stamp = gen_random_uuid(), kept_until = {KEPT_UNTIL}
-FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capacity) AS rate
-WHERE key = %(key)s AND backend = %(backend)s AND (1 - {TOKENS}) / per_second <= %(patience)s::float8
-RETURNING greatest(-tokens / per_second, 0)
-"""
 
-
-def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Iterator[float]:
+def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[float, None, None]:
     """Take a token. Yields seconds, which the caller has to sleep; it has the token when the iteration ends.
+
+    A caller that is interrupted must close the generator, which returns the token that it has reserved.
 
     Raises:
         TimeoutError: there will be none within `timeout` seconds.
@@ -54,20 +52,40 @@ def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Iterator[f
     backend = task_backends[alias]
     if not isinstance(backend, DharaBackend) or not is_enforced.get():
         return
-    ends, has_token = monotonic() + (inf if timeout is None else timeout), False
+    waiter = Waiter(alias, key)
+    try:
+        yield from _waits(backend, rate, waiter, timeout)
+    except BaseException:
+        _give_back(backend, rate, waiter)
+        raise
+
+
+def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
+    ends = monotonic() + (inf if timeout is None else timeout)
     while True:
         patience = max(ends - monotonic(), 0.0)
         with _outside_transaction(backend) as execute:
-            rooms = Rooms(execute, alias, _rules(execute, alias, rate), [key])
-            if closed := rooms[key].closed_seconds:  # also if that has happened while it waited for its token
-                seconds, has_token = min(closed, LOOK_SECONDS), False
+            rooms = Rooms(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
+            if closed := rooms[waiter.key].closed_seconds:  # also if that has happened while it waited for its token
+                seconds, waiter.token = min(closed, LOOK_SECONDS), None
             else:
-                seconds, has_token = (0.0, True) if has_token else _reserve(execute, alias, rooms, key, patience)
-        if has_token and not seconds:
+                seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, patience)
+        if not seconds:
             return
         if seconds > patience:
             raise TimeoutError(f"The rate {rate.name!r} has no token within {timeout:g} s.")
         yield seconds
+
+
+def _give_back(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
+    """An error of the database must not replace the exception that has interrupted the wait."""
+    if waiter.token is None:
+        return
+    try:
+        with _outside_transaction(backend) as execute:
+            waiter.give_back(execute)
+    except (Error, psycopg.Error, Busy, Disconnected) as error:
+        log_lines.TOKEN_LOST.log_throttled(rate.name, rate=rate.name, reason=error)
 
 
 def _rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule]:
@@ -81,15 +99,6 @@ def _rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule
     return {rate.name: rule}
 
 
-def _reserve(execute: sql.Execute, alias: str, rooms: Rooms, key: str, patience: float) -> tuple[float, bool]:
-    """The seconds until the next token, and whether it was reserved. It is not if that takes longer than `patience`."""
-    room = rooms[key]
-    rooms.create_missing(execute, [key])
-    given = {"key": key, "backend": alias, "per_second": room.per_second, "capacity": room.capacity}
-    rows = execute(_RESERVE, {**given, "patience": patience})
-    return (rows[0][0], True) if rows else (room.opens_in, False)
-
-
 _THROTTLE = """/* dhara:throttle */
 INSERT INTO dhara_limit_key AS known (key, backend, stamp, counted_at, throttled_until, kept_until)
 SELECT unnest(%(key)s::text[]), %(backend)s, gen_random_uuid(), statement_timestamp(), until, until + interval '1 hour'
@@ -101,21 +110,36 @@ SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, ex
 
 
 def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
-    """Let nothing with these keys start for `delay`: seconds, also as text, or a timedelta.
-
-    Raises:
-        ValueError: `delay` is none of these.
-    """
-    try:
-        seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
-    except (TypeError, ValueError):
-        seconds = -1.0
-    if not 0 <= seconds <= MAX_DELAY.total_seconds():
-        raise ValueError(f"throttle() needs zero or more seconds, or a timedelta, not {delay!r}.")
+    """Let nothing with these keys start for `delay`; see `throttle_seconds`."""
+    seconds = throttle_seconds(delay)
     backend = task_backends[alias]
     if isinstance(backend, DharaBackend):
         with _outside_transaction(backend) as execute:
             execute(_THROTTLE, {"key": sorted(keys), "backend": alias, "seconds": seconds})
+
+
+def throttle_seconds(delay: object) -> float:
+    """Convert seconds, a timedelta or the value of a Retry-After header to seconds.
+
+    Raises:
+        ValueError: `delay` is none of these.
+    """
+    seconds = _retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
+    if not 0 <= seconds <= MAX_DELAY.total_seconds():
+        raise ValueError(
+            f"throttle() needs zero or more seconds, a timedelta or the value of a Retry-After header, not {delay!r}."
+        )
+    return seconds
+
+
+def _retry_after(header: str) -> float:
+    """The header is a number of seconds or an HTTP date, which is always in UTC. Any other text gives NaN."""
+    with suppress(ValueError):
+        return float(header)
+    with suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(header)
+        return max((date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds(), 0.0)
+    return nan
 
 
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:

@@ -159,14 +159,17 @@ class Context(TaskContext):
         """See `add()`."""
         return await sync_to_async(self.add)(calls)
 
-    def throttle(self, seconds: float | timedelta) -> None:
+    def throttle(self, seconds: float | timedelta | str) -> None:
         """Let no task with this one's key start for `seconds`, in any worker; for example after a 429.
 
         It holds back the task's rates, or else its limits; of these only the ones with `per`, if there are any. The run
         continues: raise `Snooze` to repeat it.
 
+        Args:
+            seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
+
         Raises:
-            ValueError: the function has no limits.
+            ValueError: the function has no limits, or `seconds` is none of these.
         """
         claim = self._run.claim
         keys = tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
@@ -174,7 +177,7 @@ class Context(TaskContext):
             raise ValueError(f"{claim.function} has no limits to throttle: add @task(limits=Rate(...)).")
         tokens.throttle(self._run.alias, keys, seconds)
 
-    async def athrottle(self, seconds: float | timedelta) -> None:
+    async def athrottle(self, seconds: float | timedelta | str) -> None:
         """See `throttle()`."""
         await sync_to_async(self.throttle)(seconds)
 

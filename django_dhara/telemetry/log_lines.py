@@ -246,6 +246,7 @@ OUTCOME_MINIMAL = _of_workers(
 REPORT_REFUSED = _of_workers(
     "report.refused", ERROR, "Progress or a checkpoint of task %(task_id)s could not be stored"
 )
+TOKEN_LOST = _of_workers("rate.token_lost", WARNING, "A token of the rate '%(rate)s' could not be returned: %(reason)s")
 TASK_UNREADABLE = _of_workers(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )

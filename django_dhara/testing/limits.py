@@ -59,11 +59,11 @@ def assert_throttles(
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        seen.extend((each, _seconds(delay)) for each in keys)
+        seen.extend((each, tokens.throttle_seconds(delay)) for each in keys)
 
     with mock.patch.object(tokens, "throttle", record):
         yield
-    wanted = None if seconds is None else _seconds(seconds)
+    wanted = None if seconds is None else tokens.throttle_seconds(seconds)
     if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
         time = "" if wanted is None else f" for {wanted:g} s"
         found = ", ".join(f"{_shown(each)} for {delay:g} s" for each, delay in seen) or "nothing"
@@ -92,7 +92,3 @@ def _shown(key: str) -> str:
 
 def _named(limit: AnyLimit | str | None, key: object) -> str:
     return ("a limit" if limit is None else repr(limit)) + ("" if key is None else f" with the key {key!r}")
-
-
-def _seconds(delay: float | timedelta) -> float:
-    return delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
