@@ -41,9 +41,10 @@ def key(backend: str, queue: str) -> str:
 
 
 def name_of(key: str) -> Name | None:
-    """The backend and queue of a key."""
+    """The backend and queue of a key. None if it has another form, or a NUL, which PostgreSQL cannot look up."""
     backend, colon, queue = key.partition(":")
-    return (unquote(backend), queue) if colon and backend and queue else None
+    backend = unquote(backend)
+    return (backend, queue) if colon and backend and queue and "\0" not in backend + queue else None
 
 
 @dataclass(slots=True, kw_only=True)
