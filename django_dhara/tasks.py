@@ -172,7 +172,7 @@ class Task(DjangoTask):
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
         return _unpickled, (registry.path_of(self), options)
 
-    def bind(self, *args: Any, **kwargs: Any) -> Call:
+    def bind(self, /, *args: Any, **kwargs: Any) -> Call:
         """Combine this task with arguments for `enqueue_many`, which checks them.
 
         Args:

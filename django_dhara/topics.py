@@ -15,7 +15,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Literal
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from django.db import connections, transaction
 from django.db.transaction import TransactionManagementError
 from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules
 
 from django_dhara import registry
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
@@ -120,14 +121,31 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
 
 def subscribers(topic: str | Topic) -> list[Task]:
     """The subscribers of a topic in this project, sorted by their paths."""
-    registry.discover_all()
+    _discover()
     return [subscriber for _, subscriber in sorted(_subscribers.get(_topic(topic).name, {}).items())]
 
 
 def names() -> list[str]:
     """The topics that somebody subscribes to."""
-    registry.discover_all()
+    _discover()
     return sorted(_subscribers)
+
+
+def declared(name: str) -> Topic | None:
+    """The topic with this name, if the project declares it with `keep`."""
+    _discover()
+    return _kept.get(name)
+
+
+def _discover() -> None:
+    registry.discover_all()
+    _import_topics()
+
+
+@cache
+def _import_topics() -> None:
+    """Import the `topics` module of every installed app. An error is not cached, so it is raised every time."""
+    autodiscover_modules("topics")
 
 
 def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
@@ -143,33 +161,37 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
         ArgumentsError: a subscriber does not take these arguments. Nothing was published.
         PayloadError: they cannot be stored.
     """
+    receivers = subscribers(topic)  # first, because it imports the modules that declare topics
     topic = _topic(topic)
-    receivers, backend = subscribers(topic), task_backends[topic.backend]
+    backend = task_backends[topic.backend]
     if hasattr(backend, "publish"):  # one for tests, which has no tables
         return list(backend.publish(topic.name, receivers, arguments))
-    return _publish(topic, receivers, arguments)
+    return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
 
 
 def _topic(given: str | Topic) -> Topic:
     return given if isinstance(given, Topic) else _kept.get(given) or Topic(given)
 
 
-def _publish(topic: Topic, receivers: Sequence[Task], arguments: dict[str, Any]) -> Sequence[TaskResult]:
+def write_event(
+    topic: str, receivers: Sequence[Task], arguments: dict[str, Any], *, alias: str, keep: timedelta
+) -> Sequence[TaskResult]:
+    """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
     from django_dhara.enqueue import new_id
     from django_dhara.operate.operations import enqueue_many, our_backend
 
-    backend = our_backend(topic.backend)
+    backend = our_backend(alias)
     database = backend.settings.database
-    is_kept = topic.keep or not receivers  # else the arguments are those of the tasks
+    is_kept = keep or not receivers  # else the arguments are those of the tasks
     text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if is_kept else None
     with transaction.atomic(using=database):
         results = [result for calls in _by_backend(receivers, arguments) for result in enqueue_many(calls)]
         tasks = {result.task.module_path: result.id for result in results}
-        given = {"backend": topic.backend, "topic": topic.name, "payload": text, "parent": current_task.get()}
-        kept = {"id": new_id(), "seconds": max(topic.keep, SHOWN).total_seconds(), "tasks": json.dumps(tasks)}
+        given = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
+        kept = {"id": new_id(), "seconds": max(keep, SHOWN).total_seconds(), "tasks": json.dumps(tasks)}
         sql.on(database)(_INSERT_EVENT, {**given, **kept})
     heard = "yes" if results else "no"
-    transaction.on_commit(partial(counters.PUBLISHED.add, topic.backend, topic.name, heard), using=database)
+    transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, heard), using=database)
     return results
 
 

@@ -13,6 +13,7 @@ from hashlib import sha256
 from hmac import compare_digest
 from secrets import token_urlsafe
 
+from django.db import transaction
 from django.db.models import Q, Value
 from django.db.models.functions import Now
 from django.http import HttpRequest
@@ -123,9 +124,12 @@ def find(secret: Secret) -> Token | None:
 
 
 def _note_use(row: Token) -> None:
-    """Update `used_at`. Of several requests at once only one writes: the others see its time when they get the lock."""
+    """Update `used_at`, unless another transaction has locked the row: a request never waits for this."""
     is_due = Q(used_at__isnull=True) | Q(used_at__lt=Now() - Value(_USE_NOTED))
-    Token.objects.using(alias()).filter(is_due, pk=row.pk).update(used_at=Now())
+    rows = Token.objects.using(alias())
+    with transaction.atomic(using=alias()):
+        unlocked = rows.filter(is_due, pk=row.pk).select_for_update(skip_locked=True)
+        rows.filter(pk__in=unlocked.values("pk")).update(used_at=Now())
 
 
 def revoke(pk: int) -> bool:

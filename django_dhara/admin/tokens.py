@@ -31,6 +31,9 @@ _OF_SCOPE = {
     "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
     "operate": (
         "view_task",
+        "view_queue",
+        "view_schedule",
+        "view_limit",
         "cancel_task",
         "revive_task",
         "delete_task",

@@ -3,6 +3,7 @@
 urls.py        the addresses, and what applies to every call: authentication, body, problems, ETag
 service.py     the django-ninja API, and how an endpoint is declared
 access.py      sessions with permissions, bearer tokens, and a limit for wrong tokens
+decision.py    decides whether a caller may read or change a row
 body.py        reads a body of strict JSON, up to a maximum size
 problems.py    turns every error into a problem document (RFC 9457)
 schemas.py     requests and answers

@@ -36,6 +36,7 @@ class Caller:
         return self._may(needs)
 
     def has(self, queue: str) -> bool:
+        """Whether it may use this queue. Endpoints ask `decision.allows`, which also knows rows."""
         return not self.queues or queue in self.queues
 
 
@@ -57,6 +58,7 @@ class Needs:
         return caller
 
 
+# As in the admin, an action also needs the permission to view its rows, which a `change` permission includes.
 SEE = Needs("read", ("dhara.view_task",))
 SEE_WORKERS = Needs("read", ("dhara.view_worker",))
 SEE_QUEUES = Needs("read", ("dhara.view_queue",))
@@ -66,15 +68,15 @@ RETRY = Needs("operate", ("dhara.view_task", "dhara.revive_task"))
 DELETE = Needs("operate", ("dhara.view_task", "dhara.delete_task"))
 #: For bulk changes. The change itself requires the permission of its verb, too.
 CHANGE = Needs("operate", ("dhara.view_task",))
-PAUSE = Needs("operate", ("dhara.pause_queue",))
+PAUSE = Needs("operate", ("dhara.view_queue", "dhara.pause_queue"))
 SEE_SCHEDULES = Needs("read", ("dhara.view_schedule",))
 SET_SCHEDULE = Needs("enqueue", ("dhara.add_schedule", "dhara.change_schedule"))
-PAUSE_SCHEDULE = Needs("operate", ("dhara.pause_schedule",))
-RUN_SCHEDULE = Needs("operate", ("dhara.run_schedule",))
-REMOVE_SCHEDULE = Needs("operate", ("dhara.delete_schedule",))
+PAUSE_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.pause_schedule"))
+RUN_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.run_schedule"))
+REMOVE_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.delete_schedule"))
 SEE_LIMITS = Needs("read", ("dhara.view_limit",))
 SET_LIMIT = Needs("operate", ("dhara.change_limit",))
-PAUSE_LIMIT = Needs("operate", ("dhara.pause_limit",))
+PAUSE_LIMIT = Needs("operate", ("dhara.view_limit", "dhara.pause_limit"))
 SEE_EVENTS = Needs("read", ("dhara.view_event",))
 PUBLISH = Needs("enqueue", ("dhara.add_event",))
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from collections.abc import Container
 from typing import Any, NoReturn
 
 from django.http import HttpRequest
+from django.urls.converters import UUIDConverter
 from ninja.parser import Parser
 
 from django_dhara import project
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import MAX_ERRORS, Problem
+
+#: The most tasks that one task can wait for.
+MAX_AFTER = 10_000
 
 
 def receive(request: HttpRequest) -> None:
@@ -60,3 +66,35 @@ class StrictParser(Parser):
 
 def _refuse(name: str) -> NoReturn:
     raise Problem("malformed", f"The body is not JSON: JSON has no {name}.")
+
+
+# These run before pydantic's validation, which would take minutes to describe every invalid value of a large body.
+
+
+def bounded_bulk(tasks: object) -> object:
+    """Refuse a bulk with too many tasks."""
+    most = project.usable().api_max_bulk
+    if isinstance(tasks, list) and len(tasks) > most:
+        raise Problem("too-large", f"A bulk may have at most {most:,} tasks, not {len(tasks):,}.", field="tasks")
+    return tasks
+
+
+def bounded_ids(values: object) -> object:
+    """Refuse a list with too many ids, and cut it after the first invalid one."""
+    if not isinstance(values, list):
+        return values
+    if len(values) > MAX_AFTER:
+        raise ValueError(f"may have at most {MAX_AFTER:,} ids, not {len(values):,}; wait for them in several steps")
+    return next((values[: position + 1] for position, value in enumerate(values) if not is_id(value)), values)
+
+
+def is_id(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(UUIDConverter.regex, value.lower()) is not None
+
+
+def few_unknown_fields(given: object, known: Container[str]) -> object:
+    """Keep only as many unknown fields of an object as a problem document lists."""
+    if not isinstance(given, dict):
+        return given
+    surplus = set([name for name in given if name not in known][MAX_ERRORS:])
+    return {name: value for name, value in given.items() if name not in surplus} if surplus else given

@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from uuid import UUID
 
-from django_dhara import enqueue_many, project, registry
-from django_dhara.api import scope, shown
+from django_dhara import enqueue_many, registry
+from django_dhara.api import decision, scope, shown
 from django_dhara.api.access import SEE, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
-from django_dhara.compat import DjangoTask, InvalidTask, TaskResultDoesNotExist
-from django_dhara.database import sql
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.dependencies.links import chunks
 from django_dhara.encoding import payload
 from django_dhara.enqueue import check
@@ -51,13 +49,28 @@ def call_of(item: NewTask, caller: Caller) -> Call:
     ):
         if value is not None:
             task = _with(task, field, option, value)
-    if not caller.has(task.queue_name):
-        raise Problem("forbidden", f"This token is not valid for the queue {task.queue_name!r}.", field="queue")
+    _check_queues(task, caller)
     args, kwargs = _arguments(item.payload)
     call = Call(task, args, kwargs)
-    if item.after is not None or item.when or any(callable(limit.per) for limit in task.limits):
-        _check(call, item)
+    if item.after is not None or item.when or computes_keys(task):
+        check_call(call, item.payload)
     return call
+
+
+def _check_queues(task: Task, caller: Caller) -> None:
+    detail = f"This token is not valid for the queue {task.queue_name!r}."
+    decision.require(caller, task.queue_name, Problem("forbidden", detail, field="queue"))
+    what, field = ("a unique call", "type") if task.unique else ("an idempotency key", "idempotency_key")
+    detail = (
+        f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
+        "queue. Use a token that is valid for it."
+    )
+    decision.require(caller, decision.KeysOf(task), Problem("forbidden", detail, field=field))
+
+
+def computes_keys(task: Task) -> bool:
+    """Whether the project's code computes the key of a limit, which can fail on the arguments of a request."""
+    return any(callable(limit.per) for limit in task.limits)
 
 
 def _function(path: str) -> Task:
@@ -101,12 +114,13 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
         Problem
     """
     call = call_of(item, caller)
-    _check_after(item, _upstreams([item], call, caller))
+    check_call(call, item.payload)
     try:
-        with _limited(call.task, is_keyed=item.idempotency_key is not None):
-            return enqueue_many([call])[0]
-    except (ArgumentsError, PayloadError) as error:
-        raise unfit(error, item.payload) from None
+        with scope.limited(backend_of(call.task).settings.database):
+            _check_after(item, _upstreams([item], call, caller))
+            [result] = enqueue_many([call])
+            check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
+            return result
     except TaskResultDoesNotExist:
         raise Problem("invalid", _GONE, field="after") from None
     except IdempotencyConflict as error:
@@ -119,28 +133,46 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     Raises:
         Problem: it names the element of `tasks` that is wrong.
     """
-    most = project.usable().api_max_bulk
-    if len(items) > most:
-        raise Problem("too-large", f"A bulk may have at most {most:,} tasks, not {len(items):,}.", field="tasks")
     calls = [_at(position, call_of, item, caller) for position, item in enumerate(items)]
-    upstreams = _upstreams(items, calls[0], caller)
     for position, call in enumerate(calls):
         if call.task.backend != calls[0].task.backend:
             detail = f"All tasks of a bulk must have the same backend: the first has {calls[0].task.backend!r}."
             raise Problem("invalid", detail, field=f"tasks[{position}].type")
-        _at(position, _check_after, items[position], upstreams)
     try:
-        with _limited(calls[0].task, is_keyed=any(item.idempotency_key is not None for item in items)):
-            return enqueue_many(calls)
+        return _write_all(items, calls, caller)
     except (ArgumentsError, PayloadError):
         for position, (call, item) in enumerate(zip(calls, items, strict=True)):
-            _at(position, _check, call, item)
+            _at(position, check_call, call, item.payload)
         raise
     except TaskResultDoesNotExist:
         raise Problem("invalid", _GONE, field="tasks") from None
     except IdempotencyConflict as error:
         position = _culprit(error, calls)
         raise _conflict(error, calls[position], caller).under(f"tasks[{position}]") from None
+
+
+def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
+    with scope.limited(backend_of(calls[0].task).settings.database):
+        upstreams = _upstreams(items, calls[0], caller)
+        for position, item in enumerate(items):
+            _at(position, _check_after, item, upstreams)
+        results = enqueue_many(calls)
+        for position, (item, result) in enumerate(zip(items, results, strict=True)):
+            _at(position, check_duplicate, result, caller, "idempotency_key" if item.idempotency_key else "type")
+    return results
+
+
+def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
+    """Refuse a call that was answered with a task in another queue. Call it in the transaction of the enqueue."""
+    if result.duplicate:
+        database = scope.backend(result.backend).settings.database
+        decision.require_tasks(caller, database, [UUID(result.id)], taken(field))
+
+
+def taken(field: str) -> Problem:
+    """The problem of a call whose key belongs to a task that the caller may not use."""
+    detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
+    return Problem("idempotency-conflict", detail, field=field)
 
 
 def _at(position: int, function: Any, *arguments: Any) -> Any:
@@ -150,14 +182,17 @@ def _at(position: int, function: Any, *arguments: Any) -> Any:
         raise problem.under(f"tasks[{position}]") from None
 
 
-def _check(call: Call, item: NewTask) -> None:
+def check_call(call: Call, given: dict[str, Any]) -> None:
+    """Raise a Problem if the call cannot be enqueued with the payload `given`. It runs no SQL."""
     try:
         check(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
-        raise unfit(error, item.payload) from None
+        raise unfit(error, given) from None
     except InvalidTask as error:
         raise Problem("invalid", str(error), field="after") from None
-    except Exception as error:  # noqa: BLE001 - the `per` of a limit is the project's code
+    except Exception as error:
+        if not (isinstance(call.task, Task) and computes_keys(call.task)):
+            raise
         detail = f"The key of a limit cannot be made from these arguments ({type(error).__name__}). Check their types."
         raise Problem("invalid", detail, field="payload") from None
 
@@ -167,9 +202,8 @@ def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID
     if not (ids := {id_ for item in items for id_ in item.after or ()}):
         return set()
     alias = backend_of(call.task).settings.database
-    rows = Row.objects.using(alias).on_queues(caller.queues).values_list("id", flat=True)
-    with scope.limited(alias):
-        return {id_ for chunk in chunks(list(ids)) for id_ in rows.filter(id__in=chunk)}
+    rows = Row.objects.using(alias).only("queue")
+    return {row.id for chunk in chunks(list(ids)) for row in rows.filter(id__in=chunk) if decision.allows(caller, row)}
 
 
 def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
@@ -177,13 +211,6 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
         if id_ not in upstreams:
             detail = f"There is no task {id_} (any more) to wait for, or you may not see it."
             raise Problem("invalid", detail, field=f"after[{position}]")
-
-
-def _limited(task: DjangoTask, *, is_keyed: bool) -> AbstractContextManager[None]:
-    """A time limit for enqueues with a key. Only they can wait, for another transaction that has the same key."""
-    if not is_keyed:
-        return nullcontext()
-    return sql.time_limit(backend_of(task).settings.database, project.usable().api_statement_seconds)
 
 
 def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
@@ -213,7 +240,8 @@ def _culprit(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
 
 def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
     rows = Row.objects.using(alias).filter(id=error.task_id)
-    found = rows.values_list("payload_hash", flat=True).first()
+    with scope.limited(alias):
+        found = rows.values_list("payload_hash", flat=True).first()
     return bytes(found) if found else None
 
 
@@ -229,9 +257,12 @@ def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem
         f"call. Use another key, or the same payload in the same form: positional and named arguments differ."
     )
     alias = backend_of(call.task).settings.database
-    row = shown.row_of(alias, error.task_id)
+    with scope.limited(alias):
+        row = shown.row_of(alias, error.task_id)
+    if row is not None and not decision.allows(caller, row):
+        return taken("idempotency_key")
     both: dict[str, Any] = {}
-    if row is not None and caller.may(SEE) and caller.has(row.queue):
+    if row is not None and caller.may(SEE):
         given = json.dumps({"args": call.args, "kwargs": call.kwargs})
         both["existing"] = {"id": str(row.id), "payload": shown.payload(row.function, row.payload_text)}
         both["given"] = {"payload": shown.payload(row.function, given)}

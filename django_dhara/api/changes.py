@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import chain
 from typing import Any
 from uuid import UUID
 
 from django.http import HttpRequest
 
 from django_dhara import databases
-from django_dhara.api import finding, schemas, scope
+from django_dhara.api import decision, finding, schemas, scope
 from django_dhara.api.access import CANCEL, CHANGE, RETRY, SEE, Caller, caller_of
-from django_dhara.api.problems import Problem
+from django_dhara.api.problems import Problem, unavailable
 from django_dhara.api.service import endpoint
+from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk, operations
 from django_dhara.telemetry import log_lines
@@ -48,7 +51,17 @@ def _begin(request: HttpRequest, verb: operations.Verb, selection: Any, status: 
     with scope.limited(alias):
         change = bulk.create(alias, verb, asked, reason="By the API", user_name=caller.name)
     log_lines.API_BULK_BEGUN.log(caller=caller.name, change_id=change.pk, verb=verb, search=change.search)
-    return _shown(bulk.step(alias, change.pk))
+    return _step(alias, change, caller)
+
+
+def _step(alias: str, change: BulkChange, caller: Caller) -> schemas.Change:
+    def decide(change: BulkChange, tally: Tally) -> None:
+        refusal = unavailable("A task was moved to another queue during this call. Try again.")
+        decision.require_tasks(caller, alias, chain.from_iterable(tally.changed.values()), refusal)
+
+    step = bulk.step if decision.allows(caller, decision.AllQueues()) else partial(bulk.step, on_changed=decide)
+    with scope.limited(alias):
+        return _shown(step(alias, change.pk))
 
 
 @endpoint("GET", "/changes/{uuid:change_id}", tag=_TAG, needs=SEE, answers={200: schemas.Change})
@@ -64,7 +77,7 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     This needs the same rights as to begin it.
     """
     alias, change = _own(request, change_id)
-    return _shown(bulk.step(alias, change.pk))
+    return _step(alias, change, caller_of(request))
 
 
 @endpoint("DELETE", "/changes/{uuid:change_id}", tag=_TAG, needs=CHANGE, answers={200: schemas.Change})
@@ -74,9 +87,12 @@ def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     This needs the same rights as to begin it.
     """
     alias, change = _own(request, change_id)
-    if bulk.stop(alias, change.pk):
+    with scope.limited(alias):
+        is_stopped = bulk.stop(alias, change.pk)
+        change = BulkChange.objects.using(alias).get(pk=change.pk)
+    if is_stopped:
         log_lines.API_BULK_STOPPED.log(caller=caller_of(request).name, change_id=change.pk)
-    return _shown(BulkChange.objects.using(alias).get(pk=change.pk))
+    return _shown(change)
 
 
 def _own(request: HttpRequest, change_id: UUID) -> tuple[str, BulkChange]:
@@ -94,7 +110,7 @@ def _found(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
     for alias in databases.aliases():
         with scope.limited(alias):
             change = BulkChange.objects.using(alias).filter(pk=change_id).first()
-        if change is not None and (not caller.queues or change.user_name == caller.name):
+        if change is not None and decision.allows(caller, change):
             return alias, change
     raise Problem("not-found", f"There is no change {change_id}, or you may not see it.")
 

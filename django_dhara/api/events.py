@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
@@ -14,14 +16,17 @@ from ninja.responses import Status
 
 from django_dhara import models, search, topics
 from django_dhara.access import redaction
-from django_dhara.api import calls, finding, planned, scope, shown
+from django_dhara.api import calls, decision, finding, planned, scope, shown
 from django_dhara.api.access import PUBLISH, SEE_EVENTS, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
 from django_dhara.api.service import endpoint
+from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError
+from django_dhara.search.moments import readable
 from django_dhara.stats.schedules import published
+from django_dhara.tasks import Task
 
 _TAG = "events"
 
@@ -32,19 +37,48 @@ def publish_event(request: HttpRequest, item: planned.NewEvent) -> Status[planne
 
     A repeated call publishes another event.
     """
-    backend, caller = scope.backend(item.backend), caller_of(request)
-    if not all(caller.has(each.queue_name) for each in topics.subscribers(item.topic)):
-        raise Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
+    caller, declared = caller_of(request), topics.declared(item.topic)
+    backend, keep = _backend(item, declared), _keep(item, declared)
+    subscribers = topics.subscribers(item.topic)
+    refusal = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
+    for subscriber in subscribers:
+        decision.require(caller, subscriber.queue_name, refusal)
+    for subscriber in filter(calls.computes_keys, subscribers):
+        calls.check_call(subscriber.bind(**item.payload), {})
     try:
-        topic = topics.Topic(item.topic, keep=timedelta(seconds=item.keep or 0), backend=backend.alias)
-    except (ValueError, OverflowError):
-        raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep") from None
-    try:
-        results = topics.publish(topic, **item.payload)
+        with _transactions(backend, subscribers):
+            results = topics.write_event(item.topic, subscribers, item.payload, alias=backend.alias, keep=keep)
+            for result in results:
+                calls.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
         raise calls.unfit(error, {}) from None
     tasks = [planned.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
     return Status(201, planned.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
+
+
+def _backend(item: planned.NewEvent, declared: topics.Topic | None) -> DharaBackend:
+    """The backend that stores an event. A replay looks only in that of the topic."""
+    if declared and item.backend not in (None, declared.backend):
+        detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Leave `backend` out."
+        raise Problem("invalid", detail, field="backend")
+    return scope.backend(declared.backend if declared else item.backend)
+
+
+def _keep(item: planned.NewEvent, declared: topics.Topic | None) -> timedelta:
+    if not 0 <= (item.keep or 0) <= topics.LONGEST.total_seconds():
+        raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep")
+    return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
+
+
+@contextmanager
+def _transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
+    """A transaction on each database that an event writes to. That of the event commits last."""
+    used = {subscriber.backend for subscriber in subscribers}
+    backends = [backend, *(each for each in scope.backends() if each.alias in used)]
+    with ExitStack() as stack:
+        for alias in dict.fromkeys(each.settings.database for each in backends):
+            stack.enter_context(scope.limited(alias))
+        yield
 
 
 @endpoint("GET", "/topics", tag=_TAG, needs=SEE_EVENTS, answers={200: planned.Topics})
@@ -57,8 +91,10 @@ def list_topics(request: HttpRequest, query: Query[OfBackend]) -> planned.Topics
         last = {each.topic: each.published_at for each in published(sql.on(alias), backend.alias)}
     found = []
     for name in sorted({*topics.names(), *last}):
-        subscribers = [each.module_path for each in topics.subscribers(name) if caller.has(each.queue_name)]
-        if subscribers or not caller.queues:
+        subscribers = [
+            each.module_path for each in topics.subscribers(name) if decision.allows(caller, each.queue_name)
+        ]
+        if subscribers or decision.allows(caller, decision.AllQueues()):
             found.append(planned.Topic(name=name, subscribers=subscribers, published_at=last.get(name)))
     return planned.Topics(topics=found)
 
@@ -67,10 +103,11 @@ def list_topics(request: HttpRequest, query: Query[OfBackend]) -> planned.Topics
 def list_events(request: HttpRequest, query: Query[planned.OfTopic]) -> planned.Events:
     """List the events of a topic. They are stored for a day, or for as long as the topic keeps them."""
     scope.refuse_unknown(request, planned.OfTopic)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    caller, declared = caller_of(request), topics.declared(query.topic)
+    backend = scope.backend(query.backend or (declared.backend if declared else None))
     alias = backend.settings.database
     rows: Any = models.Event.objects.using(alias).filter(backend=backend.alias, topic=query.topic)
-    own = scope.functions(caller) if caller.queues else None
+    own = None if decision.allows(caller, decision.AllQueues()) else scope.function_names(caller)
     if own is not None:
         rows = rows.filter(tasks__has_any_keys=own)
     if query.cursor is not None:
@@ -90,7 +127,7 @@ def list_events(request: HttpRequest, query: Query[planned.OfTopic]) -> planned.
 def _position(cursor: str) -> tuple[datetime, UUID]:
     try:
         at, _, id_ = finding.decoded(cursor).partition(" ")
-        return datetime.fromisoformat(at), UUID(id_)
+        return readable(at), UUID(id_)
     except (ValueError, search.CursorError):
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara import search
+from django_dhara.api import decision, scope
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import Listing, Selection
@@ -29,7 +30,7 @@ def wanted(query: Listing | Selection, status: str | None, backend: str, caller:
     """
     queues: tuple[str, ...] = caller.queues
     if query.queue is not None:
-        if not caller.has(query.queue):
+        if not decision.allows(caller, query.queue):
             return None
         queues = (query.queue,)
     asked = Search(tuple(_terms(query, status, backend, queues)))
@@ -70,7 +71,8 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
     if asked is None:
         return Page([], None)
     try:
-        found = search.page(alias, asked, cursor=decoded(cursor), size=offset + limit)
+        with scope.limited(alias):
+            found = search.page(alias, asked, cursor=decoded(cursor), size=offset + limit)
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     if found.older and len(found.ids) < offset:
@@ -92,6 +94,9 @@ def decoded(cursor: str | None) -> str:
     if cursor is None:
         return ""
     try:
-        return urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)).decode() or "-"
+        text = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)).decode() or "-"
     except ValueError as error:
         raise search.CursorError(cursor) from error
+    if "\0" in text:
+        raise search.CursorError(cursor)
+    return text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from django.db.models import F
@@ -9,11 +10,11 @@ from django.http import HttpRequest
 from ninja import Query
 
 from django_dhara import stats
-from django_dhara.api import schemas, scope
+from django_dhara.api import decision, schemas, scope
 from django_dhara.api.access import PAUSE, SEE, SEE_QUEUES, SEE_WORKERS, Caller, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
-from django_dhara.backend import DharaBackend, check_queue
+from django_dhara.backend import check_queue
 from django_dhara.encoding.payload import plain
 from django_dhara.operate import fleet, operations
 from django_dhara.telemetry import log_lines
@@ -31,8 +32,8 @@ def list_queues(request: HttpRequest, query: Query[schemas.OfBackend]) -> schema
     with scope.limited(alias):
         waiting = {each.queue: each for each in stats.waiting(alias, backend.alias)}
         held = {queue: each for (of, queue), each in fleet.held(alias).items() if of == backend.alias}
-    names = sorted({*waiting, *held, *backend.queues, *caller.queues})
-    queues = [_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names if caller.has(name)]
+    names = sorted(_allowed({*waiting, *held, *backend.queues, *caller.queues}, caller))
+    queues = [_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names]
     return schemas.Queues(queues=queues[:_MOST])
 
 
@@ -69,13 +70,14 @@ def resume_queue(request: HttpRequest, name: str, query: Query[schemas.OfBackend
 def _set(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: bool) -> schemas.Paused:
     scope.refuse_unknown(request, schemas.OfBackend)
     backend, caller = scope.backend(query.backend), caller_of(request)
-    _check(name, backend, caller)
+    _check(name, caller)
     try:
         with scope.limited(backend.settings.database):
             verb = operations.pause if paused else operations.resume
             changed = verb(name, backend=backend.alias)
     except ValueError as error:
-        raise Problem("not-found", str(error)) from None
+        # The error lists the queues of the backend, which may include some that this caller may not use.
+        raise _unknown(name) if caller.queues else Problem("not-found", str(error)) from None
     if changed:
         verb_name = "pause" if paused else "resume"
         log_lines.API_QUEUE_CHANGED.log(caller=caller.name, verb=verb_name, queue=name, backend=backend.alias)
@@ -84,13 +86,20 @@ def _set(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: b
     return schemas.Paused(name=name, backend=backend.alias, paused=paused, changed=changed, known=known)
 
 
-def _check(name: str, backend: DharaBackend, caller: Caller) -> None:
+def _check(name: str, caller: Caller) -> None:
     try:
         check_queue(name, "queue")
     except ValueError as error:
         raise Problem("not-found", str(error)) from None
-    if not caller.has(name):
-        raise Problem("not-found", f"There is no queue {plain(name)!r}, or you may not change it.")
+    decision.require(caller, name, _unknown(name))
+
+
+def _unknown(name: str) -> Problem:
+    return Problem("not-found", f"There is no queue {plain(name)!r}, or you may not change it.")
+
+
+def _allowed(queues: Iterable[str], caller: Caller) -> list[str]:
+    return [queue for queue in queues if decision.allows(caller, queue)]
 
 
 @endpoint("GET", "/workers", tag="workers", needs=SEE_WORKERS, answers={200: schemas.Workers})
@@ -102,17 +111,10 @@ def list_workers(request: HttpRequest, query: Query[schemas.OfBackend]) -> schem
     with scope.limited(alias):
         rows = fleet.workers(alias).filter(backend=backend.alias)
         newest = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MOST_ROWS])
-    return schemas.Workers(workers=[_worker(row) for row in newest if _concerns(row, caller)][:_MOST])
+    return schemas.Workers(workers=[_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MOST])
 
 
-def _concerns(row: Any, caller: Caller) -> bool:
-    """Does the worker serve a queue that the caller may use?"""
-    include, exclude = _names(row.queues), _names(row.exclude_queues)
-    served = [queue for queue in caller.queues if queue not in exclude and (not include or queue in include)]
-    return bool(served) or not caller.queues
-
-
-def _worker(row: Any) -> schemas.Worker:
+def _worker(row: Any, caller: Caller) -> schemas.Worker:
     return schemas.Worker(
         id=row.id,
         name=row.name,
@@ -121,19 +123,14 @@ def _worker(row: Any) -> schemas.Worker:
         pid=row.pid,
         version=row.version,
         status=row.status,
-        queues=_names(row.queues),
-        exclude_queues=_names(row.exclude_queues),
+        queues=_allowed(decision.queue_names(row.queues), caller),
+        exclude_queues=_allowed(decision.queue_names(row.exclude_queues), caller),
         concurrency=row.concurrency,
         started_at=row.started_at,
         heartbeat_at=row.heartbeat_at,
         stopped_at=row.stopped_at,
         memory_bytes=row.memory_bytes,
     )
-
-
-def _names(column: Any) -> list[str]:
-    """The names in a JSON column, whose content may be anything."""
-    return [name for name in column if isinstance(name, str)] if isinstance(column, list) else []
 
 
 @endpoint("GET", "/stats", tag="stats", needs=SEE, answers={200: schemas.Stats})
@@ -145,9 +142,11 @@ def get_stats(request: HttpRequest, query: Query[schemas.OfRange]) -> schemas.St
     scope.refuse_unknown(request, schemas.OfRange)
     backend, caller = scope.backend(query.backend), caller_of(request)
     alias = backend.settings.database
-    history = stats.history(alias, backend.alias, stats.RANGES[query.range])
-    now = None if caller.queues else schemas.Now(**stats.standing(alias, backend.alias)._asdict())
-    pairs = [_pair(pair, tally) for pair, tally in history.pairs.items() if caller.has(pair[0])]
+    sees_all = decision.allows(caller, decision.AllQueues())
+    with scope.limited(alias):
+        history = stats.history(alias, backend.alias, stats.RANGES[query.range])
+        now = schemas.Now(**stats.standing(alias, backend.alias)._asdict()) if sees_all else None
+    pairs = [_pair(pair, tally) for pair, tally in history.pairs.items() if decision.allows(caller, pair[0])]
     return schemas.Stats(backend=backend.alias, range=query.range, now=now, functions=pairs)
 
 

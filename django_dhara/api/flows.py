@@ -8,13 +8,12 @@ from uuid import UUID
 
 from django.http import HttpRequest
 
-from django_dhara.api import schemas, scope, tasks
+from django_dhara.api import decision, schemas, scope, tasks
 from django_dhara.api.access import CANCEL, DELETE, RETRY, SEE, Caller, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
-from django_dhara.search.flow import is_within
 from django_dhara.telemetry import log_lines
 
 _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
@@ -82,5 +81,5 @@ def _flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
 
 
 def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
-    if caller.queues and not is_within(alias, task_id, caller.queues):
-        raise Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
+    refusal = Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
+    decision.require(caller, decision.FlowOf(alias, task_id), refusal)

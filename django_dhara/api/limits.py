@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from django.http import HttpRequest
 from ninja import Query
 
-from django_dhara import registry
+from django_dhara import project, registry
 from django_dhara.access import redaction
-from django_dhara.api import limited, scope
+from django_dhara.api import decision, limited, scope
 from django_dhara.api.access import PAUSE_LIMIT, SEE, SEE_LIMITS, SET_LIMIT, caller_of
 from django_dhara.api.limited import LimitChanged, NewNumber, NewPause, OfKey, OfKeys
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
+from django_dhara.database.sql import Execute
 from django_dhara.encoding.payload import plain
 from django_dhara.limiting import overrides
 from django_dhara.limiting.lines import value_of
@@ -80,7 +82,7 @@ def resume_function(request: HttpRequest, name: str, query: Query[OfBackend]) ->
 def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limited.Limits:
     """List the limits and the paused functions of a backend."""
     backend = _backend(request, query)
-    with seen.reading(backend.settings.database) as execute:
+    with _reading(backend.settings.database) as execute:
         found = seen.survey(execute, backend.alias)
     return limited.Limits(
         limits=[limited.Limit(**_limit(each)) for each in found.limits],
@@ -98,7 +100,7 @@ def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limited.
     if subject.value and redaction.is_redacting():
         raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Leave `key` out.", field="key")
     tasks = seen.TASKS if caller_of(request).may(SEE) else 0
-    with seen.reading(subject.database) as execute:
+    with _reading(subject.database) as execute:
         found = seen.detail(
             execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=tasks
         )
@@ -116,14 +118,18 @@ def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limited.
 
 def _backend(request: HttpRequest, query: OfBackend, default: str | None = None) -> DharaBackend:
     scope.refuse_unknown(request, type(query))
-    if caller_of(request).queues:
-        raise Problem("forbidden", "Limits and pauses of functions span all queues. Use a token for all queues.")
+    refusal = Problem("forbidden", "Limits and pauses of functions span all queues. Use a token for all queues.")
+    decision.require(caller_of(request), decision.AllQueues(), refusal)
     return scope.backend(query.backend or default)
+
+
+def _reading(alias: str) -> AbstractContextManager[Execute]:
+    return seen.reading(alias, project.usable().api_statement_seconds)
 
 
 def _of_limit(request: HttpRequest, name: str, query: OfKey) -> Subject:
     backend = _backend(request, query)
-    with seen.reading(backend.settings.database) as execute:
+    with _reading(backend.settings.database) as execute:
         declared = seen.known(execute, backend.alias).get(name)
     if declared is None:
         raise _unknown(name)

@@ -29,16 +29,21 @@ ScheduleStatus = Literal["ACTIVE", "LATE", "PAUSED", "ENDED"]
 
 def _seconds(value: object) -> float:
     """Read a duration: a number of seconds, or a text such as 5m, 1h30m, PT5M or 00:05:00."""
-    seconds = value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
-    if isinstance(value, str):
-        try:
-            seconds = search.duration(value.replace(" ", "").lower())
-        except ValueError:
-            length = parse_duration(value.strip())
-            seconds = None if length is None else length.total_seconds()
-    if seconds is None:
-        raise ValueError("must be a number of seconds, or a text such as 5m or 1h30m")
-    return float(seconds)
+    try:
+        seconds = _parsed(value) if isinstance(value, str) else value
+        if isinstance(seconds, (int, float)) and not isinstance(seconds, bool):
+            return float(seconds)
+    except OverflowError:
+        raise ValueError("is too long") from None
+    raise ValueError("must be a number of seconds, or a text such as 5m or 1h30m")
+
+
+def _parsed(text: str) -> float | None:
+    try:
+        return search.duration(text.replace(" ", "").lower())
+    except ValueError:
+        length = parse_duration(text.strip())
+        return None if length is None else length.total_seconds()
 
 
 def _word(value: object) -> object:
@@ -154,9 +159,13 @@ class NewEvent(Sent):
         default_factory=dict, description="The subscribers' arguments, by name.", examples=[{"order_id": 42}]
     )
     keep: Duration | None = Field(
-        None, description="Keep it for so long with its arguments, for new subscribers: seconds, or such as 30d."
+        None,
+        description="Keep this event with its arguments for new subscribers: seconds, or a text such as 30d. It is "
+        "kept for at least as long as its topic declares.",
     )
-    backend: Text | None = Field(None, description="The alias in TASKS that stores it; by default the first.")
+    backend: Text | None = Field(
+        None, description="The alias in TASKS that stores it; by default that of its topic, or the first."
+    )
 
 
 class Consequence(BaseModel):

@@ -23,6 +23,8 @@ MEDIA_TYPE = "application/problem+json"
 TYPE = "urn:django-dhara:problem:"
 #: Seconds after which to try again if the database is unreachable or busy.
 RETRY_SECONDS = 2
+#: The most invalid values that a problem document lists.
+MAX_ERRORS = 20
 
 
 class Kind(NamedTuple):
@@ -74,7 +76,7 @@ class Problem(Exception):
     ) -> None:
         super().__init__(detail)
         self.kind, self.detail, self.field = kind, detail, field
-        self.errors = list(errors) or ([(field, detail)] if field else [])
+        self.errors = list(errors)[:MAX_ERRORS] or ([(field, detail)] if field else [])
         self.headers = dict(headers or {})
         self.more = more
 

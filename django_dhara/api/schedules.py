@@ -5,14 +5,17 @@ The addresses of verbs are declared first, since a name may have slashes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import timedelta
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 from zoneinfo import available_timezones
 
+from django.db import transaction
 from django.db.models import CharField, Q, QuerySet, TextField
 from django.db.models.expressions import RawSQL
+from django.db.models.fields.json import KT
 from django.db.models.functions import Cast
 from django.http import HttpRequest
 from django.utils import translation
@@ -20,11 +23,12 @@ from ninja import Query
 
 from django_dhara import cron, every, models, registry, schedules, search
 from django_dhara.access import waiting
-from django_dhara.api import calls, finding, planned, scope, shown
+from django_dhara.api import calls, decision, finding, planned, scope, shown
 from django_dhara.api.access import (
     PAUSE_SCHEDULE,
     REMOVE_SCHEDULE,
     RUN_SCHEDULE,
+    SEE,
     SEE_SCHEDULES,
     SET_SCHEDULE,
     Caller,
@@ -36,11 +40,12 @@ from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text, plain
-from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
+from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError, UnknownFunction
 from django_dhara.humanize import plain as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, declared, define, definition, recurrence_of
+from django_dhara.scheduling import owners
+from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, declared, define, definition, recurrence_of
 from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
 from django_dhara.stats.trouble import of_schedules
 from django_dhara.tasks import Call, backend_of
@@ -70,15 +75,20 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
     return _changed(request, name, query, "resume")
 
 
-@endpoint("POST", "/schedules/{path:name}/run", tag=_TAG, needs=RUN_SCHEDULE, answers={200: planned.ScheduleRun})
+@endpoint(
+    "POST",
+    "/schedules/{path:name}/run",
+    tag=_TAG,
+    needs=RUN_SCHEDULE,
+    answers={200: planned.ScheduleRun},
+    problems=(409,),
+)
 def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleRun:
     """Start a task of a schedule now, even if it is paused. Its slots stay as they are."""
     backend, caller = _asked(request, query)
-    _found(name, backend, caller)
-    with scope.limited(backend.settings.database):
+    with _locked(name, backend, caller):
         task_id: Any = schedules.run_now(name, backend=backend.alias)
-    if task_id is None:
-        raise _unknown(name)
+        decision.require_tasks(caller, backend.settings.database, [task_id], calls.taken("name"))
     _log(caller, "run", name, backend)
     return planned.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
 
@@ -88,7 +98,7 @@ def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> p
     """List the schedules of a backend by name."""
     scope.refuse_unknown(request, planned.OfSchedules)
     backend, caller = scope.backend(query.backend), caller_of(request)
-    rows = _rows(backend, caller)
+    rows = _rows(backend).filter(_in_queues(caller))
     if query.status is not None:
         rows = rows.filter(status=query.status)
     if query.type is not None:
@@ -100,7 +110,7 @@ def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> p
     with scope.limited(backend.settings.database):
         found = list(rows[: query.limit + 1])
     more = finding.encoded(found[query.limit - 1].name) if len(found) > query.limit else None
-    page = [planned.ScheduleSummary(**_summary(row)) for row in found[: query.limit]]
+    page = [planned.ScheduleSummary(**_summary(row)) for row in found[: query.limit] if decision.allows(caller, row)]
     return planned.Schedules(schedules=page, next=more)
 
 
@@ -108,7 +118,8 @@ def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> p
 def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.Schedule:
     """Show a schedule, with its next slots, its last task, and what is wrong."""
     backend, caller = _asked(request, query)
-    return _shown(_found(name, backend, caller), backend, caller)
+    with scope.limited(backend.settings.database):
+        return _shown(_found(name, backend, caller), backend, caller)
 
 
 @endpoint(
@@ -125,6 +136,7 @@ def set_schedule(
     """Make a schedule, or change the one with this name. Nothing starts by that.
 
     A schedule whose times stay the same keeps its next slot. Those of the code and of the admin cannot be changed here.
+    Changing one that `schedules.set()` has written also needs the right to remove schedules.
     """
     scope.refuse_unknown(request, OfBackend)
     caller = caller_of(request)
@@ -136,11 +148,13 @@ def set_schedule(
         detail = f"{item.type} belongs to the backend {backend.alias!r}, and so does its schedule."
         raise Problem("invalid", detail, field="backend")
     when = _recurrence(item)
+    wanted = _definition(name, when, call, item)
     with scope.limited(backend.settings.database):
-        _check_owner(name, backend, caller)
-        _set(name, when, call, item)
+        while not _write(wanted, backend, caller):
+            continue
+        answer = _shown(_found(name, backend, caller), backend, caller)
     _log(caller, "set", name, backend)
-    return _shown(_found(name, backend, caller), backend, caller)
+    return answer
 
 
 @endpoint(
@@ -156,11 +170,6 @@ def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
 
     One that the code declares would come back with the next worker. Pause it instead.
     """
-    backend, caller = _asked(request, query)
-    row = _found(name, backend, caller)
-    if row.source == models.Schedule.Source.CODE and name in declared(backend.alias):
-        detail = f"The code of {row.function} declares this schedule. Remove it there, or pause it."
-        raise Problem("other-source", detail, field="name")
     return _changed(request, name, query, "remove")
 
 
@@ -172,28 +181,42 @@ def _asked(request: HttpRequest, query: OfBackend) -> tuple[DharaBackend, Caller
     return scope.backend(query.backend), caller_of(request)
 
 
-def _rows(backend: DharaBackend, caller: Caller) -> QuerySet[Any]:
-    """The schedules that this caller may see. Columns with JSON are read as text; see `shown`."""
+def _rows(backend: DharaBackend) -> QuerySet[Any]:
+    """The schedules of a backend. Columns with JSON are read as text; see `shown`."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
-    if caller.queues:
-        own = Q(function__in=scope.functions(caller)) & ~Q(options__has_key="queue_name")
-        rows = rows.filter(Q(options__queue_name__in=caller.queues) | own)
     texts = {f"{name}_text": Cast(name, TextField()) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
-    found: QuerySet[Any] = rows.defer("payload", "options").annotate(status=status, **texts)
+    found: QuerySet[Any] = rows.defer("payload", "options").annotate(
+        status=status, queue_option=KT("options__queue_name"), **texts
+    )
     return found
 
 
-def _found(name: str, backend: DharaBackend, caller: Caller) -> Any:
+def _in_queues(caller: Caller) -> Q:
+    """The schedules that `decision.allows`, as a condition, so that the pages of a list are full."""
+    if decision.allows(caller, decision.AllQueues()):
+        return Q()
+    own = Q(function__in=scope.function_names(caller)) & ~Q(options__has_key="queue_name")
+    return Q(options__queue_name__in=caller.queues) | own
+
+
+def _found(name: str, backend: DharaBackend, caller: Caller, *, lock: bool = False) -> Any:
     try:
         check_text(name, "name", max_length=MAX_NAME_LENGTH)
     except PayloadError:
         raise _unknown(name) from None
-    with scope.limited(backend.settings.database):
-        row = _rows(backend, caller).filter(name=name).first()
-    if row is None:
+    rows = _rows(backend).filter(name=name)
+    row = (rows.select_for_update(no_key=True) if lock else rows).first()
+    if row is None or not decision.allows(caller, row):
         raise _unknown(name)
     return row
+
+
+@contextmanager
+def _locked(name: str, backend: DharaBackend, caller: Caller) -> Iterator[Any]:
+    """A transaction that has locked a schedule, which this caller may use."""
+    with scope.limited(backend.settings.database):
+        yield _found(name, backend, caller, lock=True)
 
 
 def _unknown(name: str) -> Problem:
@@ -202,12 +225,27 @@ def _unknown(name: str) -> Problem:
 
 def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> planned.ScheduleChanged:
     backend, caller = _asked(request, query)
-    _found(name, backend, caller)
-    with scope.limited(backend.settings.database):
+    with _locked(name, backend, caller) as row:
+        if verb == "remove" and row.source == models.Schedule.Source.CODE:
+            _check_is_undeclared(row)
         changed = getattr(schedules, verb)(name, backend=backend.alias)
     if changed:
         _log(caller, verb, name, backend)
     return planned.ScheduleChanged(name=name, backend=backend.alias, changed=changed)
+
+
+def _check_is_undeclared(row: Any) -> None:
+    """Refuse to remove a schedule that the code declares. A new process has not imported that code yet."""
+    try:
+        registry.discover_all()
+        with suppress(UnknownFunction):
+            registry.resolve(row.function)
+    except Exception:  # noqa: BLE001 - whatever a module of the project raises
+        detail = "The code may still declare this schedule, but some of it cannot be imported. Fix that, or pause it."
+        raise Problem("other-source", detail, field="name") from None
+    if row.name in declared(row.backend):
+        detail = f"The code of {row.function} declares this schedule. Remove it there, or pause it."
+        raise Problem("other-source", detail, field="name")
 
 
 def _log(caller: Caller, verb: str, name: str, backend: DharaBackend) -> None:
@@ -224,48 +262,79 @@ def _check_name(name: str) -> None:
         raise Problem("invalid", f"{error}.", field="name") from None
 
 
-def _check_owner(name: str, backend: DharaBackend, caller: Caller) -> None:
-    """Refuse to change a schedule of another source, or of a queue that the caller may not use."""
-    rows = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
-    source = rows.values_list("source", flat=True).first()
-    if source is None:
-        return
-    if not _rows(backend, caller).filter(name=name).exists():
-        raise Problem("forbidden", f"There is a schedule {name!r} that you may not change.", field="name")
-    if source != models.Schedule.Source.PROGRAM:
-        detail = f"There is a schedule {name!r} already, made by the {source.lower()}. Use another name."
-        raise Problem("other-source", detail, field="name")
-
-
-def _set(name: str, when: Recurrence, call: Call, item: planned.NewSchedule) -> None:
+def _definition(name: str, when: Recurrence, call: Call, item: planned.NewSchedule) -> Definition:
     try:
-        backend = backend_of(call.task)
-        wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
-        define(sql.on(backend.settings.database), backend.alias, [wanted], by_api=True)
+        return definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
     except (ArgumentsError, PayloadError) as error:
         raise calls.unfit(error, item.payload) from None
     except ScheduleError as error:
         raise Problem("invalid", str(error), field="type") from None
 
 
+def _write(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
+    """Write a schedule if the caller may.
+
+    Returns:
+        False if somebody else has created it meanwhile. Nothing was written then, and the next call finds that row.
+    """
+    alias, rows = backend.settings.database, _rows(backend).filter(name=wanted.name)
+    with transaction.atomic(using=alias):
+        row = rows.select_for_update(no_key=True).first()
+        if row is not None:
+            _check_owner(row, backend, caller)
+        elif registry.known(wanted.name.partition(" ")[0]) and wanted.name in declared(backend.alias):
+            raise _other_source(wanted.name, models.Schedule.Source.CODE)
+        try:
+            define(sql.on(alias), backend.alias, [wanted], by_api=True)
+        except ScheduleError as error:
+            raise Problem("other-source", str(error), field="name") from None
+        is_written = row is not None or rows.filter(revision=1).exists()
+        transaction.set_rollback(not is_written, using=alias)
+    return is_written
+
+
+def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
+    """Refuse to change a schedule of another source, or of a queue that the caller may not use."""
+    refusal = Problem("forbidden", f"There is a schedule {row.name!r} that you may not change.", field="name")
+    decision.require(caller, row, refusal)
+    if row.source != models.Schedule.Source.PROGRAM:
+        raise _other_source(row.name, row.source)
+    # A caller who may remove the schedule could also make it again.
+    if not caller.may(REMOVE_SCHEDULE) and owners.is_protected(
+        sql.on(backend.settings.database), row.backend, row.name
+    ):
+        raise refusal
+
+
+def _other_source(name: str, source: str) -> Problem:
+    detail = f"There is a schedule {name!r} already, made by the {source.lower()}. Use another name."
+    return Problem("other-source", detail, field="name")
+
+
 def _recurrence(item: planned.NewSchedule) -> Recurrence:
-    """The times of a request. The options are tried one after the other, so that an error can name its field."""
-    options: dict[str, Any] = {}
-    for field in ("missed", "overlap", "jitter", "start", "end"):
-        if (value := getattr(item, field)) is not None:
-            options[field] = value
-            _tried(field, lambda: every(minutes=1, **options))
+    """The times of a request. The options are added one after the other, so that an error can name its field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
+    make = _rule(item)
+    when = _tried("every" if item.cron is None else "cron", make)
+    for field in ("missed", "overlap", "start", "end", "jitter"):
+        if (value := getattr(item, field)) is not None:
+            make = partial(make, **{field: value})
+            when = _tried(field, make)
+    return when
+
+
+def _rule(item: planned.NewSchedule) -> Callable[..., Recurrence]:
+    """`cron()` or `every()` for the times of a request. It takes the other options."""
     if (item.cron is None) == (item.every is None):
         raise Problem("invalid", "Give either cron or every.", field="cron")
     if item.cron is None:
         if item.tz is not None:
             raise Problem("invalid", "Only cron has a time zone.", field="tz")
-        return _tried("every", lambda: every(timedelta(seconds=item.every or 0), **options))
+        return partial(every, seconds=item.every or 0)
     zone = _zone(item.tz or "")
     _tried("tz", lambda: cron("@daily", tz=zone))
-    return _tried("cron", lambda: cron(" ".join((item.cron or "").split()), tz=zone, **options))
+    return partial(cron, item.cron, tz=zone)
 
 
 def _tried(field: str, make: Callable[[], _T]) -> _T:
@@ -292,7 +361,7 @@ def _summary(row: Any) -> dict[str, Any]:
         "type": row.function,
         "source": row.source,
         "status": row.status,
-        "queue": _options(row).get("queue_name") or getattr(registry.known(row.function), "queue_name", None),
+        "queue": decision.queue_of(row),
         "cron": row.cron or None,
         "every": row.every_seconds,
         "tz": row.time_zone or None,
@@ -333,17 +402,16 @@ def _next(row: Any) -> list[Any]:
 
 
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
-    alias = backend.settings.database
-    with scope.limited(alias):
-        found = waiting.read(models.Task.objects.using(alias).filter(id=row.last_task_id), *shown.HEAVY)
-    return next((shown.summary(task, caller) for task in found if caller.has(task.queue)), None)
+    if not caller.may(SEE):
+        return None
+    found = waiting.read(models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *shown.HEAVY)
+    return next((shown.summary(task, caller) for task in found if decision.allows(caller, task)), None)
 
 
 def _troubles(name: str, backend: DharaBackend) -> list[str]:
     alias = backend.settings.database
-    with scope.limited(alias):
-        found = troubled(sql.on(alias), backend.alias, name)
-        is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
+    found = troubled(sql.on(alias), backend.alias, name)
+    is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
     served = {backend.alias} if is_served else set[str]()
     with translation.override("en"):
         return [without_isolates(of_schedules(each, served).sentence) for each in found]

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-import re
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
-from django.urls.converters import UUIDConverter
 from django.utils import timezone
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, WithJsonSchema
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    WithJsonSchema,
+    model_validator,
+)
 
+from django_dhara.api import body
+from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.backend import check_queue
 from django_dhara.dependencies.after import When
 from django_dhara.encoding.payload import check_text
@@ -51,9 +60,9 @@ def _deadline(value: object) -> datetime | timedelta:
 
 
 def _id(value: object) -> UUID:
-    if not (isinstance(value, str) and re.fullmatch(UUIDConverter.regex, value.lower())):
+    if not body.is_id(value):
         raise ValueError("must be the id of a task")
-    return UUID(value)
+    return UUID(str(value))
 
 
 def _text(value: str) -> str:
@@ -93,6 +102,11 @@ class Sent(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
+    @model_validator(mode="before")
+    @classmethod
+    def _few_unknown_fields(cls, given: object) -> object:
+        return body.few_unknown_fields(given, cls.model_fields)
+
 
 class NewTask(Sent):
     """A call of a registered function."""
@@ -114,7 +128,9 @@ class NewTask(Sent):
         description="If a task of this function has this key already, finished or not, the answer is that task, and "
         "nothing is enqueued.",
     )
-    after: list[TaskId] | None = Field(None, description="The ids of the tasks that it waits for.")
+    after: Annotated[list[TaskId], BeforeValidator(body.bounded_ids)] | None = Field(
+        None, description=f"The ids of the tasks that it waits for; at most {body.MAX_AFTER:,}."
+    )
     when: When | None = Field(None, description="It starts if all have succeeded (default) or ended, or one is dead.")
     expires: Deadline | None = Field(None, description="A time, or seconds. Not started by then, it is CANCELED.")
 
@@ -122,7 +138,7 @@ class NewTask(Sent):
 class NewTasks(Sent):
     """Tasks of which all are enqueued, or none."""
 
-    tasks: list[NewTask] = Field(min_length=1)
+    tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.bounded_bulk)]
 
 
 class Selection(Sent):
@@ -238,7 +254,7 @@ class Task(Summary):
 
 
 class Enqueued(Task):
-    duplicate: bool = Field(description="True: the task existed already, with this idempotency key.")
+    duplicate: bool = Field(description="True: a task with this idempotency key, or an equal unique task, existed.")
 
 
 class EnqueuedTasks(BaseModel):
@@ -402,7 +418,7 @@ class ProblemDocument(BaseModel):
     field: str = Field("", description="The invalid value, if there is one, such as `tasks[2].priority`.")
     errors: list[Error] = Field(
         default_factory=list,
-        description="All values that are invalid in themselves, or else the first that this project refuses.",
+        description=f"Up to {MAX_ERRORS} values that are invalid in themselves, or the first that the project refuses.",
     )
 
 

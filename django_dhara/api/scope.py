@@ -8,6 +8,7 @@ from django.http import HttpRequest
 from pydantic import BaseModel
 
 from django_dhara import project, registry
+from django_dhara.api import decision
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
@@ -45,7 +46,7 @@ def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
 
 
 def limited(alias: str, **settings: str) -> AbstractContextManager[None]:
-    """Limit each statement on the database `alias` to `API_STATEMENT_SECONDS`."""
+    """A transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
     return sql.time_limit(alias, project.usable().api_statement_seconds, **settings)
 
 
@@ -57,4 +58,10 @@ def functions(caller: Caller) -> list[str]:
     with suppress(Exception):
         registry.discover()
     found = {path: registry.known(path) for _, _, path in registry.loaded()}
-    return sorted(path for path, task in found.items() if task and caller.has(task.queue_name))
+    return sorted(path for path, task in found.items() if task and decision.allows(caller, task.queue_name))
+
+
+def function_names(caller: Caller) -> list[str]:
+    """The same functions under all names that rows may have, including their aliases."""
+    tasks = map(registry.known, functions(caller))
+    return [name for task in tasks if task for name in registry.names_of(task)]

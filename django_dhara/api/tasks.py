@@ -10,9 +10,9 @@ from django.http import HttpRequest, HttpResponse
 from ninja import Query
 from ninja.responses import Status
 
-from django_dhara import databases, models
+from django_dhara import databases, models, registry
 from django_dhara.access import waiting
-from django_dhara.api import calls, finding, schemas, scope, shown
+from django_dhara.api import calls, decision, finding, schemas, scope, shown
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, SEE, Caller, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
@@ -28,6 +28,8 @@ _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
 }
+#: A unique task may have the arguments of another caller's call, and the keys that were made from them.
+_HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits": {}}
 
 
 @endpoint(
@@ -37,7 +39,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     """Enqueue a task.
 
     If the function has a task with this idempotency key and the same payload, the answer is 200 with that task. A
-    caller who may enqueue but not read does not see its result and errors.
+    caller who may enqueue but not read does not see its result and errors, nor the payload of a unique task.
     """
     caller = caller_of(request)
     result = calls.enqueue(item, caller)
@@ -87,10 +89,11 @@ def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) ->
     alias = backend.settings.database
     with scope.limited(alias):
         row = shown.row_of(alias, result.id)
-        if row is None or not caller.has(row.queue):
-            detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
-            raise Problem("idempotency-conflict", detail, field="idempotency_key")
+        if row is None or not decision.allows(caller, row):  # it was deleted or moved since the commit
+            raise calls.taken("idempotency_key")
         found = shown.task(row, alias, caller)
+    if hidden and getattr(registry.known(row.function), "unique", None):
+        hidden = hidden | _HIDDEN_IF_UNIQUE
     return schemas.Enqueued(**{**dict(found), **hidden}, duplicate=True)
 
 
@@ -102,32 +105,34 @@ def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.T
     and still not be the last: follow `next` until it is null. `offset` costs more than `next`.
     """
     scope.refuse_unknown(request, schemas.Listing)
-    backend = scope.backend(query.backend)
+    backend, caller = scope.backend(query.backend), caller_of(request)
     alias = backend.settings.database
-    asked = finding.wanted(query, query.status, backend.alias, caller_of(request))
+    asked = finding.wanted(query, query.status, backend.alias, caller)
     page = finding.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
     by_id = _by_id(alias, page.ids)
-    found = [shown.summary(by_id[id_], caller_of(request)) for id_ in page.ids if id_ in by_id]
+    rows = [by_id[id_] for id_ in page.ids if id_ in by_id]
+    found = [shown.summary(row, caller) for row in rows if decision.allows(caller, row)]
     return schemas.Tasks(tasks=found, next=page.next)
 
 
 @endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=SEE, answers={200: schemas.Task})
 def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
-    alias = alias_of(task_id, caller_of(request))
+    caller = caller_of(request)
+    alias = alias_of(task_id, caller)
     with scope.limited(alias):
         row = shown.row_of(alias, task_id)
-        if row is None:
+        if row is None or not decision.allows(caller, row):
             raise unknown(task_id)
-        return shown.task(row, alias, caller_of(request))
+        return shown.task(row, alias, caller)
 
 
 def alias_of(task_id: UUID, caller: Caller) -> str:
-    """The database of a task, if the caller may use its queue."""
+    """The database of a task, if the caller may use its queue. The task can still be moved, so decide again later."""
     for alias in databases.aliases():
         with scope.limited(alias):
-            queue = models.Task.objects.using(alias).filter(id=task_id).values_list("queue", flat=True).first()
-        if queue is not None and caller.has(queue):
+            row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()
+        if row is not None and decision.allows(caller, row):
             return alias
     raise unknown(task_id)
 
@@ -157,6 +162,7 @@ def _changed(verb: operations.Verb, task_id: UUID, caller: Caller) -> Tally:
     alias = alias_of(task_id, caller)
     with scope.limited(alias):
         tally = operations.change(verb, [task_id], database=alias, wait=True)
+        decision.require_tasks(caller, alias, [task_id], unknown(task_id))
     if tally.missing:
         raise unknown(task_id)
     _log(verb, caller, tally)

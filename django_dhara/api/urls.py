@@ -70,10 +70,31 @@ def _nothing(request: HttpRequest) -> HttpResponse:
     raise Problem("not-found", "There is nothing at this address.")
 
 
+def _or_name(of_verb: View, of_name: View, verb: str) -> View:
+    """The view of an address such as `schedules/nightly/run`, which may also be that of a schedule `nightly/run`.
+
+    The method decides, since the two addresses have no method in common.
+    """
+
+    def view(request: HttpRequest, name: str) -> HttpResponse:
+        first = of_verb(request, name=name)
+        if first.status_code != 405:
+            return first
+        second = of_name(request, name=f"{name}/{verb}")
+        if second.status_code == 405:
+            second["Allow"] = f"{first['Allow']}, {second['Allow']}"
+        return second
+
+    return view
+
+
 def _patterns() -> list[Any]:
     patterns: list[Any] = api.urls[0]
+    views = {str(pattern.pattern): pattern.callback for pattern in patterns}
     for pattern in patterns:
-        pattern.callback = guarded(pattern.callback)
+        route, _, verb = str(pattern.pattern).rpartition("/")
+        is_ambiguous = route.endswith("<path:name>") and route in views
+        pattern.callback = guarded(_or_name(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback)
     own = [
         path("openapi.json", guarded(openapi.document_view, is_open=openapi.is_open), name="openapi"),
         path("docs", guarded(openapi.page_view, is_open=openapi.is_open), name="docs"),

@@ -11,6 +11,7 @@ from django.db import connection
 from django.test import Client
 
 from django_dhara.access import tokens
+from django_dhara.api import urls  # noqa: F401 - it declares the endpoints, which tests enumerate
 
 BASE = "/dhara/api/v1"
 

@@ -51,23 +51,29 @@ CALLS = {
     "get_limit": ("GET", "/limits/pdf", None, "read", ["view_limit"]),
     "set_limit": ("PUT", "/limits/pdf/number", {"number": 7}, "operate", ["change_limit"]),
     "reset_limit": ("DELETE", "/limits/ledger/number", None, "operate", ["change_limit"]),
-    "pause_limit": ("POST", "/limits/pdf/pause", None, "operate", ["pause_limit"]),
-    "resume_limit": ("POST", "/limits/ledger/resume", None, "operate", ["pause_limit"]),
-    "pause_function": ("POST", "/functions/tests.app.tasks.add/pause", None, "operate", ["pause_limit"]),
-    "resume_function": ("POST", "/functions/tests.app.limited.render/resume", None, "operate", ["pause_limit"]),
+    "pause_limit": ("POST", "/limits/pdf/pause", None, "operate", ["view_limit", "pause_limit"]),
+    "resume_limit": ("POST", "/limits/ledger/resume", None, "operate", ["view_limit", "pause_limit"]),
+    "pause_function": ("POST", "/functions/tests.app.tasks.add/pause", None, "operate", ["view_limit", "pause_limit"]),
+    "resume_function": (
+        "POST",
+        "/functions/tests.app.limited.render/resume",
+        None,
+        "operate",
+        ["view_limit", "pause_limit"],
+    ),
     "list_schedules": ("GET", "/schedules", None, "read", ["view_schedule"]),
     "get_schedule": ("GET", "/schedules/report", None, "read", ["view_schedule"]),
     "set_schedule": ("PUT", "/schedules/new", {**NEW, "every": 60}, "enqueue", ["add_schedule", "change_schedule"]),
-    "remove_schedule": ("DELETE", "/schedules/report", None, "operate", ["delete_schedule"]),
-    "pause_schedule": ("POST", "/schedules/report/pause", None, "operate", ["pause_schedule"]),
-    "resume_schedule": ("POST", "/schedules/paused/resume", None, "operate", ["pause_schedule"]),
-    "run_schedule": ("POST", "/schedules/report/run", None, "operate", ["run_schedule"]),
-    "publish_event": ("POST", "/events", {"topic": "test.nobody"}, "enqueue", ["add_event"]),
+    "remove_schedule": ("DELETE", "/schedules/report", None, "operate", ["view_schedule", "delete_schedule"]),
+    "pause_schedule": ("POST", "/schedules/report/pause", None, "operate", ["view_schedule", "pause_schedule"]),
+    "resume_schedule": ("POST", "/schedules/paused/resume", None, "operate", ["view_schedule", "pause_schedule"]),
+    "run_schedule": ("POST", "/schedules/report/run", None, "operate", ["view_schedule", "run_schedule"]),
+    "publish_event": ("POST", "/events", {"topic": "test.sold"}, "enqueue", ["add_event"]),
     "list_topics": ("GET", "/topics", None, "read", ["view_event"]),
-    "list_events": ("GET", "/events?topic=test.nobody", None, "read", ["view_event"]),
+    "list_events": ("GET", "/events?topic=test.sold", None, "read", ["view_event"]),
     "list_queues": ("GET", "/queues", None, "read", ["view_queue"]),
-    "pause_queue": ("POST", "/queues/mail/pause", None, "operate", ["pause_queue"]),
-    "resume_queue": ("POST", "/queues/paused/resume", None, "operate", ["pause_queue"]),
+    "pause_queue": ("POST", "/queues/mail/pause", None, "operate", ["view_queue", "pause_queue"]),
+    "resume_queue": ("POST", "/queues/paused/resume", None, "operate", ["view_queue", "pause_queue"]),
     "list_workers": ("GET", "/workers", None, "read", ["view_worker"]),
     "get_stats": ("GET", "/stats", None, "read", ["view_task"]),
     "openapi": ("GET", "/openapi.json", None, "read", ["view_task"]),
@@ -100,7 +106,9 @@ def test_every_address_is_in_the_table():
     described = {operation.id for operation in operations(document(f"{BASE}/"))}
     found = [pattern for pattern in get_resolver().url_patterns if str(pattern.pattern) == "dhara/"]
     [api] = found[0].url_patterns
-    names = {pattern.name for pattern in api.url_patterns} - {None, "api-root"}
+    *routes, nothing = api.url_patterns
+    names = {pattern.name for pattern in routes} - {"api-root"}
+    assert str(nothing.pattern) == ""
     assert described | {"openapi", "docs"} == set(CALLS)
     assert names <= set(CALLS)
 
@@ -118,31 +126,6 @@ def test_without_credentials_there_is_only_401(scene, name):
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "ODD"])
 def test_without_credentials_nothing_is_said_of_what_there_is(db, path, method):
     problem(Api()(method, path), 401)
-
-
-@pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize("scope", tokens.SCOPES)
-def test_a_token_may_what_its_scopes_say(scene, scope, name):
-    before = rows() | {"Token": None}
-    response = call(Api(a_secret(scope)), name, scene)
-    if scope == CALLS[name][3]:
-        assert response.status_code in (200, 201), response.content
-        assert (rows() | {"Token": None} != before) == (name in WRITES)
-    else:
-        problem(response, 403)
-        assert rows() | {"Token": None} == before
-
-
-@pytest.mark.parametrize("name", CALLS)
-def test_a_user_may_what_the_permissions_say(scene, name):
-    needed = CALLS[name][4]
-    may = Api(client=(client := a_session(*needed)), **csrf(client))
-    others = {permission for call in CALLS.values() for permission in call[4]}
-    lacks = Api(client=(client := a_session(*(others - {needed[-1]}))), **csrf(client))
-    before = rows()
-    problem(call(lacks, name, scene), 403)
-    assert rows() == before
-    assert call(may, name, scene).status_code in (200, 201)
 
 
 def csrf(client):

@@ -48,6 +48,22 @@ def test_a_length_of_time_may_be_spelt_in_many_ways(api, given):
     assert put(api, every=given).json()["every"] == 300
 
 
+@pytest.mark.parametrize("times", [{"cron": "0 3 * * *"}, {"every": 3600}])
+def test_jitter_is_measured_against_the_slots_of_the_schedule(api, times):
+    assert put(api, **times, jitter=300).json()["jitter"] == 300
+    problem(put(api, **times, jitter=86_400), 400, "jitter")
+
+
+@pytest.mark.parametrize("verb", ["run", "pause", "resume"])
+def test_a_name_may_end_in_a_verb(api, verb):
+    path = f"/schedules/nightly/{verb}"
+    assert put(api, f"nightly/{verb}", every=60).json()["name"] == api.get(path).json()["name"] == f"nightly/{verb}"
+    assert api.post(f"{path}/{verb}").json()["name"] == f"nightly/{verb}"
+    problem(api.post(path), 404)  # there is no schedule `nightly`
+    assert set(api("PATCH", path)["Allow"].split(", ")) == {"GET", "PUT", "DELETE", "POST"}
+    assert api.delete(path).json()["changed"] is True
+
+
 def test_setting_it_again_changes_it_and_keeps_the_next_slot(api):
     before = put(api, every=3600).json()
     after = put(api, every=3600, payload={"a": 2}).json()
@@ -62,6 +78,9 @@ BAD = {
     "a cron line that never comes": ({"cron": "0 0 30 2 *"}, "cron"),
     "too short": ({"every": 0.5}, "every"),
     "too long": ({"every": 1e300}, "every"),
+    "too many days": ({"every": "9999999999 days"}, "every"),
+    "too many digits": ({"every": 10**400}, "every"),
+    "too many days of jitter": ({"every": 60, "jitter": "9999999999 days"}, "jitter"),
     "no length": ({"every": "soon"}, "every"),
     "true": ({"every": True}, "every"),
     "no zone": ({"cron": "@daily", "tz": "Mars/Base"}, "tz"),
@@ -211,6 +230,7 @@ def test_arguments_are_redacted(api, settings, subscribed):
 def subscribed(monkeypatch):
     """`add` subscribes to test.sold, and nobody to anything else."""
     monkeypatch.setattr(topics, "_subscribers", {})
+    monkeypatch.setattr(topics, "_kept", {})
     on("test.sold")(add)
 
 
@@ -240,6 +260,7 @@ def test_an_event_without_subscribers_is_no_error(api):
         ({"topic": "test.sold", "payload": [1]}, "payload"),
         ({"topic": "test.sold", "keep": "11000d"}, "keep"),
         ({"topic": "test.sold", "keep": -1}, "keep"),
+        ({"topic": "test.sold", "keep": "9999999999 days"}, "keep"),
         ({"topic": "test.sold", "backend": "none"}, "backend"),
     ],
 )

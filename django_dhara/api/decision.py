@@ -1,0 +1,129 @@
+"""The access decision: whether a caller may read or change a row.
+
+`access.Needs` checks the scope or the permissions before a request is read. A token can also be limited to some queues,
+and only the rows tell which queues a request touches: a unique call, for example, can change a task in any of them. So
+every endpoint passes its rows to `allows` or `require`. For a change it does so in the transaction of that change,
+after locking or writing the rows, and a refusal rolls everything back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple, assert_never
+from uuid import UUID
+
+from django_dhara import models, registry
+from django_dhara.api.access import Caller
+from django_dhara.api.problems import Problem
+from django_dhara.dependencies.links import chunks
+from django_dhara.search.flow import is_within
+from django_dhara.tasks import Task
+
+
+class FlowOf(NamedTuple):
+    """The whole flow of a task."""
+
+    database: str
+    task_id: UUID
+
+
+class KeysOf(NamedTuple):
+    """The unique key or the idempotency key of a call. A function has the same keys in all queues."""
+
+    task: Task
+
+
+class AllQueues:
+    """Something that applies to every queue, such as a limit."""
+
+
+#: A text is the name of a queue. A schedule needs the annotation `queue_option`; see `queue_of`.
+Subject = str | models.Task | models.Schedule | models.Worker | models.BulkChange | FlowOf | KeysOf | AllQueues
+
+
+def require(caller: Caller, subject: Subject, refusal: Problem) -> None:
+    """Raise `refusal` unless the caller may use the subject."""
+    if not allows(caller, subject):
+        raise refusal
+
+
+def require_tasks(caller: Caller, database: str, ids: Iterable[UUID], refusal: Problem) -> None:
+    """Raise `refusal` unless the caller may use all these tasks.
+
+    Call it after changing them, in the same transaction. They are locked then, so nobody can move them to another queue
+    between this decision and the commit.
+    """
+    for chunk in chunks(list(ids)) if caller.queues else ():
+        for row in models.Task.objects.using(database).filter(id__in=chunk).only("queue"):
+            require(caller, row, refusal)
+
+
+def allows(caller: Caller, subject: Subject) -> bool:
+    """Whether the queues of this caller cover the subject."""
+    if not caller.queues:
+        return True
+    match subject:
+        case FlowOf():
+            return is_within(subject.database, subject.task_id, caller.queues)
+        case models.BulkChange():  # its search is limited to the queues of the caller who began it
+            return subject.user_name == caller.name
+        case models.Worker():
+            return any(_serves(subject, queue) for queue in caller.queues)
+        case AllQueues():
+            return False
+        case _:
+            queue = _queue(subject)
+            return queue is not None and caller.has(queue)
+
+
+def _queue(subject: str | models.Task | models.Schedule | KeysOf) -> str | None:
+    match subject:
+        case str():
+            return subject
+        case models.Task():
+            return subject.queue
+        case models.Schedule():
+            return queue_of(subject)
+        case KeysOf():
+            return _queue_of_keys(subject.task)
+        case _:
+            assert_never(subject)
+
+
+def queue_of(schedule: Any) -> str | None:
+    """The queue of a schedule's tasks. None if that is the queue of a function that this site does not have.
+
+    Args:
+        schedule: a row whose annotation `queue_option` holds the `queue_name` in its options.
+    """
+    chosen: str | None = schedule.queue_option
+    return chosen or _own_queue(schedule.function)
+
+
+def _queue_of_keys(task: Task) -> str | None:
+    """The queue whose calls would be merged with this call, or lose their idempotency key to it.
+
+    That is the function's own queue. But a function in the default queue has none of its own, so any token that may
+    enqueue it may also give it an idempotency key.
+    """
+    own = _own_queue(task.module_path)
+    is_shared = task.unique or (task.idempotency_key and own != "default")
+    return own if is_shared else task.queue_name
+
+
+def _own_queue(function: str) -> str | None:
+    with suppress(Exception):  # functions in a module that cannot be imported stay unknown, and so are refused
+        registry.discover()
+    task = registry.known(function)
+    return task.queue_name if task else None
+
+
+def _serves(worker: models.Worker, queue: str) -> bool:
+    include = queue_names(worker.queues)
+    return queue not in queue_names(worker.exclude_queues) and (not include or queue in include)
+
+
+def queue_names(column: Any) -> list[str]:
+    """The names in a JSON column, whose content may be anything."""
+    return [name for name in column if isinstance(name, str)] if isinstance(column, list) else []

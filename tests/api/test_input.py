@@ -1,0 +1,114 @@
+"""Every text of every route, and the admin's addresses, with input that PostgreSQL or a parser cannot take."""
+
+import re
+from pathlib import Path
+from urllib.parse import quote, urlencode
+from uuid import uuid4
+
+import pytest
+from django.contrib import admin
+from django.urls import URLPattern
+
+import django_dhara
+from django_dhara.api import body, finding, problems
+from django_dhara.api.openapi import document
+from django_dhara.models import Event, Limit, Queue, Schedule, Task, Token
+from tests.api.conftest import problem, rows
+from tests.api.test_access import CALLS, NEW, scene  # noqa: F401 - a fixture
+from tests.test_admin import a_client
+
+DESCRIBED = document("/")
+ROUTES = {
+    operation["operationId"]: (path, operation)
+    for path, methods in DESCRIBED["paths"].items()
+    for operation in methods.values()
+}
+TEXTS = ["a\0b", finding.encoded("a\0b"), finding.encoded(f"2030-01-01T00:00+23:00 {uuid4()}"), "9999999999 days"]
+
+
+def fields_of(operation):
+    schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
+    names = re.findall(r"schemas/(\w+)", str(schema))
+    return [field for name in names for field in DESCRIBED["components"]["schemas"][name]["properties"]]
+
+
+def requests_of(name, text, ids):
+    """The valid call of a route, with the text in each of its parameters and fields in turn."""
+    (template, operation), (_, path, valid, *_) = ROUTES[name], CALLS[name]
+    path, _, query = path.format(**ids).partition("?")
+    for parameter in operation["parameters"]:
+        if parameter["in"] == "path":
+            yield template.replace(f"{{{parameter['name']}}}", quote(text)), valid
+        else:
+            yield f"{path}?{query}&{urlencode({parameter['name']: text})}", valid
+    for field in fields_of(operation):
+        for value in (text, [text], {text: text}):
+            yield path, {**(valid or {}), field: value}
+
+
+@pytest.mark.parametrize("name", ROUTES)
+def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
+    for text in TEXTS:
+        for path, sent in requests_of(name, text, scene):
+            before = rows() if "\0" in text else None
+            response = api(CALLS[name][0], path, sent)
+            assert response.status_code < 500, (path, sent)
+            if before:
+                assert (response.status_code in (400, 404), rows()) == (True, before), (path, sent)
+
+
+@pytest.mark.parametrize("model", [Event, Schedule, Queue, Limit])
+@pytest.mark.parametrize("key", ["default:a%00b", "a%00b:name", "a%2500b:name", "1%00", "1@a%00b"])
+def test_nul_in_an_address_of_the_admin_finds_nothing(db, model, key):
+    client, page = a_client(superuser=True), admin.site.get_model_admin(model)
+    routes = [str(each.pattern) for each in page.get_urls() if isinstance(each, URLPattern)]
+    addresses = [page.list_address + route.replace("<path:object_id>", key) for route in routes if "object_id" in route]
+    assert addresses
+    for address in addresses:
+        for response in (client.get(address), client.post(address, {"confirmed": "1"})):
+            assert response.status_code in (302, 400, 403, 404, 405), address
+    assert client.get(page.list_address, {"q": "a\0b"}).status_code in (200, 302)
+
+
+@pytest.mark.parametrize("id_", [1, str(uuid4())])
+def test_too_many_ids_in_after_are_refused_with_one_error(api, settings, id_):
+    settings.DHARA = {"API_MAX_BODY_BYTES": 20_000_000}
+    item = {**NEW, "after": [id_] * 300_000}
+    for path, sent, field in (("/tasks", item, "after"), ("/tasks/bulk", {"tasks": [item]}, "tasks[0].after")):
+        [error] = problem(api.post(path, sent), 400, field)["errors"]
+        assert "at most 10,000 ids, not 300,000" in error["message"]
+
+
+def test_a_problem_lists_a_limited_number_of_errors(api):
+    assert len(problem(api.post("/tasks", {**NEW, "after": [1] * body.MAX_AFTER}), 400, "after[0]")["errors"]) == 1
+    unknown = dict.fromkeys(map(str, range(100_000)), 0)
+    assert len(body.few_unknown_fields(unknown, ())) == problems.MAX_ERRORS
+    for path, sent in (("/tasks", NEW | unknown), ("/tasks/bulk", {"tasks": [{}] * 1000})):
+        assert len(problem(api.post(path, sent), 400)["errors"]) == problems.MAX_ERRORS
+    problem(api.post("/tasks/bulk", {"tasks": [{}] * 300_000}), 413, "tasks")
+
+
+def test_ids_in_the_forms_of_the_admin_have_no_thousand_separator(db, settings):
+    settings.USE_THOUSAND_SEPARATOR = True
+    client = a_client(superuser=True)
+    Schedule.objects.create(
+        id=1234, backend="default", name="report", source="ADMIN", function=NEW["type"], every_seconds=60,
+        payload={"args": [1], "kwargs": {}}, revision=5678,
+    )  # fmt: skip
+    Token.objects.create(id=1234, name="ci", hint="dht_", digest=b"1", scopes=["read"], queues=[])
+    for page in ("", "1234/change/", "1234/edit/"):
+        text = client.get(f"/admin/dhara/schedule/{page}").content.decode()
+        assert ("1234" in text, re.search("1,234|5,678", text)) == (True, None)
+    for model, action in (("schedule", "run_now"), ("schedule", "remove"), ("token", "revoke")):
+        address = f"/admin/dhara/{model}/"
+        question = client.post(address, {"action": action, "_selected_action": "1234"}).content.decode()
+        selected = re.findall(r'name="_selected_action" value="([^"]*)"', question)
+        answer = client.post(address, {"action": action, "_selected_action": selected, "confirmed": "1"})
+        assert answer.status_code == 302
+    assert (Task.objects.count(), Schedule.objects.count(), Token.objects.filter(revoked_at=None).count()) == (1, 0, 0)
+
+
+def test_every_template_writes_selected_ids_without_localizing_them():
+    templates = Path(django_dhara.__file__).parent.glob("templates/**/*.html")
+    found = [tag for each in templates for tag in re.findall(r"{% for id in ids %}.*?({{.*?}})", each.read_text())]
+    assert set(found) == {"{{ id|unlocalize }}"}
