@@ -6,6 +6,7 @@ Both forms are short for `using(after=...)`, which builds any graph.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import accumulate, pairwise
 from time import sleep
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,7 @@ from django_dhara.database import sql
 from django_dhara.dependencies.after import LINKED_LATER, EmptyStage, When, after_of
 from django_dhara.dependencies.links import ANY_STATUS
 from django_dhara.operate import operations
-from django_dhara.operate.locking import PAUSES, locked
+from django_dhara.operate.locking import PAUSES, RowsLocked, lock_more, locked
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call, backend_of
 
@@ -146,10 +147,19 @@ class Flow:
 
     def cancel(self) -> int:
         """Cancel all tasks that have not ended, also those that wait for an end or a failure. Returns their number."""
+        if transaction.get_autocommit(using=self._database):
+            return self._cancel(keeps_locks=False)
+        while True:
+            with suppress(RowsLocked), transaction.atomic(using=self._database):
+                return self._cancel(keeps_locks=True)
+
+    def _cancel(self, *, keeps_locks: bool) -> int:
         seen: set[UUID] = set()
         count = 0
         # Those that wait come first, so that none starts because of the others' end. A step may add parts meanwhile.
         while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
+            if seen and keeps_locks:
+                lock_more(self._database, ids, "NO KEY UPDATE")
             seen.update(ids)
             count += len(operations.change_each("cancel", ids, database=self._database))
         return count

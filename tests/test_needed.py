@@ -200,6 +200,22 @@ def test_a_flow_is_not_deleted_under_an_enqueue_that_waits_for_it(sessions, call
     assert (run_all(), states(shipped, members[0])) == ([], ["HELD", "DEAD"])
 
 
+def test_a_flow_is_not_deleted_if_a_task_joins_one_of_its_sets_after_it_was_read(callers, monkeypatch):
+    [other], unlink = callers(1), Flow._unlink
+    members = enqueue_many([charge.bind()] * 12)
+    closing = echo.using(after=members, when="ended").enqueue()
+    run_all()
+
+    def join_then_unlink(flow, nodes):
+        other.start(echo.using(after=members).enqueue).result()
+        return unlink(flow, nodes)
+
+    monkeypatch.setattr(Flow, "_unlink", join_then_unlink)
+    with pytest.raises(ValueError, match="still needs"):
+        closing.flow.delete()
+    assert (run_all(), closing.flow.counts()["HELD"]) == ([], 1)
+
+
 @pytest.mark.parametrize("size", [1, 12])
 def test_an_upstream_that_ends_before_its_waiter_commits_is_kept(sessions, callers, size):
     [pruner], [worker] = sessions(1), callers(1)
@@ -240,3 +256,15 @@ def test_a_task_is_not_deleted_without_a_link_that_is_locked(sessions):
     assert prune() == 2
     other.end()
     assert (prune(), Link.objects.count()) == (1, 0)
+
+
+def test_the_admin_says_why_a_task_or_a_flow_was_kept(followed, admin_client):
+    charged = charge.using(after=echo.enqueue()).enqueue()
+    while not now(charged).is_finished:
+        run_one()
+    address, confirmed = f"/admin/dhara/task/{charged.id}", {"confirmed": "yes"}
+    page = admin_client.post(f"{address}/flow/delete_finished/", confirmed, follow=True).text
+    assert "another task still needs a task of this flow" in page
+    page = admin_client.post(f"{address}/delete_finished/", confirmed, follow=True).text
+    assert "1 discarded but kept" in page
+    assert "but kept because other tasks still needed it" in page

@@ -29,6 +29,10 @@ WHERE CASE WHEN NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id FOR {} SK
 """
 
 
+class RowsLocked(Exception):
+    """Another transaction holds a row. The caller must give back the locks that it has, and then try again."""
+
+
 @contextmanager
 def locked(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
     """An atomic block in which the rows of these tasks are locked, as far as they exist."""
@@ -42,6 +46,16 @@ def locked(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[N
                 yield
                 return
             transaction.set_rollback(True, using=database)
+
+
+def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
+    """Lock further tasks in a transaction that holds some already, and so must not wait.
+
+    Raises:
+        RowsLocked
+    """
+    if _lock_free_ones(sql.on(database), ids, strength):
+        raise RowsLocked
 
 
 def _lock_free_ones(execute: sql.Execute, ids: list[UUID], strength: Strength) -> list[UUID]:

@@ -149,7 +149,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
 
     def _after(self, wish: Wish, id_: UUID, done: Outcome) -> str:
         """The next page: that of the copy, or the list if the task was deleted."""
-        if wish.verb is wishes.DELETE and done.complete:
+        if wish.verb is wishes.DELETE and done.complete and not done.is_kept:
             return self.list_address
         return self.page_of(done.copies.get(id_, id_))
 

@@ -208,6 +208,8 @@ class Outcome(NamedTuple):
     #: For copies: the id of the new task, by the id of the original.
     copies: Mapping[UUID, UUID]
     refused: int = 0
+    #: A DEAD task was discarded, and its row stays.
+    is_kept: bool = False
 
 
 class Wish(NamedTuple):
@@ -239,7 +241,8 @@ def perform(wish: Wish, alias: str, ids: Sequence[UUID], *, missing: int = 0) ->
             _add(total, tally)
             log(wish, alias, tally, gone)
     said = summary(wish.verb, {answer: len(each) for answer, each in total.changed.items()} | _rest(total))
-    return Outcome(said, not (total.refused or total.busy or total.missing), total.copies, total.refused)
+    is_complete = not (total.refused or total.busy or total.missing)
+    return Outcome(said, is_complete, total.copies, total.refused, "discarded" in total.changed)
 
 
 def _rest(tally: Tally) -> dict[str, int]:
@@ -269,13 +272,13 @@ def log(wish: Wish, alias: str, tally: Tally, gone: Mapping[UUID, str] = Mapping
         gone: the functions of deleted tasks, as far as they are known.
     """
     for answer, ids in tally.changed.items():
-        if wish.verb is DELETE:
+        if answer == "deleted":
             tasks = [Task(id=id_, function=gone.get(id_, "")) for id_ in ids]
         else:
             tasks = list(Task.objects.using(alias).filter(id__in=ids).only("id", "function").order_by("id"))
         for task in tasks:
             task.function = visible(task.function)
-        flag = DELETION if wish.verb is DELETE else CHANGE
+        flag = DELETION if answer == "deleted" else CHANGE
         LogEntry.objects.log_actions(wish.user_id, tasks, flag, said(wish, answer))
 
 

@@ -90,7 +90,7 @@ def _reason(scene: TaskData) -> Iterator[SafeString | str]:
     known = {
         EXPIRED: _("It expired before it could start."),
         NOT_NEEDED: _("None of the tasks that it waited for is dead."),
-        DISCARDED: _("It was discarded, and is kept only because other tasks still need it."),
+        DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
         waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),
     }
     reason = waiting.reason(scene.task)
