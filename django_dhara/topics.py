@@ -12,6 +12,7 @@ whoever enqueued it.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -28,6 +29,7 @@ from django.utils.module_loading import autodiscover_modules
 from django_dhara import registry
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
+from django_dhara.durations import length_of, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
@@ -69,6 +71,7 @@ class Topic:
     Args:
         name: such as "order.placed".
         keep: how long events are kept with their arguments, so that a new subscriber can have them; see `replay`.
+            Seconds or a timedelta.
         backend: the alias in TASKS that stores them.
     """
 
@@ -78,6 +81,7 @@ class Topic:
 
     def __post_init__(self) -> None:
         check_text(self.name, "the name of a topic", max_length=MAX_TOPIC_LENGTH)
+        object.__setattr__(self, "keep", length_of(self.keep, "keep"))
         if not timedelta() <= self.keep <= LONGEST:
             raise ValueError(f"topic {self.name!r}: keep must be a timedelta of up to ten years, not {self.keep!r}.")
         if self.keep:
@@ -222,7 +226,9 @@ SELECT EXISTS (
 """
 
 
-def replay(topic: Topic, subscriber: Task, *, since: datetime | timedelta, patience: float = 600.0) -> int:
+def replay(
+    topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
+) -> int:
     """Enqueue a subscriber's tasks for kept events that it has not had: because it is new, or was mended.
 
     Each event reaches a subscriber once, also if several processes replay. The transactions that were open at the
@@ -230,8 +236,8 @@ def replay(topic: Topic, subscriber: Task, *, since: datetime | timedelta, patie
     with the code from before the subscription is left.
 
     Args:
-        since: only events since this time, or of the last so many hours.
-        patience: the longest time to wait for open transactions, in seconds.
+        since: only events since this datetime. Seconds or a timedelta count back from now.
+        patience: the longest time to wait for open transactions, as seconds or a timedelta.
 
     Returns:
         The number of tasks.
@@ -242,11 +248,13 @@ def replay(topic: Topic, subscriber: Task, *, since: datetime | timedelta, patie
     from django_dhara.models import Event
     from django_dhara.operate.operations import our_backend
 
+    if math.isnan(seconds := to_seconds(patience)):
+        raise ValueError(f"patience must be seconds or a timedelta, not {patience!r}.")
     database = our_backend(topic.backend).settings.database
     if connections[database].in_atomic_block:
         raise TransactionManagementError("replay() cannot run inside a transaction: it waits for the end of others.")
-    _wait_for_others(sql.on(database), monotonic() + patience)
-    start = timezone.now() - since if isinstance(since, timedelta) else since
+    _wait_for_others(sql.on(database), monotonic() + seconds)
+    start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
     kept = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
     missing = kept.filter(published_at__gte=start).exclude(tasks__has_key=subscriber.module_path)
     count = 0

@@ -1,16 +1,43 @@
 """Every length of time may be seconds or a timedelta, and a task's other options take their usual spellings."""
 
+import asyncio
+import inspect
+import re
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from types import SimpleNamespace
+from unittest import mock
 from uuid import uuid4
 
 import pytest
 
-from django_dhara import cron, every, registry, retry, task
+import django_dhara
+from django_dhara import (
+    Rate,
+    Retry,
+    Snooze,
+    Task,
+    Topic,
+    Unique,
+    conf,
+    cron,
+    every,
+    limits,
+    project,
+    registry,
+    results,
+    retry,
+    schedules,
+    task,
+    testing,
+    topics,
+)
 from django_dhara.compat import InvalidTask
+from django_dhara.limiting import overrides, tokens
+from django_dhara.recurrence import Options
+from django_dhara.run.context import Context
 from tests.app.tasks import add
 
 pytestmark = pytest.mark.fast
@@ -19,12 +46,141 @@ FAILURE = ValueError(), SimpleNamespace(attempts=1)
 
 
 @pytest.fixture(autouse=True)
-def _own_registry(monkeypatch):
+def _in_memory(monkeypatch, settings):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(topics, "_kept", {})
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
 
 
 def work():
     """A function."""
+
+
+def passed_to(module, name, call):
+    """The arguments that `call()` passes to a function that would need the database."""
+    with mock.patch.object(module, name, side_effect=InterruptedError) as spy, pytest.raises(InterruptedError):
+        call()
+    return spy.call_args
+
+
+def highest_delay(policy, attempts):
+    with mock.patch.dict(retry.full_jitter.__kwdefaults__, random=max):
+        return policy(ValueError(), SimpleNamespace(attempts=attempts))
+
+
+def runs_a_task_in_90_seconds(run, at):
+    early, late = (task(work).using(run_after=seconds).enqueue() for seconds in (90, 1000))
+    run(at=at)
+    for result in (early, late):
+        result.refresh()
+    return early.is_finished and not late.is_finished
+
+
+def slots_until(until):
+    return testing.fire_all(task(schedule=1)(work), since=datetime(2026, 1, 1, tzinfo=UTC), until=until)
+
+
+def seconds_of_pause(until):
+    with mock.patch.object(limits, "_subject"):
+        return passed_to(overrides, "_write", lambda: limits.pause(add, until=until)).kwargs["seconds"]
+
+
+RATE = Rate(1, name="erp")
+#: For each parameter, a function that passes a value to it and returns the seconds that were understood.
+SECONDS_OF = {
+    "task.timeout": lambda value: task(timeout=value)(work).timeout,
+    "task.soft_timeout": lambda value: task(soft_timeout=value)(work).soft_timeout,
+    "task.backoff": lambda value: task(backoff=value)(work).backoff(*FAILURE),
+    "Task.using.timeout": lambda value: add.using(timeout=value).timeout,
+    "Task.using.soft_timeout": lambda value: add.using(soft_timeout=value).soft_timeout,
+    "Task.using.run_after": lambda value: add.using(run_after=value).delay.total_seconds(),
+    "Task.using.expires": lambda value: add.using(expires=value).expires.total_seconds(),
+    "Snooze.delay": lambda value: Snooze(value).delay,
+    "Retry.after": lambda value: Retry(value).delay,
+    "Unique.max_wait": lambda value: Unique(replace=True, max_wait=value).max_wait,
+    "Rate.seconds": lambda value: Rate(1, value).seconds,
+    "Rate.take.timeout": lambda value: passed_to(tokens, "waits", lambda: RATE.take(timeout=value)).args[3],
+    "Rate.atake.timeout": lambda value: passed_to(tokens, "waits", lambda: asyncio.run(RATE.atake(timeout=value))).args[
+        3
+    ],
+    "pause.until": seconds_of_pause,
+    "Topic.keep": lambda value: Topic("kept", keep=value).keep.total_seconds(),
+    "every.interval": lambda value: every(value).interval.total_seconds(),
+    "Options.jitter": lambda value: every(days=1, jitter=value).jitter.total_seconds(),
+    "constant.seconds": lambda value: retry.constant(value)(*FAILURE),
+    "exponential.base": lambda value: highest_delay(retry.exponential(base=value), 1),
+    "exponential.cap": lambda value: highest_delay(retry.exponential(cap=value), 20),
+    "full_jitter.base": lambda value: retry.full_jitter(1, base=value, cap=300, random=max),
+    "full_jitter.cap": lambda value: retry.full_jitter(20, base=1, cap=value, random=max),
+    "by_exception.mapping": lambda value: retry.by_exception({ValueError: value})(*FAILURE),
+    "by_exception.default": lambda value: retry.by_exception({}, value)(*FAILURE),
+    "run_all.at": lambda value: 90 * runs_a_task_in_90_seconds(testing.run_all, value),
+    "run_one.at": lambda value: 90 * runs_a_task_in_90_seconds(testing.run_one, value),
+    "fire_all.until": lambda value: len(slots_until(value)),
+}
+#: These need a database or a running task. The tests of their features call them.
+ELSEWHERE = {
+    *("AnyLimit.throttle.seconds", "Context.throttle.seconds", "Context.athrottle.seconds", "assert_throttles.seconds"),
+    *("TaskResult.wait.timeout", "TaskResult.await_result.timeout", "replay.since", "replay.patience"),
+}
+#: Numbers of a named unit, callables, and a method that only `wait()` calls.
+NOT_DURATIONS = {
+    *("every.days", "every.hours", "every.minutes", "every.seconds"),
+    *("full_jitter.random", "delay_from.backoff", "delay_from.default", "MemoryBackend.watch.seconds"),
+}
+
+
+def public_parameters():
+    """The annotation of each parameter of the public functions, classes and methods."""
+    modules = (django_dhara, limits, retry, schedules, testing)
+    public = [getattr(module, name) for module in modules for name in module.__all__]
+    public += [topics.replay, results.TaskResult, Context]
+    found = {f"Options.{name}": str(annotation) for name, annotation in Options.__annotations__.items()}
+    for each in public:
+        members = inspect.getmembers(each, inspect.isfunction) if inspect.isclass(each) else [("", each)]
+        for name, function in members:
+            # Users get these objects from `@task` and `enqueue()`, and do not construct them.
+            is_public = not name.startswith("_") or (
+                name == "__init__" and each not in (Task, results.TaskResult, Context)
+            )
+            if is_public and inspect.isfunction(function) and function.__module__.startswith("django_dhara"):
+                owner = each.__name__ if name == "__init__" else function.__qualname__
+                found |= {
+                    f"{owner}.{p.name}": str(p.annotation) for p in inspect.signature(function).parameters.values()
+                }
+    return found
+
+
+def test_every_public_length_of_time_is_declared_as_seconds_or_a_timedelta():
+    found = {name: kind for name, kind in public_parameters().items() if re.search("float|timedelta", kind)}
+    found = {name: kind for name, kind in found.items() if name not in NOT_DURATIONS}
+    assert found.keys() == SECONDS_OF.keys() | ELSEWHERE
+    one_sided = {name for name, kind in found.items() if not ("float" in kind and "timedelta" in kind)}
+    assert one_sided == {"Topic.keep"}, "a dataclass has one type for its argument and its attribute"
+
+
+@pytest.mark.parametrize("name", SECONDS_OF)
+@pytest.mark.parametrize(
+    "value", [90, 90.0, timedelta(seconds=90), Decimal(90)], ids=lambda value: type(value).__name__
+)
+def test_seconds_and_a_timedelta_mean_the_same(name, value):
+    assert SECONDS_OF[name](value) == 90
+
+
+@pytest.mark.parametrize("name", sorted(SECONDS_OF.keys() - {"full_jitter.base", "full_jitter.cap"}))
+@pytest.mark.parametrize("value", ["soon", True, float("nan"), 10**400, [90]], ids=lambda value: type(value).__name__)
+def test_other_values_are_refused_by_name(name, value):
+    with pytest.raises((ValueError, TypeError, InvalidTask), match=re.escape(repr(value))):
+        SECONDS_OF[name](value)
+
+
+@pytest.mark.parametrize("option", [*conf.OPTIONS.values(), *project.KEYS.values()], ids=lambda option: option.name)
+def test_exactly_the_settings_in_seconds_take_a_timedelta(option):
+    if option.name.endswith("_seconds"):
+        assert conf.parsed(option, timedelta(seconds=45)) == 45
+    else:
+        with pytest.raises(ValueError, match="must be"):
+            (project._value if option.name in project.KEYS else conf.parse)(option.name, timedelta(seconds=45))
 
 
 @pytest.mark.parametrize("option", ["run_after", "expires"])

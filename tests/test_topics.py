@@ -128,9 +128,8 @@ def test_a_new_subscriber_gets_kept_events_once(commits):
     for number in range(3):
         publish(KEPT, order_id=number)
     Event.objects.filter(payload__kwargs__order_id=0).update(published_at=ago(7200))
-    since = timedelta(hours=1)
-    assert replay(KEPT, newcomer, since=since) == 2
-    assert replay(KEPT, newcomer, since=since) == 0
+    assert replay(KEPT, newcomer, since=3600, patience=timedelta(minutes=10)) == 2
+    assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 0
     assert sorted(row.payload["kwargs"]["order_id"] for row in Task.objects.filter(function=newcomer.module_path)) == [
         1,
         2,
