@@ -130,6 +130,7 @@ class Schedule(ScheduleSummary):
     next: list[Told] = Field(description="The next five slots. Empty while it is paused.")
     last_task: Summary | None = Field(description="Null: there is none, it was deleted, or you may not see it.")
     troubles: list[str] = Field(description="What is wrong, and what to do.")
+    warnings: list[str] = Field(description="What the cron line means, if it is one that is often misread.")
 
 
 class Schedules(BaseModel):

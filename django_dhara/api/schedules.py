@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
-from zoneinfo import available_timezones
 
 from django.db import transaction
 from django.db.models import CharField, Q, QuerySet, TextField
@@ -332,9 +331,8 @@ def _rule(item: planned.NewSchedule) -> Callable[..., Recurrence]:
         if item.tz is not None:
             raise Problem("invalid", "Only cron has a time zone.", field="tz")
         return partial(every, seconds=item.every or 0)
-    zone = _zone(item.tz or "")
-    _tried("tz", lambda: cron("@daily", tz=zone))
-    return partial(cron, item.cron, tz=zone)
+    _tried("tz", lambda: cron("@daily", tz=item.tz))
+    return partial(cron, item.cron, tz=item.tz)
 
 
 def _tried(field: str, make: Callable[[], _T]) -> _T:
@@ -342,13 +340,6 @@ def _tried(field: str, make: Callable[[], _T]) -> _T:
         return make()
     except (ScheduleError, OverflowError) as error:
         raise Problem("invalid", str(error), field=field) from None
-
-
-def _zone(name: str) -> str:
-    """The name of a time zone as the database of time zones spells it."""
-    wanted = name.strip().replace(" ", "_")
-    known = {each.lower(): each for each in available_timezones()} if wanted else {}
-    return known.get(wanted.lower(), name)
 
 
 # -------------------------------------------------------------------------------------------------------------- showing
@@ -389,6 +380,7 @@ def _shown(row: Any, backend: DharaBackend, caller: Caller) -> planned.Schedule:
         next=_next(row),
         last_task=_last_task(row, backend, caller),
         troubles=_troubles(row.name, backend),
+        warnings=_warnings(row),
     )
 
 
@@ -399,6 +391,13 @@ def _next(row: Any) -> list[Any]:
         return [row.next_slot, *islice(recurrence_of(row).upcoming(utc(row.next_slot)), _NEXT - 1)]
     except ValueError:  # another program has written times that are none
         return [row.next_slot]
+
+
+def _warnings(row: Any) -> list[str]:
+    try:
+        return recurrence_of(row).warnings()
+    except ValueError:  # another program has stored invalid times
+        return []
 
 
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:

@@ -64,6 +64,13 @@ def test_a_name_may_end_in_a_verb(api, verb):
     assert api.delete(path).json()["changed"] is True
 
 
+def test_a_cron_line_is_stored_in_plain_syntax_and_a_misleading_one_has_a_warning(api):
+    answer = put(api, cron="CRON_TZ=europe/berlin 0 22-6 * * ? # nights").json()
+    assert (answer["cron"], answer["tz"], answer["warnings"]) == ("0 22-23,0-6 * * *", "Europe/Berlin", [])
+    [warning] = put(api, cron="*/90 * * * *").json()["warnings"]
+    assert "every(minutes=90)" in warning
+
+
 def test_setting_it_again_changes_it_and_keeps_the_next_slot(api):
     before = put(api, every=3600).json()
     after = put(api, every=3600, payload={"a": 2}).json()
