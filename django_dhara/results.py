@@ -17,6 +17,7 @@ from django.utils import timezone
 from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
+from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
 from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import plain
@@ -204,8 +205,8 @@ def _seconds(timeout: object) -> float:
     Raises:
         ValueError: it is not a timeout.
     """
-    seconds = inf if timeout is None else timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    if not isinstance(seconds, (int, float)) or not seconds >= 0:
+    seconds = inf if timeout is None else to_seconds(timeout)
+    if not seconds >= 0:
         raise ValueError(f"timeout must be zero or more seconds, a timedelta or None, not {timeout!r}.")
     return seconds
 

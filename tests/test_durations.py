@@ -103,6 +103,12 @@ SECONDS_OF = {
     "Rate.atake.timeout": lambda value: passed_to(tokens, "waits", lambda: asyncio.run(RATE.atake(timeout=value))).args[
         3
     ],
+    "TaskResult.wait.timeout": lambda value: passed_to(
+        testing.ManualBackend, "watch", lambda: add.enqueue(1).wait(value)
+    ).args[1],
+    "TaskResult.await_result.timeout": lambda value: passed_to(
+        testing.ManualBackend, "watch", lambda: asyncio.run(add.enqueue(1).await_result(value))
+    ).args[1],
     "pause.until": seconds_of_pause,
     "Topic.keep": lambda value: Topic("kept", keep=value).keep.total_seconds(),
     "every.interval": lambda value: every(value).interval.total_seconds(),
@@ -121,7 +127,7 @@ SECONDS_OF = {
 #: These need a database or a running task. The tests of their features call them.
 ELSEWHERE = {
     *("AnyLimit.throttle.seconds", "Context.throttle.seconds", "Context.athrottle.seconds", "assert_throttles.seconds"),
-    *("TaskResult.wait.timeout", "TaskResult.await_result.timeout", "replay.since", "replay.patience"),
+    *("replay.since", "replay.patience"),
 }
 #: Numbers of a named unit, callables, and a method that only `wait()` calls.
 NOT_DURATIONS = {
