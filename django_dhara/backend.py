@@ -19,6 +19,7 @@ from django.db import transaction
 
 from django_dhara import conf, registry, routes
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
+from django_dhara.database import sql
 from django_dhara.dependencies import inputs
 from django_dhara.dependencies.after import after_of
 from django_dhara.encoding import payload
@@ -160,6 +161,10 @@ class QueueBackend(BaseTaskBackend):
         """The results among the arguments of a task; see `inputs.filled`."""
         raise NotImplementedError
 
+    def start_unique(self, task: UUID, key: bytes) -> bool:
+        """Record the start of a task with `Unique(replace=True)`. False: a newer call with its key has started."""
+        raise NotImplementedError
+
     def count_flow(self, member: UUID) -> dict[str, int]:
         """The number of tasks in each state that occurs in a flow."""
         raise NotImplementedError
@@ -237,6 +242,12 @@ class DharaBackend(QueueBackend):
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
         return inputs.read(self.settings.database, task)
+
+    def start_unique(self, task: UUID, key: bytes) -> bool:
+        from django_dhara.lifecycle import twins
+
+        revivable = max(self.settings.retain_dead_seconds, self.settings.retain_canceled_seconds)
+        return twins.record_start(sql.on(self.settings.database), key, task, seconds=revivable)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
         from django_dhara.flows import count

@@ -27,7 +27,7 @@ from django_dhara.database import notify, sql
 from django_dhara.dependencies.after import After, of_ids
 from django_dhara.dependencies.connect import connect
 from django_dhara.enqueue_rows import Row, check, check_all, new_id, new_task
-from django_dhara.enqueue_unique import duplicate, new_ones
+from django_dhara.enqueue_unique import duplicate, extend_new, new_ones
 from django_dhara.errors import IdempotencyConflict, IsolationError
 from django_dhara.lifecycle.insert import insert, insert_alike
 from django_dhara.results import TaskResult
@@ -121,15 +121,16 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
     if not any(map(_needs_transaction, rows)):
         _insert_rows(connection, backend, rows)
         return
-    with transaction.atomic(using=connection.alias):
-        new = new_ones(connection.alias, rows, new_task)
+    with isolation_explained(), transaction.atomic(using=connection.alias):
+        new = new_ones(connection.alias, rows)
         if new:
             _insert_rows(connection, backend, new)
+            extend_new(sql.on(connection.alias), rows)
         if waiting := [row for row in new if row.awaits and row.enqueued_at]:
             connect(connection.alias, waiting)
     first = {row.twin_key: row for row in new}
     for row in rows:
-        if row.enqueued_at is None and row.result is None:  # its like is in the same bulk
+        if row.enqueued_at is None and row.result is None:  # an equal call is in the same bulk
             row.result = duplicate(_result(backend, first[row.twin_key]))
 
 
@@ -221,8 +222,7 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
     while True:
         try:
             with suppress(_Pruned), transaction.atomic(using=connection.alias, savepoint=keyed):
-                for start in range(0, len(ordered), CHUNK):
-                    _insert(connection, backend, ordered[start : start + CHUNK])
+                _insert_chunks(connection, backend, ordered, is_sorted=keyed)
                 return
         except OperationalError as error:
             deadlocks += 1
@@ -230,10 +230,22 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
                 raise
 
 
-def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
+    """Sorted rows all get the same time of their enqueue. Their ids, which follow the calls, then decide the order."""
+    now = None
+    for start in range(0, len(rows), CHUNK):
+        chunk = rows[start : start + CHUNK]
+        _insert(connection, backend, chunk, now)
+        if is_sorted and now is None:
+            now = next((row.enqueued_at for row in chunk if row.enqueued_at), None)
+
+
+def _insert(
+    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
+) -> None:
     missing = rows
     while missing:
-        _insert_fresh(connection, backend, missing)
+        _insert_fresh(connection, backend, missing, now)
         # The keys of the other rows are taken. A second statement reads the tasks that have them: the INSERT may have
         # waited for such a row to commit, and its own snapshot is older than that. If the row is pruned between the two
         # statements, the second finds nothing, and the INSERT is tried again.
@@ -246,17 +258,19 @@ def _insert(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[R
             raise _Pruned
 
 
-def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_fresh(
+    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
+) -> None:
     """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     place = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
     try:
-        if len(rows) > 1 and _are_alike(rows):
+        if len(rows) > 1 and now is None and _are_alike(rows):
             payloads = {row.id: row.encoded.text for row in rows}
             times = dict.fromkeys(payloads, insert_alike(*place, new_task(rows[0]), payloads))
         else:
-            times = insert(*place, [new_task(row) for row in rows])
+            times = insert(*place, [new_task(row) for row in rows], now=now)
     except OperationalError:
         with isolation_explained():
             raise
@@ -266,8 +280,12 @@ def _insert_fresh(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: 
 
 def _are_alike(rows: list[Row]) -> bool:
     first = rows[0]
-    is_plain = first.key is None and first.line is None and first.expires is None
+    is_plain = first.key is None and first.line is None and first.expires is None and not first.replaces
     return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
+
+
+class SerializationFailure(IsolationError, OperationalError):
+    """An `IsolationError` that code which retries after Django's `OperationalError` catches, too."""
 
 
 @contextmanager
@@ -277,9 +295,9 @@ def isolation_explained() -> Iterator[None]:
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "40001":
             raise
-        raise IsolationError(
-            "This transaction is above READ COMMITTED and met a concurrent one, which has taken the same "
-            "idempotency key or read what this one writes: run it again from its start."
+        raise SerializationFailure(
+            "This transaction is above READ COMMITTED and conflicts with a concurrent one, for example over an "
+            "idempotency key, a unique task or a task to wait for: run it again from its start."
         ) from error
 
 

@@ -21,12 +21,12 @@ from django_dhara.compat import DjangoTask, task_enqueued
 from django_dhara.database import notify, sql
 from django_dhara.encoding import payload
 from django_dhara.enqueue import isolation_explained, on_commit, warn_of_other_alias
-from django_dhara.enqueue_rows import new_id_as_text
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
 from django_dhara.results import TaskResult, of_new_task
 from django_dhara.signals import announce, current_task, is_heard, task_committed
 from django_dhara.task_options import NoDelay
+from django_dhara.task_rows import new_id_as_text
 from django_dhara.tasks import Task
 from django_dhara.telemetry import counters, tracing
 

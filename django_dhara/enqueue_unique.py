@@ -1,7 +1,8 @@
-"""Leaves out unique calls whose like waits already; see `Unique`."""
+"""Leaves out unique calls for which an equal task is already waiting; see `Unique`."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING
@@ -9,73 +10,93 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.lifecycle import twins
-from django_dhara.lifecycle.insert import NewTask
 from django_dhara.results import read_results
 from django_dhara.signals import current_task
+from django_dhara.task_rows import NewTask, Row, new_task
 
 if TYPE_CHECKING:
-    from django_dhara.enqueue import Row
     from django_dhara.results import TaskResult
 
 
-def new_ones(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask]) -> list[Row]:
+def new_ones(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
     """Return the rows to insert. The others get the result of the task that waits.
 
-    It needs a transaction, which holds the keys and the tasks that were met.
+    It needs a transaction, which holds the keys and the existing tasks.
 
     Args:
         new_task: the values of a row's columns.
     """
-    chosen: dict[bytes, Row] = {}
+    calls = by_key(rows)
+    existing = find_existing(sql.on(database), calls, new_task)
+    _give_results(database, [row for row in rows if row.twin_key in existing], existing)
+    chosen = {_chosen(equal).id for key, equal in calls.items() if key not in existing}
+    return [row for row in rows if row.twin_key is None or row.id in chosen]
+
+
+def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
+    """The unique calls among these rows, grouped by their key."""
+    calls = defaultdict(list)
     for row in rows:
-        if row.twin_key is not None and (row.twin_key not in chosen or _replaces(row)):
-            chosen[row.twin_key] = row
-    met = _met(sql.on(database), chosen, new_task)
-    _give_results(database, [row for row in rows if row.twin_key in met], met)
-    return [row for row in rows if row.twin_key is None or (row.twin_key not in met and chosen[row.twin_key] is row)]
+        if row.twin_key is not None:
+            calls[row.twin_key].append(row)
+    return calls
 
 
-def _replaces(row: Row) -> bool:
-    return row.unique is not None and row.unique.replace
+def _chosen(equal: list[Row]) -> Row:
+    """Of equal calls, the one whose arguments the task gets."""
+    return next((row for row in reversed(equal) if row.replaces), equal[0])
 
 
-def _met(execute: sql.Execute, chosen: dict[bytes, Row], new_task: Callable[[Row], NewTask]) -> dict[bytes, UUID]:
-    """The tasks that stand for these calls, by key. The keys of all others are taken for the new tasks."""
-    open_, met = dict(sorted(chosen.items())), {}
-    while open_:
-        keys = [(key, row.unique is not None and row.unique.until == "ended") for key, row in open_.items()]
-        found = twins.find(execute, current_task.get(), keys)
+def find_existing(
+    execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
+) -> dict[bytes, UUID]:
+    """Return the existing tasks that cover these calls, by key. The keys of all other calls are taken for new tasks."""
+    undecided, existing = {key: _chosen(calls[key]) for key in sorted(calls)}, {}
+    while undecided:
+        found = twins.find(execute, current_task.get(), [twins.key_of(row) for row in undecided.values()])
         for key, twin in found.items():
-            if twin.is_alive and _stands(execute, twin, open_[key], new_task):
-                met[key] = twin.task
-                del open_[key]
-        takings = [twins.Taking(key, row.id, row.delay_seconds or 0.0) for key, row in open_.items()]
+            if twin.is_alive and _covers(execute, twin, calls[key], new_task):
+                existing[key] = twin.task
+                del undecided[key]
+        takings = [twins.Taking(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
         for key in twins.take(execute, takings, found) if takings else ():
-            del open_[key]
-    return met
+            del undecided[key]
+    return existing
 
 
-def _stands(execute: sql.Execute, twin: twins.Twin, row: Row, new_task: Callable[[Row], NewTask]) -> bool:
-    """Does this task stand for the call, after it was given what is new? One that runs stays as it is."""
-    if not (_replaces(row) and twin.is_waiting):
+def _covers(execute: sql.Execute, twin: twins.Twin, equal: list[Row], new_task: Callable[[Row], NewTask]) -> bool:
+    """Give a waiting task what the calls change. False: it no longer waits. A task that has started stays as it is."""
+    if not twin.is_waiting:
         return True
-    assert row.unique is not None
+    if twin.expires and not twins.extend(execute, twin.task, [*map(new_task, equal)]):
+        return False
+    row = _chosen(equal)
+    if row.unique is None or not row.unique.replace:
+        return True
     return twins.replace(execute, twin.task, new_task(row), row.unique.max_wait)
 
 
-def _give_results(database: str, rows: Sequence[Row], met: dict[bytes, UUID]) -> None:
+def extend_new(execute: sql.Execute, rows: Sequence[Row]) -> None:
+    """Give each unique task that a bulk has just inserted the latest expiry of the calls that it covers."""
+    for equal in by_key(rows).values():
+        row = _chosen(equal)
+        if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):
+            twins.extend(execute, UUID(row.id), [*map(new_task, equal)])
+
+
+def _give_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:
     from django_dhara.models import Task
 
     if rows:
-        found = Task.objects.using(database).filter(id__in=set(met.values()))
+        found = Task.objects.using(database).filter(id__in=set(existing.values()))
         results = {task.id: result for task, result in read_results(found)}
         for row in rows:
             assert row.twin_key is not None
-            row.result = duplicate(results[met[row.twin_key]])
+            row.result = duplicate(results[existing[row.twin_key]])
 
 
 def duplicate(result: TaskResult) -> TaskResult:
-    """A copy of the result, for a further call that has met its task."""
+    """A copy of the result, for a further call that its task covers."""
     result = copy(result)
     object.__setattr__(result, "duplicate", True)
     object.__setattr__(result, "committed", False)

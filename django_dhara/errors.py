@@ -105,7 +105,7 @@ class IdempotencyConflict(DharaError, ValueError):
 
 
 class IsolationError(DharaError):
-    """A keyed enqueue in a REPEATABLE READ or SERIALIZABLE transaction conflicts with a concurrent one.
+    """An enqueue in a REPEATABLE READ or SERIALIZABLE transaction conflicts with a concurrent one.
 
     PostgreSQL reports a serialization failure and aborts the transaction. Run the whole transaction again.
     """

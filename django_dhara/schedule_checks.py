@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from inspect import Parameter, signature
 from typing import Any
@@ -13,13 +12,14 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning
 
 from django_dhara import conf, registry, topics
-from django_dhara.backend import DharaBackend
+from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.limiting.rules import Rule, rule_of
 from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling.define import definition
-from django_dhara.tasks import Call, Task, bind_arguments
+from django_dhara.scheduling.define import declared_definition
+from django_dhara.scheduling.renames import declared_name
+from django_dhara.tasks import Task, bind_arguments
 from django_dhara.timing import utc
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -45,6 +45,7 @@ def check_declared() -> Iterator[CheckMessage]:
     yield from _check_schedule_names()
     yield from _check_limits()
     yield from _check_followers()
+    yield from _check_follower_options()
     yield from _check_loops()
     for topic in topics.names():
         yield from _check_arguments(topic, topics.subscribers(topic))
@@ -71,20 +72,14 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
         )
     for recurrence in task.schedule:
         yield from _check_storable(task, recurrence)
-        yield from _check_times(_name_of(task, recurrence), recurrence)
-
-
-def _name_of(task: Task, recurrence: Recurrence) -> str:
-    return f"{task.module_path} {recurrence.name}".strip()
+        yield from _check_times(declared_name(task.module_path, recurrence), recurrence)
 
 
 def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
     """Build the row as a worker does when it starts."""
-    name = _name_of(task, recurrence)
+    name = declared_name(task.module_path, recurrence)
     try:
-        configured = task.using(**recurrence.using) if recurrence.using else task
-        call = Call(configured, tuple(recurrence.args), recurrence.kwargs)
-        definition(name, "CODE", replace(recurrence, args=(), kwargs={}), call)
+        declared_definition(task, recurrence)
     except (DharaError, InvalidTask) as error:
         yield Error(
             f"The schedule {conf.shown(name)} cannot be stored, so it never runs: {error}",
@@ -94,7 +89,9 @@ def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage
 
 
 def _check_schedule_names() -> Iterator[CheckMessage]:
-    names = Counter((task.backend, _name_of(task, each)) for task in _scheduled() for each in task.schedule)
+    names = Counter(
+        (task.backend, declared_name(task.module_path, each)) for task in _scheduled() for each in task.schedule
+    )
     for (_, name), count in names.items():
         if count > 1:
             yield Error(
@@ -157,6 +154,20 @@ def _check_followers() -> Iterator[CheckMessage]:
                     "backends with the same DATABASE, and let the subscriber enqueue what belongs elsewhere.",
                     id="dhara.E013",
                 )
+
+
+def _check_follower_options() -> Iterator[CheckMessage]:
+    from django_dhara.lifecycle.ended import ignored_options
+
+    followers = {name: task for each in registry.followers.values() for name, task in each.items()}
+    for name, follower in sorted(followers.items()):
+        if isinstance(follower.get_backend(), QueueBackend) and (ignored := ignored_options(follower)):
+            yield Warning(
+                f"{name} follows the end of a task, and is then enqueued without {' and '.join(ignored)}.",
+                hint="Each end gets a follower of its own. Remove the option, or move it to a second task that the "
+                "follower enqueues.",
+                id="dhara.W018",
+            )
 
 
 def _check_loops() -> Iterator[CheckMessage]:

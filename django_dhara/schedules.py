@@ -86,7 +86,8 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
     """Start a task of this schedule now. Its slots stay as they are.
 
     Returns:
-        The id of the task, or None if there is no such schedule.
+        The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
+        waiting, no task is added, and the id is that of the waiting one.
     """
     from django_dhara.operate.operations import wake_at_commit
     from django_dhara.scheduling import change

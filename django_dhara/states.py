@@ -32,6 +32,7 @@ REVIVABLE = (State.DEAD, State.CANCELED)
 
 #: Reasons for which a task is CANCELED, as they are stored.
 EXPIRED = "It expired before it could start."
+REPLACED = "A newer call has replaced its arguments, and has already started."
 NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
 #: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.

@@ -256,7 +256,7 @@ def replay(
     _wait_for_others(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
     kept = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
-    missing = kept.filter(published_at__gte=start).exclude(tasks__has_key=subscriber.module_path)
+    missing = kept.filter(published_at__gte=start).exclude(tasks__has_any_keys=registry.names_of(subscriber))
     count = 0
     while missing.exists():  # a batch may be empty, because another replay has just sent it
         count += _replay_batch(missing, subscriber)

@@ -768,7 +768,7 @@ def test_a_large_bulk_goes_in_by_the_thousand_and_all_at_once(commits, quiet, ke
         results = enqueue_many(*calls)
     words = [query["sql"].split()[0] for query in queries]
     assert [words[0], *words[-1:]] == ["BEGIN", "COMMIT"]
-    assert sorted(words[1:-1]) == (["INSERT", "WITH", "WITH"] if keyed_ones else ["WITH", "WITH", "WITH"])
+    assert sorted(words[1:-1]) == (["INSERT", "INSERT", "WITH"] if keyed_ones else ["WITH", "WITH", "WITH"])
     assert [result.args for result in results] == [[n] for n in range(2500)]
     assert all(result.committed for result in results)
     assert len({result.id for result in results}) == Task.objects.count() == 2500

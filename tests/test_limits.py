@@ -444,3 +444,12 @@ def test_mistakes_are_named(mistake, words):
     with pytest.raises((ValueError, InvalidTask)) as raised:
         mistake()
     assert words in str(raised.value)
+
+
+def test_a_large_bulk_with_idempotency_keys_keeps_the_order_of_its_calls(db):
+    """The keys are inserted in sorted order, which is the reverse of that of the calls here."""
+    calls = [book.using(idempotency_key=f"{9999 - number}").bind(number % 100, number) for number in range(1200)]
+    enqueue_many(calls)
+    rows = Task.objects.order_by("enqueued_at", "id").values_list("payload__args__1", flat=True)
+    assert list(rows) == list(range(1200))
+    assert {number for _, number in arguments(taken(10))} <= set(range(100))

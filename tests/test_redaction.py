@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from django_dhara import search
+from django_dhara import registry, search, task
 from django_dhara.access import redaction
 
 PAYLOAD = '{"args": [48213], "kwargs": {"card": "4111 1111", "n": 1.50}}'
@@ -83,3 +83,31 @@ def test_nobody_can_search_for_what_a_hook_may_hide(settings, text):
         set_hook(settings, hook)
         with pytest.raises(search.SearchError, match="redacts"):
             search.parse(text)
+
+
+@task(name="shop.charge", aliases=["shop.bill", "shop.debit"])
+def charge(card): ...
+
+
+KNOWN = []
+
+
+def only_of_one_name(function, payload):
+    if function in KNOWN:
+        payload["kwargs"]["card"] = "hidden"
+    return payload
+
+
+@pytest.mark.parametrize("known", ["shop.charge", "shop.bill"])
+@pytest.mark.parametrize("stored", ["shop.charge", "shop.bill", "shop.debit"])
+def test_the_hook_applies_under_every_name_of_a_function(settings, known, stored):
+    KNOWN[:] = [known]
+    set_hook(settings, "only_of_one_name")
+    assert json.loads(redaction.shown(stored, PAYLOAD).text)["kwargs"]["card"] == "hidden"
+
+
+def test_arguments_are_hidden_if_a_module_that_may_know_their_function_is_broken(settings, monkeypatch):
+    set_hook(settings, "only_of_one_name")
+    monkeypatch.setattr(registry, "_problem", "SyntaxError")
+    assert redaction.shown("shop.unknown", PAYLOAD).is_hidden
+    assert not redaction.shown("shop.charge", PAYLOAD).is_hidden

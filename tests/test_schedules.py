@@ -247,7 +247,7 @@ def test_a_schedule_that_cannot_be_read_does_not_stop_the_others(hourly, columns
     broken = schedules.set("broken", every(hours=1), add.bind(1))
     Schedule.objects.filter(id=broken.id).update(**columns)
     assert run(at) == [at]
-    assert Schedule.objects.get(id=broken.id).due_at == at + HOUR
+    assert Schedule.objects.get(id=broken.id).due_at > at
     assert "broken" in caplog.text
 
 

@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from threading import Thread
 from types import FunctionType
+from uuid import uuid4
 
 import pytest
 from django.db import connection, transaction
@@ -314,3 +315,16 @@ def test_a_topic_needs_a_name():
     for name in ("", "a\0b", "a" * 256):
         with pytest.raises(ValueError, match="topic"):
             Topic(name)
+
+
+@task(name="stock.reserve", aliases=["stock.hold"])
+def renamed_subscriber(**arguments): ...
+
+
+def test_a_replay_does_not_repeat_what_a_subscriber_had_under_an_earlier_name(commits):
+    topic = Topic("renamed", keep=timedelta(days=1))
+    publish(topic, order_id=1)
+    Event.objects.update(tasks={"stock.hold": str(uuid4())})
+    publish(topic, order_id=2)
+    assert topics.replay(topic, renamed_subscriber, since=timedelta(days=1)) == 1
+    assert Task.objects.get().payload["kwargs"] == {"order_id": 2}

@@ -59,10 +59,10 @@ def look_then_insert(monkeypatch):
     """Plant what many queues do: a key is looked up first, and inserted if it is not there."""
     look, insert = enqueue_module._read_taken, enqueue_module._insert_fresh
 
-    def _insert_fresh(connection, backend, rows):
+    def _insert_fresh(connection, backend, rows, now):
         look(connection, rows)
         if free := [row for row in rows if row.result is None]:
-            insert(connection, backend, free)
+            insert(connection, backend, free, now)
 
     monkeypatch.setattr(enqueue_module, "_insert_fresh", _insert_fresh)
     for name in ("_INSERT_ONE", "_INSERT_KEYED"):

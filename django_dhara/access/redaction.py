@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from django.utils.module_loading import import_string
 
-from django_dhara import project
+from django_dhara import project, registry
 from django_dhara.telemetry import log_lines
 
 
@@ -69,10 +69,24 @@ def shown_event(subscribers: Iterable[str], text: str) -> Shown:
 
 
 def _redacted(function: str, text: str) -> Any:
-    answer = _hook()(function, json.loads(text))
-    if not isinstance(answer, dict):
-        raise TypeError(f"redact() must return a dict, not {type(answer).__name__}")
+    answer = json.loads(text)
+    for name in _names(function):
+        answer = _hook()(name, answer)
+        if not isinstance(answer, dict):
+            raise TypeError(f"redact() must return a dict, not {type(answer).__name__}")
     return answer
+
+
+def _names(function: str) -> list[str]:
+    """All names of a function. After a rename, the row may have one name while the project's function knows another.
+
+    Raises:
+        ImportError: the function is not known, and a `tasks` module that may declare its name cannot be imported.
+    """
+    if registry.known(function) is None:
+        registry.discover_all()
+    task = registry.known(function)
+    return list(dict.fromkeys([function, *(registry.names_of(task) if task else ())]))
 
 
 def _hook() -> Callable[[str, Any], Any]:

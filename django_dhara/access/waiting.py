@@ -15,7 +15,7 @@ from django_dhara.lifecycle.held import can_hold
 from django_dhara.limiting.lines import keys_of, split
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import NEW_COLUMNS
-from django_dhara.states import EXPIRED, State
+from django_dhara.states import EXPIRED, REPLACED, State
 
 #: It stands for a text that must not be shown.
 HIDDEN = "…"
@@ -58,5 +58,5 @@ def keys(task: Task) -> list[tuple[str, str]]:
 
 def reason(task: Task) -> str | None:
     """Why a task was canceled, unless somebody asked for that."""
-    is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED) and not task.awaits
+    is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

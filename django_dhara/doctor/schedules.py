@@ -30,7 +30,13 @@ NOT_TAKEN = Trouble(
     f"{_SLOTS} The workers may have other code, without the function.",
     "Deploy this code to the workers, and read their logs.",
 )  # fmt: skip
-_LATE = {"no_worker": NO_WORKER, "no_function": NO_FUNCTION, "workers": NOT_TAKEN}
+FAILED = Trouble(
+    "dhara.D096", Severity.ERROR,
+    "A schedule is late because a worker could not start it",
+    f"{_SLOTS} The worker may lack its time zone, or its stored options may no longer fit the function.",
+    "Search the workers' logs for the event schedule.broken, which gives the reason.",
+)  # fmt: skip
+_LATE = {"no_worker": NO_WORKER, "failed": FAILED, "no_function": NO_FUNCTION, "workers": NOT_TAKEN}
 
 
 def late_schedules(case: BackendCase) -> Iterator[Finding]:

@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any
 
 from django_dhara.encoding.payload import OPTIONS_KEY
 
 NAMES = ("max_lost", "soft_timeout")
+#: The unique key of a task with `Unique(replace=True)`, in hexadecimal.
+REPLACE_KEY = "replace_key"
+#: Set if `run_now()` was called for a task that was already due or running. Its next snooze or retry is due at once.
+RUN_NOW = "run_now"
 
 
 def added(metadata: str | None, task: object) -> str | None:
     """The JSON text of a task's metadata, with these options if it has any."""
     options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None}
-    if not options:
-        return metadata
-    return json.dumps({**json.loads(metadata or "{}"), OPTIONS_KEY: options}, ensure_ascii=False)
+    return with_options(metadata, options) if options else metadata
+
+
+def with_options(metadata: str | None, options: Mapping[str, Any]) -> str:
+    """The JSON text of a task's metadata, with further options."""
+    known = json.loads(metadata).get(OPTIONS_KEY, {}) if metadata else {}
+    return merged(metadata, {OPTIONS_KEY: {**known, **options}})
+
+
+def merged(metadata: str | None, entries: Mapping[str, Any]) -> str:
+    """The JSON text of a task's metadata, with further entries."""
+    return json.dumps({**json.loads(metadata or "{}"), **entries}, ensure_ascii=False)
 
 
 def read(metadata: str | None, name: str) -> float | None:
@@ -26,6 +40,16 @@ def read(metadata: str | None, name: str) -> float | None:
         value: Any = json.loads(metadata)[OPTIONS_KEY][name]
         return float(value) if value > 0 else None
     except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError):  # any program may write rows
+        return None
+
+
+def replace_key(metadata: str | None) -> bytes | None:
+    """The key of `Unique(replace=True)` from the JSON text of a row's metadata, if it has a valid one."""
+    if not metadata or REPLACE_KEY not in metadata:
+        return None
+    try:
+        return bytes.fromhex(json.loads(metadata)[OPTIONS_KEY][REPLACE_KEY])
+    except (LookupError, RecursionError, TypeError, ValueError):
         return None
 
 

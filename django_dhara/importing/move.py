@@ -32,6 +32,7 @@ from django_dhara.timing import utc
 
 #: The key in a task's metadata that names the row it came from.
 ORIGIN = "imported_from"
+NOT_MERGED = "Its function is unique, but imported tasks are not merged: each of them runs."
 
 _TAKE = """/* dhara:import */
 UPDATE {table.name} AS theirs SET {table.take}
@@ -98,10 +99,11 @@ class Move:
 
     def _task(self, table: Table, row: Any, found: Translation) -> NewTask:
         origin = {ORIGIN: {"table": table.name, "id": str(row.id)}}
-        task = replace(found.task, metadata={**(found.task.metadata or {}), **origin})
+        task = replace(found.task, metadata={**(found.task.metadata or {}), **origin}, unique=None)
         checked = enqueue_rows.check(self.backend, Call(task, tuple(found.args), found.kwargs), has_caller=False)
         is_later = task.run_after is not None and utc(task.run_after) > utc(timezone.now())
-        self.report.add("task", row.id, _described(task) + (", for later" if is_later else ""), found.notes)
+        notes = [*found.notes, *[NOT_MERGED] * (found.task.unique is not None)]
+        self.report.add("task", row.id, _described(task) + (", for later" if is_later else ""), notes)
         return enqueue_rows.new_task(checked)
 
     def _schedule(self, row: Any, found: Translation, repeat: Repeat) -> tuple[Definition, Repeat]:

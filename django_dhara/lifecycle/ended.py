@@ -6,50 +6,46 @@ to any end, these statements stay as they are.
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from functools import cache
 from typing import Any
+from uuid import UUID
 
 from django_dhara import registry
 from django_dhara.database.sql import array
-from django_dhara.encoding import rare_options
+from django_dhara.encoding.payload import Encoded, encode_metadata
+from django_dhara.errors import PayloadError
+from django_dhara.lifecycle.insert import arrays, columns, insert_from
+from django_dhara.task_rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
+from django_dhara.tasks import Task
 
 #: Where a statement that ends tasks has room for what follows.
 MARK = "/* after the end */"
 
-#: A UUIDv7, as `enqueue.new_id` makes them: 48 bits of milliseconds, and the version in place of that of a random one.
+#: A UUIDv7, as `new_id` makes them: 48 bits of milliseconds, and the version in place of that of a random one.
 _NEW_ID = """encode(set_bit(set_bit(overlay(
         uuid_send(gen_random_uuid())
         PLACING substring(int8send((extract(epoch FROM statement_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
     ), 52, 1), 53, 1), 'hex')::uuid"""
 
+#: The columns that differ from one end to the next.
+_OF_THE_END = {
+    "id": _NEW_ID,
+    "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
+}
+_COLUMNS = ", ".join(f"{_OF_THE_END.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
+
 #: `ended` has the id and the new state of each task. The function of a task is read from its row, which no statement
 #: changes.
-_FOLLOW = """, followed AS (
-    INSERT INTO dhara_task (id, parent_id, backend, function, queue, priority, max_attempts, timeout, metadata,
-                            payload, state, enqueued_at, run_at)
-    SELECT {new_id}, task.id, follower.backend, follower.function, follower.queue, follower.priority,
-           follower.max_attempts, follower.timeout, follower.metadata,
-           jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id),
-           'PENDING', statement_timestamp(), statement_timestamp()
-    FROM ({ended}) AS ended JOIN dhara_task AS task ON task.id = ended.id
-    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], %(follower)s::text[],
-                %(follower_queue)s::text[], %(follower_priority)s::smallint[], %(follower_attempts)s::int[],
-                %(follower_timeout)s::float8[], %(follower_metadata)s::text[]::jsonb[])
-         AS follower(followed, state, backend, function, queue, priority, max_attempts, timeout, metadata)
+_FOLLOWERS = f"""
+    SELECT follower.backend, task.id AS parent,
+           {_COLUMNS}
+    FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ended.id
+    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {arrays("follower_")})
+         AS follower(followed, state, backend, {", ".join(NewTask._fields)})
     ON follower.followed = task.function AND follower.state = ended.state
-)"""
-_PARAMETERS = (
-    "followed",
-    "at",
-    "follower_backend",
-    "follower",
-    "follower_queue",
-    "follower_priority",
-    "follower_attempts",
-    "follower_timeout",
-    "follower_metadata",
-)
+"""
 
 
 def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
@@ -66,21 +62,41 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     if not registry.followers:
         return statement, {}
     rows = [
-        (path, state, each.backend, each.module_path, each.queue_name, each.priority, *_budgets(each))
+        (path, state, each.backend, new_task(follower_row(each)))
         for (path, state), followers in registry.followers.items()
         for each in followers.values()
         if hasattr(each.get_backend(), "settings")  # a system check reports the others
     ]
     if not rows:
         return statement, {}
-    columns = map(array, zip(*rows, strict=True))
-    return _extended(statement, ended), dict(zip(_PARAMETERS, columns, strict=True))
+    paths, states, backends, tasks = zip(*rows, strict=True)
+    parameters = {"followed": array(paths), "at": array(states), "follower_backend": array(backends)}
+    return _extended(statement, ended), parameters | columns(tasks, "follower_")
 
 
-def _budgets(task: Any) -> tuple[int, float | None, str | None]:
-    return task.max_attempts or task.get_backend().settings.max_attempts, task.timeout, rare_options.added(None, task)
+def follower_row(follower: Task, ended: UUID | None = None) -> Row:
+    """The row of a task that follows the end of the task `ended`."""
+    task = without_options(follower, ignored_options(follower))
+    text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
+    return RowBuilder(task, follower.get_backend().settings, has_caller=False).build(Encoded([], {}, text))
+
+
+def ignored_options(follower: Task) -> list[str]:
+    """The options that have no effect on a follower. Followers are never merged, since each reports another end."""
+    names = [*one_time_options(follower), *["unique"] * (follower.unique is not None)]
+    return names if _has_valid_metadata(follower) else [*names, "metadata"]
+
+
+def _has_valid_metadata(follower: Task) -> bool:
+    """Invalid metadata must not fail the statement that ends other tasks."""
+    try:
+        if follower.metadata:
+            encode_metadata(follower.metadata, max_bytes=follower.get_backend().settings.max_payload_bytes)
+    except PayloadError:
+        return False
+    return True
 
 
 @cache
 def _extended(statement: str, ended: str) -> str:
-    return statement.replace(MARK, _FOLLOW.format(new_id=_NEW_ID, ended=ended))
+    return statement.replace(MARK, f", followed AS ({insert_from(_FOLLOWERS.format(ended=ended))})")

@@ -5,35 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-
-
-class NewTask(NamedTuple):
-    """The values of a task's columns, as PostgreSQL reads them."""
-
-    id: str
-    function: str
-    queue: str
-    priority: int
-    #: The time before which it does not start, or the seconds from now. Both None: now.
-    run_at: datetime | None
-    delay: float | None
-    payload: str
-    hash: bytes | None
-    key: str | None
-    max_attempts: int
-    timeout: float | None
-    metadata: str | None
-    #: With one of these two it is HELD.
-    line: str | None = None
-    awaits: str | None = None
-    #: Like `run_at` and `delay`, for the time at which it expires.
-    expires_at: datetime | None = None
-    expires_in: float | None = None
-
+from django_dhara.task_rows import NewTask as NewTask  # noqa: PLC0414
 
 _INSERT_INTO = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,
@@ -82,40 +58,63 @@ SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(qu
        string_to_table(%(payload)s, chr(10))::jsonb, NULL, NULL, %(max_attempts)s, %(timeout)s::float8,
        %(metadata)s::jsonb, 'PENDING', statement_timestamp())
 SELECT statement_timestamp()"""
-#: For tasks that need columns which older tables lack.
-_INSERT_HELD = f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
-SELECT %(backend)s, %(parent)s::uuid, id, function, queue, priority,
-       coalesce(run_at, statement_timestamp() + make_interval(secs => coalesce(delay, 0))),
+_TYPES = (
+    *("uuid[]", "text[]", "text[]", "smallint[]", "timestamptz[]", "float8[]", "text[]::jsonb[]", "bytea[]", "text[]"),
+    *("int[]", "float8[]", "text[]::jsonb[]", "text[]", "text[]", "timestamptz[]", "float8[]"),
+)
+
+
+def arrays(prefix: str = "") -> str:
+    """SQL for the arguments of `unnest`: one parameter for each field of `NewTask`, with the values of `columns`."""
+    return ", ".join(f"%({prefix}{name})s::{type_}" for name, type_ in zip(NewTask._fields, _TYPES, strict=True))
+
+
+def insert_from(source: str, now: str = "statement_timestamp()") -> str:
+    """The INSERT for tasks with any options.
+
+    Args:
+        source: a query with the columns `backend` and `parent`, and one for each field of `NewTask`.
+        now: SQL for the time of the enqueue.
+    """
+    return f"""{_INSERT_INTO.replace("enqueued_at", "enqueued_at, line, awaits, expires_at")}
+SELECT backend, parent, id, function, queue, priority,
+       coalesce(run_at, {now} + make_interval(secs => coalesce(delay, 0))),
        payload, hash, key, max_attempts, timeout, metadata,
-       CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END, statement_timestamp(),
-       line, awaits, coalesce(expires_at, statement_timestamp() + make_interval(secs => expires_in))
-FROM unnest({_ARRAYS},
-            %(line)s::text[], %(awaits)s::text[], %(expires_at)s::timestamptz[], %(expires_in)s::float8[])
-     AS call({", ".join(NewTask._fields)})
-{_UNLESS_KEY_IS_TAKEN}"""
+       CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END, {now},
+       line, awaits, coalesce(expires_at, {now} + make_interval(secs => expires_in))
+FROM ({source}) AS new_task"""
+
+
+#: A source for `insert_from`. Its parameters are `backend`, `parent` and those of `columns`.
+CALLS = f"""SELECT %(backend)s::text AS backend, %(parent)s::uuid AS parent, call.*
+FROM unnest({arrays()}) AS call({", ".join(NewTask._fields)})"""
+_INSERT_ANY = insert_from(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _UNLESS_KEY_IS_TAKEN
 
 
 _RARE = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
 _NONE = (None,) * 8
 
 
-def insert(execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+def insert(
+    execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask], *, now: datetime | None = None
+) -> Mapping[str, datetime]:
     """new -> pending, held. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
 
     Args:
         parent: the task whose run enqueues them.
+        now: the time of their enqueue, by the database's clock. By default it is the time of the statement.
     """
     common = {"backend": backend, "parent": parent}
-    if len(tasks) == 1 and _RARE(task := tasks[0]) == _NONE:
+    if now is None and len(tasks) == 1 and _RARE(task := tasks[0]) == _NONE:
         return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
-    if any(task[-4:] != (None, None, None, None) for task in tasks):
-        return dict(execute(_INSERT_HELD, {**common, **columns(tasks)}))
+    if now is not None or any(task[-4:] != (None, None, None, None) for task in tasks):
+        return dict(execute(_INSERT_ANY, {**common, **columns(tasks), "now": now}))
     if len(tasks) == 1:
         return dict(execute(_INSERT_ONE, common | tasks[0]._asdict()))
     if any(task.key is not None for task in tasks):
         return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
-    [[now]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})
-    return {task.id: now for task in tasks}
+    [[inserted_at]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})
+    return {task.id: inserted_at for task in tasks}
 
 
 def insert_alike(
@@ -127,6 +126,7 @@ def insert_alike(
     return now
 
 
-def columns(tasks: Sequence[NewTask]) -> dict[str, Any]:
-    """The parameters of `INSERT_CALLS` for these tasks."""
-    return dict(zip(NewTask._fields, map(array, zip(*tasks, strict=True)), strict=True))
+def columns(tasks: Sequence[NewTask], prefix: str = "") -> dict[str, Any]:
+    """The parameters of `INSERT_CALLS` and of `arrays` for these tasks."""
+    values = zip(*tasks, strict=True) if tasks else [()] * len(NewTask._fields)
+    return {prefix + name: array(column) for name, column in zip(NewTask._fields, values, strict=True)}

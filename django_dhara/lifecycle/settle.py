@@ -18,6 +18,7 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
+from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (
     STORED_AS_NULL,
     CalledOff,
@@ -101,6 +102,7 @@ WITH ending AS MATERIALIZED (
 held AS MATERIALIZED (
     SELECT ending.*, statement_timestamp() - make_interval(secs => ending.ago) AS ended_at,
            ending.verb IN ('fail', 'time out', 'discard') AS failed,
+           ending.verb IN ('fail', 'time out', 'discard', 'snooze') AND {IS_FLAGGED} AS is_woken,
            CASE WHEN ending.verb = 'complete' THEN 'COMPLETED'
                 WHEN task.cancel_requested_at IS NOT NULL OR ending.verb = 'call off' THEN 'CANCELED'
                 WHEN ending.verb = 'discard' THEN 'DEAD'
@@ -118,7 +120,9 @@ settled AS (
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
-        run_at = CASE WHEN held.next = 'PENDING' AND held.delay IS NOT NULL
+        metadata = CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END,
+        run_at = CASE WHEN held.next = 'PENDING' AND held.is_woken THEN statement_timestamp()
+                      WHEN held.next = 'PENDING' AND held.delay IS NOT NULL
                       THEN statement_timestamp() + make_interval(secs => held.delay) ELSE task.run_at END,
         failures = task.failures + held.failed::int,
         interrupted = task.interrupted + (held.verb = 'interrupt')::int,

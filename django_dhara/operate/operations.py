@@ -134,15 +134,21 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
 def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     """Make a scheduled task, or one that waits for a retry, run as soon as possible.
 
+    If the task is already due or running, its next snooze or retry is due at once instead.
+
     Args:
         task: its id, or the result of `enqueue`.
 
     Returns:
-        False if the task was not waiting. Nothing was changed then.
+        Whether the task was waiting for a later time.
 
     Raises:
         TaskResultDoesNotExist: (Django's) there is no such task.
     """
+    from django_dhara.database import sql
+    from django_dhara.lifecycle import wake
+
+    wake.flag(sql.on(our_backend(backend).settings.database), id_of(task))
     return bool(_changed("run_now", task, backend))
 
 

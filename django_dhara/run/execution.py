@@ -45,6 +45,7 @@ from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_run, current_task, is_heard
 from django_dhara.states import (
     EXPIRED,
+    REPLACED,
     CalledOff,
     Completed,
     Discarded,
@@ -246,6 +247,8 @@ def execute(run: Run) -> Outcome:
 def _execute(run: Run) -> Outcome:
     try:
         _announce_start(run)
+        if run.claim.metadata is not None:
+            _refuse_if_replaced(run)
         _read_results(run)
         call = _execute_atomic if run.is_atomic else _execute_plain
         return _within_hooks(run, call) if run.options.hooks else call(run)
@@ -301,6 +304,8 @@ async def _aexecute(run: Run) -> Outcome:
             await sync_to_async(_announce_start)(run)  # receivers may use the ORM, which fails on the event loop
         else:
             _announce_start(run)
+        if rare_options.replace_key(run.claim.metadata):
+            await sync_to_async(_refuse_if_replaced)(run)
         if run.follows or run.inputs:
             await sync_to_async(_read_results)(run)
         value, seconds = None, run.soft_timeout
@@ -311,6 +316,14 @@ async def _aexecute(run: Run) -> Outcome:
     except BaseException as error:
         return judge(run, error)
     return complete(run, value)
+
+
+def _refuse_if_replaced(run: Run) -> None:
+    """Cancel a task with `Unique(replace=True)` if a newer call has started. A copy has a key, and always runs."""
+    key = rare_options.replace_key(run.claim.metadata)
+    backend: Any = task_backends[run.alias]
+    if key and run.claim.idempotency_key is None and not backend.start_unique(run.claim.id, key):
+        raise Cancel(REPLACED)
 
 
 def _read_results(run: Run) -> None:

@@ -2,6 +2,7 @@
 
     define.py  write the schedules of the code, of the program and of the admin
     owners.py  tell the schedules of the HTTP API from those of the program
+    renames.py keep one schedule when a function is renamed
     change.py  pause, resume, run now, remove
     tick.py    take the slots that are due, and insert their tasks
     slots.py   what a task knows of its slot

@@ -13,10 +13,13 @@ from uuid import UUID
 from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
+from django_dhara.enqueue import isolation_explained
+from django_dhara.enqueue_unique import by_key, find_existing
 from django_dhara.lifecycle.insert import insert
 from django_dhara.scheduling.define import place, recurrence_of
 from django_dhara.scheduling.slots import SlotOf
-from django_dhara.scheduling.tick import Due, Started, new_task
+from django_dhara.scheduling.tick import Due, Started, row_of
+from django_dhara.task_rows import new_task
 from django_dhara.timing import utc
 
 _PAUSE = """/* dhara:pause_schedule */
@@ -37,13 +40,15 @@ _READ = f"""/* dhara:schedule */
 SELECT statement_timestamp(), {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
+#: A last task that has not ended stays the last one, since it keeps the next slot from starting.
 _BY_HAND = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
     VALUES (%(id)s, %(slot)s, 'BY_HAND', %(task)s, statement_timestamp())
     ON CONFLICT (schedule_id, slot) DO NOTHING
 )
-UPDATE dhara_schedule SET last_task_id = %(task)s WHERE id = %(id)s
+UPDATE dhara_schedule SET last_task_id = %(task)s
+WHERE id = %(id)s AND NOT EXISTS (SELECT FROM dhara_task WHERE id = last_task_id AND finished_at IS NULL)
 """
 
 
@@ -71,7 +76,8 @@ def remove(execute: Execute, id_: int) -> bool:
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Started | None:
     """Start a task of this schedule now, even if it is paused or its last task has not ended. None: there is none.
 
-    Its slot is the current time. The slots of the schedule stay as they are, and so do their previous ones.
+    Its slot is the current time. The slots of the schedule stay as they are, and so do their previous ones. If
+    the function is unique and an equal task is waiting, that task is returned instead. It needs a transaction.
     """
     found = _read(execute, id_)
     if found is None:
@@ -79,10 +85,13 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     now, schedule = found
     with suppress(Exception):  # a site may not have imported the function, whose options the task gets
         registry.resolve(schedule.function)
-    task = new_task(schedule, SlotOf(schedule.name, utc(now), schedule.last_slot), options)
-    insert(execute, backend, None, [task])
-    execute(_BY_HAND, {"id": id_, "slot": now, "task": task.id})
-    return Started(UUID(task.id), task.function, task.queue)
+    row = row_of(schedule, SlotOf(schedule.name, utc(now), schedule.last_slot), options)
+    with isolation_explained():
+        for existing in find_existing(execute, by_key([row])).values():
+            return Started(existing, row.function, row.queue)
+        insert(execute, backend, None, [new_task(row)])
+        execute(_BY_HAND, {"id": id_, "slot": now, "task": row.id})
+    return Started(UUID(row.id), row.function, row.queue)
 
 
 def _read(execute: Execute, id_: int) -> tuple[datetime, Due] | None:

@@ -12,13 +12,15 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara import registry
-from django_dhara.compat import DjangoTask
+from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding import payload, rare_options
-from django_dhara.encoding.payload import check_text
-from django_dhara.errors import PayloadError, ScheduleError
+from django_dhara.encoding.payload import OPTIONS_KEY, check_text
+from django_dhara.errors import DharaError, PayloadError, ScheduleError
 from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling import owners
+from django_dhara.scheduling import owners, renames
+from django_dhara.scheduling.renames import declared_name
+from django_dhara.task_rows import one_time_options
 from django_dhara.tasks import Call, Task, bind_arguments
 from django_dhara.timing import utc
 
@@ -87,14 +89,34 @@ OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rar
 def _options(task: DjangoTask) -> dict[str, Any]:
     """The options that differ from those of the function. The others follow the code."""
     own = registry.known(task.module_path)
-    if isinstance(task, Task) and (task.idempotency_key or task.delay):
-        raise ScheduleError("a schedule starts a new task for each slot: leave out idempotency_key and run_after.")
+    _check_repeatable(task)
     if getattr(task, "unique", None) is not getattr(own, "unique", None):
         raise ScheduleError("a schedule keeps to the `unique` of its function: set it on @task.")
     given = {name: getattr(task, name, None) for name in OPTIONS}
     if given["metadata"]:
         given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
+    if isinstance(expires := getattr(task, "expires", None), timedelta):
+        # Workers of the previous release refuse an option that they do not know, but ignore this key of the metadata.
+        given["metadata"] = {**(given["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
     return {name: value for name, value in given.items() if value != getattr(own, name, None)}
+
+
+def _check_repeatable(task: DjangoTask) -> None:
+    names = [*one_time_options(task), *["run_after"] * bool(getattr(task, "delay", None))]
+    if names == ["expires"]:
+        raise ScheduleError("a schedule starts a new task for each slot: give expires as a timedelta, not a datetime.")
+    if names:
+        raise ScheduleError(f"a schedule starts a new task for each slot: leave out {' and '.join(names)}.")
+
+
+def options_of(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the column `options` of a schedule to arguments for `Task.using`."""
+    options = {**stored}
+    if isinstance(metadata := options.get("metadata"), dict) and isinstance(metadata.get(OPTIONS_KEY), dict):
+        del options["metadata"]
+        rest = {key: value for key, value in metadata.items() if key != OPTIONS_KEY}
+        options |= metadata[OPTIONS_KEY] | ({"metadata": rest} if rest else {})
+    return options
 
 
 def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
@@ -117,14 +139,23 @@ def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
 
 def declared(backend: str) -> dict[str, Definition]:
     """The schedules that the code declares for a backend, by name. It imports nothing."""
-    found = {}
-    for task in registry.with_schedules(backend):
-        for each in task.schedule:
-            name = f"{task.module_path} {each.name}".strip()
-            plain = Recurrence(**{f: getattr(each, f) for f in _WITHOUT_CALL})
-            call = Call(task.using(**each.using) if each.using else task, tuple(each.args), each.kwargs)
-            found[name] = definition(name, "CODE", plain, call)
-    return found
+    return {name: declared_definition(task, each) for name, (task, each) in _in_code(backend).items()}
+
+
+def _in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
+    tasks = registry.with_schedules(backend)
+    return {declared_name(task.module_path, each): (task, each) for task in tasks for each in task.schedule}
+
+
+def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
+    """The definition of one of a task's own schedules.
+
+    Raises:
+        DharaError, InvalidTask: it cannot be stored.
+    """
+    plain = Recurrence(**{name: getattr(recurrence, name) for name in _WITHOUT_CALL})
+    call = Call(task.using(**recurrence.using) if recurrence.using else task, tuple(recurrence.args), recurrence.kwargs)
+    return definition(declared_name(task.module_path, recurrence), "CODE", plain, call)
 
 
 _WITHOUT_CALL = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
@@ -140,7 +171,7 @@ _TIMES = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_
 _ALL = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMES)
 _SAME_TIMES = f"{_row('old', *_TIMES)} IS NOT DISTINCT FROM {_row('excluded', *_TIMES)}"
 
-#: An unchanged schedule is neither written nor locked.
+#: An unchanged schedule is neither written nor locked. One that a worker could not start is tried again at once.
 _DEFINE = f"""/* dhara:define */
 INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_ALL)}, next_slot, due_at, changed_at)
 SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _ALL)}, given.next_slot, given.due_at,
@@ -157,7 +188,8 @@ ORDER BY given.name
 ON CONFLICT (backend, name) DO UPDATE
 SET {", ".join(f"{each} = excluded.{each}" for each in _ALL)},
     next_slot = CASE WHEN {_SAME_TIMES} THEN old.next_slot ELSE excluded.next_slot END,
-    due_at = CASE WHEN {_SAME_TIMES} THEN old.due_at ELSE excluded.due_at END,
+    due_at = CASE WHEN {_SAME_TIMES} THEN least(old.due_at, old.next_slot + old.jitter_seconds * interval '1 second')
+                  ELSE excluded.due_at END,
     revision = old.revision + 1, changed_at = statement_timestamp()
 WHERE old.source = excluded.source
 """
@@ -214,9 +246,24 @@ def write_declared(execute: Execute, backend: str) -> None:
     """Write the schedules that the code declares, and end those that it no longer does. The last process to start wins.
 
     Schedules of functions that this process does not have stay: a newer or older release may have them.
+
+    Raises:
+        ScheduleError: some schedules cannot be stored. All others were written.
     """
-    schedules: Mapping[str, Definition] = declared(backend)
-    owners.free_names(execute, backend, list(schedules))
-    define(execute, backend, list(schedules.values()))
-    functions = [*registry.imported(backend), *registry.aliases(backend)]
-    execute(_END, {"backend": backend, "function": functions, "name": list(schedules)})
+    in_code, definitions, problems = _in_code(backend), [], []
+    for name, (task, recurrence) in in_code.items():
+        try:
+            definitions.append(declared_definition(task, recurrence))
+        except (DharaError, InvalidTask) as error:
+            problems.append(f"{name:.300}: {error}")
+    owners.free_names(execute, backend, [each.name for each in definitions])
+    renames.follow(execute, backend)
+    try:
+        define(execute, backend, definitions)
+    except ScheduleError as error:
+        problems.append(str(error))
+    # A refused schedule keeps its earlier row. The name itself may be what PostgreSQL cannot store.
+    kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
+    execute(_END, {"backend": backend, "function": registry.imported(backend), "name": kept})
+    if problems:
+        raise ScheduleError(" ".join(problems))

@@ -23,9 +23,12 @@ class SlotOf(NamedTuple):
 
 def with_slot(metadata: Mapping[str, Any] | None, slot: SlotOf) -> str:
     """A task's metadata with its slot, as JSON text."""
+    return json.dumps({**(metadata or {}), **as_metadata(slot)})
+
+
+def as_metadata(slot: SlotOf) -> dict[str, Any]:
     previous = None if slot.previous is None else slot.previous.isoformat()
-    stored = {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}
-    return json.dumps({**(metadata or {}), SLOT_KEY: stored})
+    return {SLOT_KEY: {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}}
 
 
 def slot_of(metadata: Any) -> SlotOf | None:

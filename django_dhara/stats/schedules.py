@@ -26,9 +26,16 @@ NEXT, MOST = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
 
+#: The latest time at which the next slot of a schedule is due. A worker that cannot start the slot moves only `due_at`,
+#: to the time of the next try.
+_LATEST_DUE = "next_slot + jitter_seconds * interval '1 second'"
+#: Since when the next slot has been due, in SQL.
+DUE_SINCE = f"CASE WHEN due_at IS NOT NULL THEN least(due_at, {_LATEST_DUE}) END"
+
 #: The status of a row of `dhara_schedule`, in SQL.
 SCHEDULE_STATUS = f"""CASE WHEN paused_at IS NOT NULL THEN 'PAUSED' WHEN due_at IS NULL THEN 'ENDED'
-     WHEN due_at < statement_timestamp() - interval '{SLOT_LATE_SECONDS} seconds' THEN 'LATE' ELSE 'ACTIVE' END"""
+     WHEN {DUE_SINCE} < statement_timestamp() - interval '{SLOT_LATE_SECONDS} seconds' THEN 'LATE'
+     ELSE 'ACTIVE' END"""
 
 
 class Schedules(NamedTuple):
@@ -50,7 +57,8 @@ SELECT count(*) FILTER (WHERE status = 'ACTIVE'), count(*) FILTER (WHERE status 
        count(*) FILTER (WHERE status = 'PAUSED'), count(*) FILTER (WHERE status = 'ENDED'),
        greatest(extract(epoch FROM statement_timestamp() - min(due_at) FILTER (WHERE status <> 'PAUSED')), 0)::float8,
        coalesce(max(skipped) FILTER (WHERE status <> 'PAUSED'), 0)
-FROM (SELECT {SCHEDULE_STATUS} AS status, due_at, skipped FROM dhara_schedule WHERE {_IN_BACKEND}) AS schedule
+FROM (SELECT {SCHEDULE_STATUS} AS status, {DUE_SINCE} AS due_at, skipped
+      FROM dhara_schedule WHERE {_IN_BACKEND}) AS schedule
 """
 
 
@@ -76,6 +84,7 @@ class Next(NamedTuple):
 _NEXT = f"""/* dhara:stats_next_slots */
 SELECT name, due_at FROM dhara_schedule
 WHERE {_IN_BACKEND} AND paused_at IS NULL AND due_at >= statement_timestamp()
+  AND {DUE_SINCE} >= statement_timestamp()
 ORDER BY due_at, name LIMIT {NEXT}
 """
 
@@ -101,6 +110,8 @@ class Troubled(NamedTuple):
     since: datetime | None
     #: The most slots in a row that one of them has skipped.
     skipped: int
+    #: Has a worker tried to start one of them, and failed?
+    has_failed: bool = False
 
 
 #: The last task that is DEAD, if the one before it is, too, or was deleted.
@@ -113,9 +124,11 @@ _DIED = """(
 """
 #: Paused schedules need no attention.
 _TROUBLED = f"""/* dhara:stats_troubled_schedules */
-SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped
+SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped,
+       bool_or(has_failed) IS TRUE AS has_failed
 FROM (
-    SELECT backend, function, name, due_at, last_slot, skipped, {SCHEDULE_STATUS} AS status, {_DIED} AS died_at
+    SELECT backend, function, name, {DUE_SINCE} AS due_at, due_at > {_LATEST_DUE} AS has_failed, last_slot, skipped,
+           {SCHEDULE_STATUS} AS status, {_DIED} AS died_at
     FROM dhara_schedule AS schedule
     WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
 CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
@@ -130,7 +143,7 @@ def troubled(execute: Execute, backend: str | None, name: str | None = None) -> 
 
 
 #: Why a schedule is late.
-Cause = Literal["no_worker", "no_function", "workers"]
+Cause = Literal["no_worker", "failed", "no_function", "workers"]
 
 
 def cause(late: Troubled, served: Collection[str]) -> Cause:
@@ -140,11 +153,13 @@ def cause(late: Troubled, served: Collection[str]) -> Cause:
         served: the backends that have a worker.
 
     Returns:
-        no_worker: no worker serves the backend. no_function: this code does not have the function. workers: there are
-        workers, and this code has the function; theirs may not.
+        no_worker: no worker serves the backend. failed: a worker could not start it. no_function: this code does not
+        have the function. workers: there are workers, and this code has the function; theirs may not.
     """
     if late.backend not in served:
         return "no_worker"
+    if late.has_failed:
+        return "failed"
     try:
         registry.resolve(late.function)
     except Exception:  # noqa: BLE001 - whatever the import of a module raises

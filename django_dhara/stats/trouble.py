@@ -375,6 +375,7 @@ _SCHEDULES: dict[str, Callable[[int], str]] = {
 }
 _REMEDIES: dict[str, Callable[[], str]] = {
     "no_worker": lambda: _("No worker is alive: start one."),
+    "failed": lambda: _("A worker could not start it. The reason is in the worker's log."),
     "no_function": lambda: _("This code does not have %(function)s: deploy it, or remove the schedule."),
     "workers": lambda: _("Workers are alive: see in their logs whether they have %(function)s."),
     "skipping": lambda: _("See what it waits for, or leave more time."),

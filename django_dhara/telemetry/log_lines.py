@@ -343,7 +343,7 @@ SCHEDULE_MISLEADING = _of_tasks(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
 )
 SCHEDULE_BROKEN = _of_workers(
-    "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and is tried again in an hour: %(reason)s"
+    "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and will be tried again: %(reason)s"
 )
 LISTEN_WAITS = _of_workers("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
 LISTEN_LOST = _of_workers("listen.lost", WARNING, "The listening session was lost and is opened again: %(reason)s")

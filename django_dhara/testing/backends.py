@@ -10,7 +10,6 @@ rows, so they need the real backend.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from django_dhara.enqueue import Row
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Task
+    from django_dhara.unique import Unique
 
 #: The calls by alias, and the topic and arguments of each event. Django creates a backend for each thread and context,
 #: and all of them share these.
@@ -115,15 +115,14 @@ class MemoryBackend(QueueBackend):
 
     def follow(self, ended: Entry) -> None:
         """Enqueue what follows from the end of a task: the functions with `@on(task, ...)`."""
+        from django_dhara.lifecycle.ended import follower_row
+
         with suppress(Exception):  # as where the real backend ends a task
             registry.discover()
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             backend = follower.get_backend()
             if isinstance(backend, MemoryBackend):
-                row = check(backend, Call(follower, (str(ended.id),)), has_caller=False)  # in place of the result
-                stored = {"args": [], "kwargs": {}, "ended": str(ended.id)}
-                row.encoded = payload.Encoded([], {}, json.dumps(stored))
-                backend.keep([row])
+                backend.keep([follower_row(follower, ended.id)])
 
     def keep(self, rows: list[Row]) -> list[TaskResult]:
         """Keep checked calls in order."""
@@ -177,6 +176,10 @@ class MemoryBackend(QueueBackend):
         entry = self.memory.find(task)
         return {str(each.id): each.result for each in entry.after if str(each.id) in entry.inputs}
 
+    def start_unique(self, task: UUID, key: bytes) -> bool:
+        equal = [entry for entry in self.memory.entries if entry.twin_key == key and entry.claim.lease]
+        return equal[-1].id == task
+
     def count_flow(self, member: UUID) -> dict[str, int]:
         return graph.count_flow(_everything().find(member), _everything().entries)
 
@@ -212,9 +215,9 @@ class MemoryBackend(QueueBackend):
             as_duplicate(row, known, known.result)
             return row, known, False
         if row.unique is not None and (twin := self.memory.twin(row.twin_key, row.unique)) is not None:
-            if row.unique.replace and not twin.claim.lease:
-                block.undo.callback(_replace, twin, copy(twin), None)
-                _replace(twin, _new_entry(self.alias, row), row.unique.max_wait)
+            if not twin.claim.lease:
+                block.undo.callback(_restore, twin, copy(twin))
+                _merge(twin, _new_entry(self.alias, row), row.unique)
             return row, twin, False
         entry = _new_entry(self.alias, row)
         self.memory.entries.append(entry)
@@ -321,12 +324,21 @@ def _duplicate(row: Row, entry: Entry) -> TaskResult:
     return duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
 
 
-def _replace(twin: Entry, new: Entry, max_wait: float | None) -> None:
-    """Give a task that waits the arguments and the time of a new call."""
-    twin.args, twin.kwargs, twin.run_at, twin.expires_at = new.args, new.kwargs, new.run_at, new.expires_at
-    twin.claim = replace(twin.claim, payload=new.claim.payload, metadata=new.claim.metadata, line=new.claim.line)
-    if max_wait is not None:
-        twin.run_at = min(twin.run_at, twin.claim.enqueued_at + timedelta(seconds=max_wait))
+def _merge(twin: Entry, new: Entry, unique: Unique) -> None:
+    """Give a waiting task the later expiry and, with `replace`, the arguments and the time of a new call."""
+    expires_at = twin.expires_at and new.expires_at and max(twin.expires_at, new.expires_at)
+    if unique.replace:
+        _restore(twin, new)
+    if unique.max_wait is not None:
+        twin.run_at = min(twin.run_at, twin.claim.enqueued_at + timedelta(seconds=unique.max_wait))
+    twin.expires_at = expires_at
+
+
+def _restore(twin: Entry, source: Entry) -> None:
+    """Copy the values that a duplicate call can change."""
+    twin.args, twin.kwargs, twin.run_at, twin.expires_at = source.args, source.kwargs, source.run_at, source.expires_at
+    claim = source.claim
+    twin.claim = replace(twin.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
 
 
 def _run_to_its_end(entry: Entry, backend: InlineBackend) -> None:

@@ -132,7 +132,9 @@ class Memory:
         """The task that stands for another unique call with this key."""
         for entry in self.entries:
             has_let_go = entry.claim.lease and unique.until == "started"
-            if entry.twin_key == key and entry.state not in FINAL and not has_let_go and entry.id != current_task.get():
+            is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
+            counts = entry.state not in FINAL and not has_let_go and not is_expired
+            if entry.twin_key == key and counts and entry.id != current_task.get():
                 return entry
         return None
 

@@ -13,14 +13,11 @@ from django_dhara import registry
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.encoding import payload
-from django_dhara.enqueue import check
 from django_dhara.recurrence import Recurrence
 from django_dhara.results import TaskResult, in_django_time, read_results
 from django_dhara.run import announcements
 from django_dhara.scheduling import define, tick
-from django_dhara.scheduling.slots import SlotOf, slot_of, with_slot
-from django_dhara.tasks import Call
+from django_dhara.scheduling.slots import SlotOf, slot_of
 from django_dhara.testing.backends import MemoryBackend
 from django_dhara.timing import utc
 
@@ -89,11 +86,14 @@ class InTable:
         self._place(self.recurrence.after(moment), last_slot=last)
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
-        self._place(slots[0], last_task_id=None)  # as if the last task had ended
+        may_overlap = self._row.may_overlap
+        self._place(slots[0], may_overlap=True)  # as if the last task had ended
         execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
         due = tick.due(execute, alias, slots[0], limit=MAX_SCHEDULES)
         mine = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
         started = tick.tick(execute, alias, self._backend.settings, now, mine)
+        self._row.may_overlap = may_overlap
+        self._row.save(using=self._database, update_fields=["may_overlap"])
         for call in announcements.of_started(type(self._backend), self._database, started):
             call()
         return self._fired([task.id for task in started])
@@ -121,7 +121,7 @@ class InMemory:
     """A schedule of the code, whose tasks are in memory. Where it stands is read from them."""
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
-        self._backend = backend
+        self._backend, self._definition = backend, definition
         self.name, self.function = definition.name, definition.function
         self.recurrence, self.arguments = define.recurrence_of(definition), json.loads(definition.payload)
         self._moment = self._last() or utc(timezone.now())
@@ -138,9 +138,8 @@ class InMemory:
         return list(zip(times, tasks, strict=True))
 
     def _enqueue(self, slot: datetime) -> TaskResult:
-        args, kwargs = payload.decode(json.dumps(self.arguments))
-        row = check(self._backend, Call(registry.resolve(self.function), tuple(args), kwargs), has_caller=False)
-        row.metadata = with_slot(None, SlotOf(self.name, slot, self._last(before=slot)))
+        registry.resolve(self.function)
+        row = tick.row_of(self._definition, SlotOf(self.name, slot, self._last(before=slot)), self._backend.settings)
         return self._backend.keep([row])[0]
 
     def _last(self, before: datetime | None = None) -> datetime | None:

@@ -17,7 +17,7 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Contact, Rescued
+from django_dhara.lifecycle import Contact, Rescued, twins
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.waker import Waker
@@ -332,9 +332,13 @@ SELECT count(*) FROM gone
 """
 
 
+def _has_table(execute: Execute, table: str) -> bool:
+    """Whether its migration is applied."""
+    return bool(execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})[0][0])
+
+
 def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
-    [[exists]] = execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})
-    if not exists:  # its migration is not applied yet
+    if not _has_table(execute, table):
         return 0
     [[count]] = execute(_PRUNE_BY_TIME.format(table=table, key=key, time=time), {"limit": Pruner.BATCH})
     return int(count)
@@ -346,8 +350,9 @@ def prune_events(execute: Execute) -> int:
 
 
 def prune_keys(execute: Execute) -> int:
-    """Delete one batch of keys whose tasks should long have started; returns how many."""
-    return _prune_by_time(execute, "dhara_unique", "key", "expires_at")
+    """Delete one batch each of the keys and the recorded starts of unique tasks; returns the larger count."""
+    keys = twins.prune(execute, limit=Pruner.BATCH) if _has_table(execute, "dhara_unique") else 0
+    return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
 
 
 #: When an override has stopped meaning anything.

@@ -7,15 +7,19 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.sql import Execute
+from django_dhara.encoding import payload
 from django_dhara.errors import DharaError
+from django_dhara.limiting.lines import line_of
 from django_dhara.run import announcements
-from django_dhara.scheduling import define, tick
+from django_dhara.scheduling import define, renames, tick
+from django_dhara.scheduling.tick import Due, Started
+from django_dhara.tasks import Task
 from django_dhara.telemetry import counters, log_lines
 
 if TYPE_CHECKING:
@@ -25,6 +29,10 @@ if TYPE_CHECKING:
 BATCH = 500
 #: How often to look for changed schedules. Slots are on time: a worker knows when the next one is due.
 LOOK_SECONDS = 10.0
+#: The pause when no due schedule could move on, for example because a user's transaction has changed it.
+LOCKED_SECONDS = 0.5
+#: The pause while the limit keys of a schedule are being computed.
+COMPUTING_SECONDS = 0.05
 #: How often to look for the tables, before migration 0007 is applied.
 NO_TABLE_SECONDS = 60.0
 
@@ -45,6 +53,8 @@ class Scheduler:
         self._has_declared = False
         #: Paths of functions that this process does not have. It leaves their slots to others.
         self._unknown: set[str] = set()
+        #: The limit keys of due schedules whose `per` is a callable; None until they are computed.
+        self._lines: dict[Due, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
         """Take one batch of slots; the next follows at once while there is more."""
@@ -53,10 +63,12 @@ class Scheduler:
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
         now, due_at = tick.look(execute, self._backend.alias, self._unknown)
         wait = LOOK_SECONDS if due_at is None else (due_at - now).total_seconds()
-        self.is_waiting = wait <= 0
-        if self.is_waiting:
-            self._take(execute, now)
-        self.due_at = monotonic() + min(max(wait, 0.0), LOOK_SECONDS)
+        if wait <= 0:
+            wait = self._take(execute, now)
+            self.is_waiting = wait < LOCKED_SECONDS
+        else:
+            self._lines, self.is_waiting = {}, False
+        self.due_at = monotonic() + min(wait, LOOK_SECONDS)
 
     def _declare(self, execute: Execute) -> bool:
         if not tick.has_table(execute):
@@ -69,13 +81,40 @@ class Scheduler:
         self._has_declared = True
         return True
 
-    def _take(self, execute: Execute, now: datetime) -> None:
-        schedules = tick.due(execute, self._backend.alias, now, limit=BATCH, unknown=self._unknown)
+    def _take(self, execute: Execute, now: datetime) -> float:
+        """Take one batch of slots. Returns the seconds until the next try."""
+        alias = self._backend.alias
+        schedules = tick.due(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known = [each for each in schedules if registry.known(each.function) is not None]
         self._find({each.function for each in schedules} - {each.function for each in known})
-        started = tick.tick(execute, self._backend.alias, self._options, now, known)
-        if not started:
-            return
+        current = renames.without_former(execute, alias, known)
+        ready = self._with_lines(current)
+        started, has_moved = tick.take_slots(execute, alias, self._options, now, ready)
+        if started:
+            self._announce(execute, started)
+        if has_moved or not schedules or len(known) < len(schedules):
+            return 0.0
+        return COMPUTING_SECONDS if len(ready) < len(current) else LOCKED_SECONDS
+
+    def _with_lines(self, schedules: list[Due]) -> dict[Due, str | None]:
+        """The schedules that are ready, for `tick.take_slots`.
+
+        A callable `per` is code of the project and must not run on the control loop. Its schedule stays due until
+        another thread has called it.
+        """
+        ready: dict[Due, str | None] = {}
+        for schedule in schedules:
+            task: Any = registry.known(schedule.function)
+            if not any(callable(limit.per) for limit in getattr(task, "limits", ())):
+                ready[schedule] = None
+            elif self._lines.get(schedule) is not None:
+                ready[schedule] = self._lines[schedule]
+            elif schedule not in self._lines:
+                self._lines[schedule] = None
+                self._run_aside(partial(_compute_line, self._lines, task, schedule))
+        return ready
+
+    def _announce(self, execute: Execute, started: list[Started]) -> None:
         if self._options.notify:
             notify.send_on(execute, self._backend.alias, {task.queue for task in started})
         for task in started:
@@ -92,6 +131,13 @@ class Scheduler:
 
     def finish(self, execute: Execute) -> None:
         """Other workers do the rest."""
+
+
+def _compute_line(lines: dict[Due, str | None], task: Task, schedule: Due) -> None:
+    try:
+        lines[schedule] = line_of(task, *payload.decode(schedule.payload))
+    except BaseException:  # noqa: BLE001 - the run calls `per` again, and fails with this error where people can see it
+        lines[schedule] = ""
 
 
 def _resolve(path: str) -> None:

@@ -72,4 +72,11 @@ def test_a_topic_that_nobody_hears(patient):
 def test_before_schedules_have_tables(patient):
     patient.does("DROP TABLE dhara_schedule, dhara_slot, dhara_event")
     patient.does("DELETE FROM django_migrations WHERE name LIKE '0007%'")
-    assert "0007" in patient.has("dhara.D031").what
+    assert "0007" in patient.has("dhara.D030").what
+
+
+def test_a_schedule_that_a_worker_could_not_start(patient, schedule, worker):
+    worker()
+    schedule(due=-3600)
+    patient.does("UPDATE dhara_schedule SET next_slot = now() - interval '2 hours'")
+    assert "schedule.broken" in patient.has("dhara.D096").do

@@ -18,6 +18,7 @@ from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.text import badge, exact, moment, name, pretty, span, tag, visible
 from django_dhara.humanize import short_time
 from django_dhara.models import Schedule, Slot
+from django_dhara.scheduling.define import options_of
 
 #: The most characters of arguments that the page shows.
 SHOWN = 20_000
@@ -59,6 +60,8 @@ def standing(row: Any) -> Iterator[SafeString | str]:
         )
     elif row.next_slot is None:
         yield _("It does not run again.")
+    elif schedule_text.has_failed(row):
+        yield format_html(_("It was due {}."), moment(row.next_slot, row.now))
     else:
         message = _("Next run: {}.") if row.due_at > row.now else _("It was due {}.")
         yield format_html(message, moment(row.due_at, row.now))
@@ -78,8 +81,8 @@ def facts(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     yield _("Missed slots that run late"), row.makes_up
     if row.jitter_seconds:
         yield _("Jitter"), _("up to %s") % span(row.jitter_seconds)
-    for option, value in row.options.items():
-        yield _option(option), visible(value)
+    for option, value in options_of(row.options).items():
+        yield _option(option), span(value) if option == "expires" else visible(value)
     yield _("Made by"), row.get_source_display()
     yield _("Made"), moment(row.created_at, row.now)
     yield _("Changed"), moment(row.changed_at, row.now)
@@ -94,6 +97,7 @@ def _option(name: str) -> str:
         "max_attempts": _("Attempts"),
         "timeout": _("Timeout"),
         "metadata": _("Metadata"),
+        "expires": _("Expires after"),
     }
     return labels.get(name, visible(name))
 

@@ -8,8 +8,10 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import DateTimeField, Exists, OuterRef, Q
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
+from django.db.models.lookups import LessThan
 
 from django_dhara import registry
 from django_dhara.access import redaction
@@ -21,6 +23,7 @@ from django_dhara.models import Schedule, Slot, Task
 from django_dhara.operate import operations
 from django_dhara.scheduling.define import recurrence_of
 from django_dhara.states import State
+from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.timing import utc
 
 #: The most functions of schedules that are looked for.
@@ -84,7 +87,7 @@ def in_trouble(alias: str) -> Q:
     """The condition for schedules with a problem, as `schedule_text.problems` has them."""
     functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:FUNCTIONS]
     dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
-    is_late = Q(due_at__lt=Now() - LATE)
+    is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE))  # noqa: S611 - a constant
     return Q(paused_at=None) & (Q(dead) | is_late | Q(skipped__gte=SKIPS) | Q(function__in=_missing(functions)))
 
 

@@ -17,13 +17,14 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara import registry
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import DharaError
 from django_dhara.recurrence import MISSED, Recurrence, cron, every, zone
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, definition
+from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, definition, options_of
 from django_dhara.tasks import Call
 
 UNITS = {
@@ -253,12 +254,17 @@ class ScheduleForm(forms.Form):
             options |= {"tz": data["time_zone"]} if line else {"seconds": seconds}
             self.when = cron(line, **options) if line else every(**options)
 
+    def _keeps_function(self) -> bool:
+        """Whether the schedule already has the chosen function, perhaps under an earlier name."""
+        chosen = schedule_data.resolved(self.cleaned_data["function"])
+        return bool(self.row and chosen) and self.row.function in registry.names_of(chosen)
+
     def _task(self) -> Any:
         """The chosen function, with the chosen queue and priority, and the options that the form does not show."""
         task = schedule_data.resolved(self.cleaned_data["function"])
-        if self.row and self.row.function == self.cleaned_data["function"]:
+        if self._keeps_function():
             with self._beside("function"):
-                task = task.using(**{**self.row.options, "queue_name": None, "priority": None})
+                task = task.using(**{**options_of(self.row.options), "queue_name": None, "priority": None})
         for field, option in (("queue", "queue_name"), ("priority", "priority")):
             value = self.cleaned_data.get(field)
             if value in (None, ""):
@@ -271,7 +277,7 @@ class ScheduleForm(forms.Form):
     def _arguments(self) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
         # Another function gets none of them: its redaction may show what that of this one hides.
-        if self.hides_arguments and not (args or kwargs) and self.cleaned_data["function"] == self.row.function:
+        if self.hides_arguments and not (args or kwargs) and self._keeps_function():
             return self.row.payload["args"], self.row.payload["kwargs"]
         return args, kwargs
 

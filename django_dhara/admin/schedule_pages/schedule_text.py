@@ -127,6 +127,20 @@ class Problem(NamedTuple):
     sentence: str
 
 
+def has_failed(row: Any) -> bool:
+    """Has a worker tried to start the next slot, and failed? `due_at` is then the time of the next try."""
+    if row.due_at is None or row.next_slot is None:
+        return False
+    return bool((utc(row.due_at) - utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
+
+
+def _delays(row: Any) -> Iterator[Problem]:
+    if has_failed(row) and (row.now - row.next_slot - LATE).total_seconds() > row.jitter_seconds:
+        yield Problem(_("Cannot start"), _("A worker could not start it. The reason is in the worker's log."))
+    elif row.due_at and row.due_at < row.now - LATE:
+        yield Problem(_("Late"), _("Its time has passed. No live worker serves its backend, or none has its function."))
+
+
 def problems(row: Any) -> Iterator[Problem]:
     """What is wrong with a schedule, worst first. A paused one has no problems: nobody expects it to run."""
     if row.paused_at:
@@ -136,8 +150,7 @@ def problems(row: Any) -> Iterator[Problem]:
             _("Function unknown"),
             _("This release has no such function. A worker that has it would take the next slot."),
         )
-    if row.due_at and row.due_at < row.now - LATE:
-        yield Problem(_("Late"), _("Its time has passed. No live worker serves its backend, or none has its function."))
+    yield from _delays(row)
     if row.last_state == State.DEAD:
         yield Problem(
             _("Last task dead"), _("Its last task has used up its attempts. The next slot runs all the same.")

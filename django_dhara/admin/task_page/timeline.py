@@ -21,7 +21,7 @@ from django_dhara.admin.task_page.task_data import TaskData
 from django_dhara.admin.text import age, allowed, first_line, moment, name, span, visible, worker_name
 from django_dhara.errors import WorkerLost
 from django_dhara.models import Attempt
-from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, State
+from django_dhara.states import DISCARDED, EXPIRED, NOT_NEEDED, NOT_STORED, QUEUED, REPLACED, State
 
 _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
@@ -89,6 +89,7 @@ def _held(scene: TaskData) -> Iterator[SafeString | str]:
 def _reason(scene: TaskData) -> Iterator[SafeString | str]:
     known = {
         EXPIRED: _("It expired before it could start."),
+        REPLACED: _("A newer call has replaced its arguments, and has already started."),
         NOT_NEEDED: _("None of the tasks that it waited for is dead."),
         DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
         waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),

@@ -170,13 +170,13 @@ def _select_then_insert():
     insert = enqueue._insert_fresh
 
     @wraps(insert)
-    def looks_first(connection, backend, rows):
+    def looks_first(connection, backend, rows, now):
         from django_dhara.models import Task
 
         keys = [row.key for row in rows if row.key is not None]
         taken = set(Task.objects.filter(idempotency_key__in=keys).values_list("idempotency_key", flat=True))
         if free := [row for row in rows if row.key not in taken]:
-            insert(connection, backend, free)
+            insert(connection, backend, free, now)
 
     enqueue._insert_fresh = looks_first
 

@@ -1,0 +1,35 @@
+"""Keeps a `run_now()` from being lost if its task is already due or running.
+
+Such a run may read the caller's data before the caller has committed, and then snooze for a long time. So the task gets
+a flag in its metadata, which makes its next snooze or retry due at once. The settle that obeys the flag removes it.
+"""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.encoding.rare_options import RUN_NOW
+
+#: For the statement that settles a run: whether the row `task` has the flag, and its metadata without it.
+IS_FLAGGED = f"coalesce(task.metadata #> ARRAY['{OPTIONS_KEY}', '{RUN_NOW}'] = 'true', false)"
+WITHOUT_FLAG = f"task.metadata #- ARRAY['{OPTIONS_KEY}', '{RUN_NOW}']"
+
+#: A task that is not due yet needs no flag. But it is locked, too, since it may become due before the caller commits.
+_FLAG = f"""/* dhara:wake */
+WITH held AS MATERIALIZED (
+    SELECT id, run_at, state, coalesce(nullif(metadata, 'null'), '{{}}') AS metadata FROM dhara_task
+    WHERE id = %(id)s AND finished_at IS NULL FOR NO KEY UPDATE
+)
+UPDATE dhara_task AS task
+SET metadata = held.metadata || jsonb_build_object(
+    '{OPTIONS_KEY}', coalesce(held.metadata -> '{OPTIONS_KEY}', '{{}}') || '{{"{RUN_NOW}": true}}')
+FROM held WHERE task.id = held.id AND jsonb_typeof(held.metadata) = 'object'
+                AND (held.state = 'RUNNING' OR held.run_at <= clock_timestamp())
+"""
+
+
+def flag(execute: Execute, id_: UUID) -> None:
+    """Make the next snooze or retry of a task due at once, if the task is due or running."""
+    execute(_FLAG, {"id": id_})
