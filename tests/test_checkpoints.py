@@ -230,3 +230,23 @@ def test_a_run_that_knows_of_its_loss_is_refused_at_once(db):
             context.save_checkpoint("undone")
 
     assert left_by(function) is None
+
+
+def test_a_checkpoint_is_dropped_if_a_test_case_has_to_roll_back_the_whole_run(db, on_any_backend):
+    def function(context):
+        Note.objects.create(text="row")
+        context.save_checkpoint("undone")
+        with suppress(DatabaseError):
+            Note.objects.create(text=None)
+
+    assert (left_by(function), Note.objects.count()) == (None, 0)
+
+
+def test_a_loop_of_checkpoints_keeps_one_in_memory(commits):
+    def function(context):
+        with transaction.atomic():
+            for number in range(100):
+                context.save_checkpoint(number)
+            assert len(connection.run_on_commit) == 1
+
+    assert left_by(function) == 99

@@ -7,7 +7,7 @@ It uses the statements of `lifecycle` and the functions of `run.execution`. Thes
 - In a TestCase, functions run inside the test's transaction. As in a worker, what a function wrote before it raised
   stays, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see `shield`). But after a
   failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later queries fail too, and
-  all that it wrote is rolled back.
+  all that it wrote is rolled back, with its checkpoints.
 - A plain function that exceeds its timeout runs to its end and is then recorded as timed out. An `async def` function
   gets a CancelledError at its timeout.
 - `context.canceled`, `stopping` and `lease_at_risk` are always False. Progress and checkpoints are stored when the
@@ -270,9 +270,12 @@ class Drain:
         timezone.deactivate()
         run.outcome = execution.prepare(run)
         if run.outcome is None:
+            checkpoint = run.claim.checkpoint
             with Shield(run.claim.function) as shield:
                 self._call(run)
                 _call_hooks(run, shield)
+                if shield.will_roll_back:
+                    run.claim.checkpoint = checkpoint
             self._store_reports(run)
         return run.settled or self._store.settle(run, _ended(run))
 

@@ -51,6 +51,11 @@ class Shield:
                 self._kept.append(_Kept.of(connection))
         return self
 
+    @property
+    def will_roll_back(self) -> bool:
+        """Whether everything that the function wrote to some database will be undone."""
+        return any(kept.is_broken or kept.is_left_open for kept in self._kept)
+
     def call_hooks(self) -> None:
         """Call the remaining `on_commit` callbacks: those of blocks without a savepoint."""
         for kept in self._kept:

@@ -17,12 +17,15 @@ from tests.app.tasks import amark, mark
 
 # Checkpoints
 
+_stopped = set()
+
 
 def write_rows(context, how):
     """Writes the rows 1 to 10, and stops once at row 6."""
     for number in range((context.checkpoint or 0) + 1, 11):
         Note.objects.create(text=str(number))
-        if number == 6 and context.attempt == 1 and not context._run.claim.snoozed:
+        if number == 6 and context.task_result.id not in _stopped:
+            _stopped.add(context.task_result.id)
             raise Snooze(0) if how == "snooze" else ValueError("row 6")
         if how == "await":
             async_to_sync(context.asave_checkpoint)(number)
