@@ -126,6 +126,14 @@ def test_a_revive_reopens_the_links_to_a_task():
     assert set(Link.objects.values_list("status", flat=True)) == {Link.Status.OPEN}
 
 
+def test_the_success_of_a_member_does_not_make_its_set_search_for_failures():
+    batch([echo.bind()] * 12, then=echo.bind())
+    first, second, *_ = claim()
+    Link.objects.filter(upstream_id=second.id).update(status=Link.Status.DEAD)
+    end([first])
+    assert Link.objects.get(is_set=True).status == Link.Status.OPEN
+
+
 def test_a_wait_lasts_until_the_parts_have_ended(any_backend, commits):
     step = grow.enqueue(1)
     for _ in range(2):

@@ -28,11 +28,13 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
+        #: Sets and tasks of which a part has succeeded. They matter only if it was the last one.
+        self.progressed: set[UUID] = set()
         #: What `run` has not returned yet, because a later statement has failed.
         self.decided: list[Decided] = []
 
     def __bool__(self) -> bool:
-        return bool(self.ended or self.waiters or self.decided)
+        return bool(self.ended or self.progressed or self.waiters or self.decided)
 
     def step(self, execute: Execute) -> list[Decided]:
         """Run one statement. If it fails, the sweep makes up for it."""
@@ -40,13 +42,17 @@ class Advance:
             decided = release(execute, _pop(self.waiters))
             self.ended.update(task.id for task in decided if task.reason)
             return decided
-        self.mark(execute, _pop(self.ended))
+        if self.ended:
+            self.mark(execute, _pop(self.ended))
+        else:
+            self.mark(execute, _pop(self.progressed), if_done=True)
         return []
 
-    def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True) -> None:
+    def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
         """Like `links.mark`, and keep what follows for the next steps."""
-        marked = links.mark(execute, ids, just_ended=just_ended)
+        marked = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
         self.ended.update(marked.wholes, ids if marked.has_more else ())
+        self.progressed.update(marked.progressed)
         self.waiters.update(marked.waiters)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
@@ -59,7 +65,7 @@ class Advance:
     def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
         """Run statements until nothing is left, or `seconds` have passed."""
         ends = monotonic() + seconds
-        while (self.ended or self.waiters) and monotonic() < ends:
+        while (self.ended or self.progressed or self.waiters) and monotonic() < ends:
             self.decided += self.step(execute)
         decided, self.decided = self.decided, []
         return decided

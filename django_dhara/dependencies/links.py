@@ -71,11 +71,13 @@ class Marked(NamedTuple):
     """What to look at after `mark`: sets and tasks whose parts have changed, and tasks whose wait may be over.
 
     `has_more`: there were too many links for one statement.
+    `progressed`: sets and tasks whose changed parts have all succeeded. They are not among `wholes`.
     """
 
     wholes: set[UUID]
     waiters: set[UUID]
     has_more: bool
+    progressed: frozenset[UUID] = frozenset()
 
 
 _NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
@@ -104,7 +106,7 @@ judged AS MATERIALIZED (
            CASE WHEN state = 'CANCELED' OR ({ANY_FAILED} AND {has_link("node.id", "PART", CANCELED)}) THEN {CANCELED}
                 WHEN state = 'DEAD' OR ({ANY_FAILED} AND {has_link("node.id", "PART", DEAD)}) THEN {DEAD}
                 WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} ELSE {OPEN} END AS status
-    FROM node
+    FROM node WHERE NOT (has_open AND %(if_done)s)
 ),
 locked AS MATERIALIZED (
     SELECT link.* FROM judged CROSS JOIN LATERAL (
@@ -116,7 +118,7 @@ locked AS MATERIALIZED (
 marked AS (
     UPDATE dhara_link AS link SET status = locked.status
     FROM locked WHERE link.ctid = locked.place
-    RETURNING link.owner_id, link.kind
+    RETURNING link.owner_id, link.kind, link.status
 ),
 told AS (
     DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
@@ -126,25 +128,27 @@ told AS (
         FOR UPDATE SKIP LOCKED))
     RETURNING pg_notify('{CHANNEL}', upstream_id::text)
 )
-SELECT owner_id, kind, count(*) FROM marked GROUP BY 1, 2
+SELECT owner_id, kind, count(*), bool_and(status = {COMPLETED}) FROM marked GROUP BY 1, 2
 UNION ALL
-SELECT DISTINCT link.*, 0 FROM judged CROSS JOIN LATERAL (
+SELECT DISTINCT link.*, 0, false FROM judged CROSS JOIN LATERAL (
     SELECT owner_id, kind FROM dhara_link WHERE upstream_id = judged.id AND status + 0 = judged.status OFFSET 0) AS link
 WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.has_open
 """
 
 
-def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True) -> Marked:
+def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> Marked:
     """Write on the links to these tasks or sets how they have ended, or that they have not.
 
     Args:
         just_ended: False returns only the owners of links that have changed.
+        if_done: skip those that still have open parts. It spares a large set a search for failures after each success.
     """
-    rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended})
+    rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
     return Marked(
-        {owner for owner, kind, _ in rows if kind == "PART"},
-        {owner for owner, kind, _ in rows if kind == "AFTER"},
-        has_more=sum(count for _, _, count in rows) >= CHUNK,
+        {owner for owner, kind, _, has_succeeded in rows if kind == "PART" and not has_succeeded},
+        {owner for owner, kind, _, _ in rows if kind == "AFTER"},
+        has_more=sum(count for _, _, count, _ in rows) >= CHUNK,
+        progressed=frozenset(owner for owner, kind, _, has_succeeded in rows if kind == "PART" and has_succeeded),
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database import sql
@@ -92,20 +92,29 @@ def read(alias: str, task: UUID) -> Graph:
     """
     execute = sql.on(alias)
     with sql.time_limit(alias, PATIENCE, jit="off"):
-        for fan in (MOST_READ, SAMPLE):
-            rows = execute(_NEAREST, {"id": task, "fan": fan, "most": MOST_READ})
-            if len(rows) < MOST_READ:
-                break
-        found, most = {row[0]: Member(*row) for row in rows}, 10 * MOST_READ
-        links = execute(_EDGES, {"ids": sql.array(list(found)), "fan": fan, "most": most})
+        fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MOST_READ})
+        links = _links(execute, rows, fan)
+        if len(rows) < MOST_READ and _hubs(links, fan):  # the sample has left tasks out, and all of them may fit
+            whole = execute(_NEAREST, {"id": task, "fan": MOST_READ, "most": MOST_READ})
+            if len(whole) < MOST_READ:
+                fan, rows, links = MOST_READ, whole, _links(execute, whole, MOST_READ)
+    found = {row[0]: Member(*row) for row in rows}
     edges = {_edge(*link[:4]) for link in links if link[1] in found}
     sets = {_edge(*link[:4]).upstream for link in links if link[4]}
     sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # also those that nobody waits for any more
     members = {id_: member for id_, member in found.items() if id_ not in sets}
-    graph = Graph(members, edges, is_partial=len(rows) >= MOST_READ or len(links) >= most)
-    if hubs := {id_ for id_, count in Counter(link[0] for link in links).items() if count >= fan}:
+    graph = Graph(members, edges, is_partial=len(rows) >= MOST_READ or len(links) >= 10 * MOST_READ)
+    if hubs := _hubs(links, fan):
         _count_others(alias, graph, hubs)
     return graph
+
+
+def _links(execute: sql.Execute, rows: Sequence[Any], fan: int) -> Sequence[Any]:
+    return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": fan, "most": 10 * MOST_READ})
+
+
+def _hubs(links: Sequence[Any], fan: int) -> set[str]:
+    return {id_ for id_, count in Counter(link[0] for link in links).items() if count >= fan}
 
 
 def _edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:

@@ -110,6 +110,7 @@ class Releaser:
         while self._done_aside:
             ended, left = self._done_aside.popleft()
             self._advance.ended = self._advance.ended.difference(ended) | left.ended
+            self._advance.progressed |= left.progressed
             self._advance.waiters |= left.waiters
             self._advance.decided += left.decided
         if self._advance:
