@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+from django.conf import settings
 from django.utils import timezone
 
 from django_dhara.contrib.celery import _arguments, _options, _sending, _state, _values
@@ -27,6 +28,7 @@ _KEPT = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limi
 
 
 def _row(row: Any) -> Translation:
+    _correct_times(row)
     _check_is_needed(row)
     options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _loaded(row.headers or "{}")}
     if row.one_off:
@@ -40,6 +42,30 @@ def _row(row: Any) -> Translation:
     if row.one_off:
         return _once(row, found, first)
     return replace(found, repeat=Repeat(row.name, replace(when, end=row.expires), first, is_paused=not row.enabled))
+
+
+def _is_tz_aware() -> bool:
+    return bool(getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True))
+
+
+def _correct_times(row: Any) -> None:
+    """Beat means UTC by a naive time, while Django stores one as a time in TIME_ZONE. Restore what beat has meant."""
+    names = [] if _is_tz_aware() else ["last_run_at"]
+    if not settings.USE_TZ:
+        names += ["clocked_time"] if _is_tz_aware() else ["clocked_time", "start_time", "expires"]
+    default = timezone.get_default_timezone()
+    for name in names:
+        if stored := getattr(row, name):
+            meant = utc(stored).astimezone(default).replace(tzinfo=UTC)
+            setattr(row, name, meant if settings.USE_TZ else timezone.make_naive(meant, default))
+
+
+def _zone_of(row: Any) -> str | tzinfo:
+    """Without DJANGO_CELERY_BEAT_TZ_AWARE, beat ignores the zone of a crontab and uses that of the app."""
+    if _is_tz_aware():
+        return str(row.timezone)
+    apps = [app for app in _state.apps() if not app.is_implicit]
+    return apps[0].timezone if apps else getattr(settings, "CELERY_TIMEZONE", None) or settings.TIME_ZONE
 
 
 def _check_is_needed(row: Any) -> None:
@@ -98,7 +124,7 @@ def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
         return recurrence_of(interval, start=first), first
     times = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
     notes.extend(_traps(times))
-    when = recurrence_of(times, timezone=row.timezone, start=start)
+    when = recurrence_of(times, timezone=_zone_of(row), start=start)
     return when, when.after(start - timedelta(seconds=1) if is_new else last)
 
 
@@ -143,6 +169,8 @@ ENTRIES = _Entries(name="CELERY_BEAT_SCHEDULE", translate=_entry, waiting="", ta
 
 _MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"
 _UNMARKED = f"regexp_replace(description, {_MARK}, '')"
+#: A time as beat writes it. Without USE_TZ, the time zone of Django's session is TIME_ZONE.
+_FOR_BEAT = "CASE WHEN %(is_naive_utc)s THEN ({0} AT TIME ZONE 'UTC')::timestamptz ELSE {0} END"
 
 ROWS = Table(
     name="django_celery_beat_periodictask",
@@ -156,8 +184,11 @@ ROWS = Table(
     taken=f"NOT enabled AND description ~ {_MARK}",
     give_back=f"enabled = true, description = {_UNMARKED}",
     schedule_id=f"substring(description FROM {_MARK})",
-    resume=f"enabled = %(is_on)s, last_run_at = coalesce(%(last_slot)s, last_run_at), description = {_UNMARKED}",
+    resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
+               last_run_at = coalesce({_FOR_BEAT.format("%(last_slot)s::timestamptz")}, last_run_at)""",
     # The rows of `beat_schedule` were never moved. Beat would take their slots since the switch for missed.
-    after_undo="""UPDATE django_celery_beat_periodictask AS theirs SET last_run_at = greatest(last_run_at, last_slot)
-                  FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
+    after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
+                   SET last_run_at = greatest(last_run_at, {_FOR_BEAT.format("last_slot")})
+                   FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
+    undo_parameters=lambda: {"is_naive_utc": not settings.USE_TZ and not _is_tz_aware()},
 )

@@ -21,6 +21,7 @@ from django.utils import timezone
 
 from django_dhara import registry
 from django_dhara.compat import DjangoTask
+from django_dhara.importing.croniter_lines import translated
 from django_dhara.importing.tables import Table
 from django_dhara.importing.translation import Repeat, Stays, Translation, find
 from django_dhara.recurrence import Recurrence, cron, every, zone
@@ -146,17 +147,9 @@ def _times(row: Any, first: datetime, notes: list[str]) -> Recurrence:
     if kind in intervals:
         return every(intervals[kind], start=first)
     if kind == "C":
-        return cron(_either_day(row.cron or ""), tz=tz)
+        return cron(translated(row.cron or "", notes), tz=tz)
     local = first.astimezone(zone(tz))
     return cron(f"{local.minute} {local.hour} {_days(kind, local, notes)}", tz=tz)
-
-
-def _either_day(line: str) -> str:
-    """With two day fields, django-q2 runs if either fits. Cron wants both if one begins with `*`, as `*/2` does."""
-    match line.split():
-        case [minute, hour, day, month, weekday] if "*" not in (day, weekday):
-            return f"{minute} {hour} {day.replace('*', '1-31')} {month} {weekday.replace('*', '0-6')}"
-    return line
 
 
 def _days(kind: str, first: datetime, notes: list[str]) -> str:

@@ -40,6 +40,8 @@ class Table:
     resume: str = ""
     #: A statement that ends the way back.
     after_undo: str = ""
+    #: Returns further parameters for `resume` and `after_undo`.
+    undo_parameters: Callable[[], dict[str, Any]] = dict
 
     def exists(self, database: str) -> bool:
         [[found]] = sql.on(database)("SELECT to_regclass(%(name)s) IS NOT NULL", {"name": self.name})

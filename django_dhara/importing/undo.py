@@ -52,7 +52,7 @@ class Undo:
         for tasks in batches(database, self._locking(_TASKS, "ours"), given):
             self._tasks(table, tasks)
         if self.applies and table.after_undo:
-            self._execute(table.after_undo, {})
+            self._execute(table.after_undo, table.undo_parameters())
 
     @property
     def _execute(self) -> sql.Execute:
@@ -71,7 +71,7 @@ class Undo:
                 "next_slot": ours.next_slot,
                 "slots_left": _slots_left(ours) if "slots_left" in table.resume else None,
             }
-            self._execute(_RETURN.format(table=table, assignments=table.resume), progress)
+            self._execute(_RETURN.format(table=table, assignments=table.resume), progress | table.undo_parameters())
             change.remove(self._execute, ours.id)
 
     def _tasks(self, table: Table, tasks: Sequence[Any]) -> None:

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.management import CommandError
@@ -137,3 +138,48 @@ def test_on_the_way_back_beat_learns_the_last_slot_of_an_entry(app):
     Schedule.objects.update(last_slot=LATER)
     apply("--undo")
     assert column(BEAT, "last_run_at") == [LATER]
+
+
+@pytest.fixture
+def naive_beat(settings, app):
+    """Beat without time zones, in a project without USE_TZ. It stores the time in UTC as if it were the local time."""
+
+    def configure(zone):
+        settings.DJANGO_CELERY_BEAT_TZ_AWARE, settings.USE_TZ, settings.TIME_ZONE = False, False, zone
+        app.conf.timezone = zone
+        return ZoneInfo(zone)
+
+    return configure
+
+
+@pytest.mark.parametrize("zone", ["Asia/Shanghai", "America/New_York"])
+def test_a_beat_without_time_zones_means_utc_for_its_last_run_and_the_zone_of_the_app(naive_beat, zone):
+    local = naive_beat(zone)
+    last_run = datetime(2020, 1, 10, 4, 0, 1, tzinfo=local).astimezone(UTC).replace(tzinfo=None)
+    add(BEAT, name="daily", last_run_at=last_run, **times("crontab", minute="0", hour="4"))
+    add(BEAT, name="hourly", last_run_at=last_run, **hourly())
+    apply()
+    daily, every_hour = Schedule.objects.order_by("name")
+    assert (daily.time_zone, daily.next_slot) == (zone, datetime(2020, 1, 11, 4))
+    assert every_hour.next_slot == datetime(2020, 1, 10, 5, 0, 1)
+    Schedule.objects.update(last_slot=datetime(2020, 1, 11, 4, 0, 1))
+    apply("--undo")
+    assert column(BEAT, "last_run_at") == [last_run + timedelta(days=1)] * 2
+
+
+def test_a_beat_without_time_zones_means_utc_for_a_clocked_time(naive_beat):
+    naive_beat("Asia/Shanghai")
+    add(BEAT, one_off=True, **times("clocked", clocked_time=datetime(2090, 1, 1)))
+    apply()
+    assert Task.objects.get().run_at == datetime(2090, 1, 1, 8)
+
+
+def test_a_beat_without_time_zones_learns_the_last_slot_of_an_entry_in_utc(naive_beat, app):
+    naive_beat("Asia/Shanghai")
+    app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
+    add(BEAT, task="shop.report", last_run_at=datetime(2020, 1, 1), **hourly())
+    registry.discover()
+    write_declared(on("default"), "default")
+    Schedule.objects.update(last_slot=datetime(2021, 1, 1, 8))
+    apply("--undo")
+    assert column(BEAT, "last_run_at") == [datetime(2021, 1, 1)]

@@ -1,7 +1,9 @@
 """What the rows of django-q2 become."""
 
 import pickle
+import sys
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +11,7 @@ from django.core import signing
 
 from django_dhara import cron, schedules
 from django_dhara.models import Schedule, Task
+from django_dhara.scheduling.define import recurrence_of
 from tests.moving.tables import ORMQ, SCHEDULES, add, column, create, dhara_import, mail, sql
 
 FIRST = datetime(2090, 1, 31, 2, 15, tzinfo=UTC)
@@ -142,3 +145,44 @@ def test_a_task_that_has_returned_can_move_again():
     for words in ((), ("--undo",), ()):
         assert "Moved 1 task" in apply(*words)
     assert column("dhara_task", "state") == ["CANCELED", "PENDING"]
+
+
+def days_of(recurrence):
+    return [slot.date() for slot in islice(recurrence.upcoming(FIRST), 40)]
+
+
+def test_a_step_with_an_open_end_stops_on_saturday():
+    add(SCHEDULES, schedule_type="C", cron="0 3 * * 1/2")
+    apply()
+    assert {day.isoweekday() for day in days_of(recurrence_of(Schedule.objects.get()))} == {1, 3, 5}
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(f"0 3 * * {days}" for days in ("1/2", "0/2", "6/2", "mon/3", "fri-mon", "fri-mon/2", "5-1/2", "7", "2#2")),
+        *("0 3 */2 * mon", "0 3 1-31 * mon", "0 3 5 * 0-6", "0 3 L * *", "0 3 29 2 *", "0 3 1 nov-feb/2 *"),
+        *("5/20 22-2/2 * * *", "@weekly", "0 3 * * */2", "0 3 */10 * */3", "0 3 25-5/3 * *", "0 3 * * 1-7/2"),
+    ],
+)  # fmt: skip
+def test_a_cron_line_has_the_slots_that_croniter_gives_it(settings, line):
+    croniter = pytest.importorskip("croniter").croniter
+    settings.Q_CLUSTER = {"time_zone": "UTC"}
+    add(SCHEDULES, schedule_type="C", cron=line)
+    assert "could not be compared" not in apply()
+    theirs = list(islice(croniter(line, FIRST).all_next(datetime), 40))
+    assert list(islice(recurrence_of(Schedule.objects.get()).upcoming(FIRST), 40)) == theirs
+
+
+def test_a_cron_line_stays_if_no_translation_has_the_same_slots(monkeypatch):
+    class OnlyAtNoon:
+        def __init__(self, line, start):
+            self.all_next = lambda kind: cron("0 12 * * *").upcoming(start)
+
+        expand = staticmethod(lambda line: ([[0], [3], ["*"], ["*"], ["*"]], {}))
+
+    monkeypatch.setitem(sys.modules, "croniter", SimpleNamespace(croniter=OnlyAtNoon))
+    add(SCHEDULES, schedule_type="C", cron="0 3 * * *")
+    assert "differently" in apply()
+    assert not Schedule.objects.exists()
