@@ -66,6 +66,8 @@ class Options:
     max_attempts: int = number(5, at_least=1, at_most=10_000)
     #: Number of lost runs after which a task is DEAD, because it may be the task that kills its workers.
     max_lost: int = number(20, at_least=1, at_most=10_000)
+    #: Number of suspects that a worker runs at once, each in a child process. It starts fewer if memory is short.
+    max_suspects: int = number(5, at_least=1, at_most=100)
     #: Number of runs interrupted by stopping workers after which a task is DEAD, because it is too long to ever finish.
     max_interrupted: int = number(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).

@@ -8,6 +8,7 @@ from django_dhara import registry
 from django_dhara.doctor.case import LANES, BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
 from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.suspicion import is_cleared
 from django_dhara.limiting import taker
 from django_dhara.models import SUSPECTED, WAITING
 from django_dhara.operate import fleet
@@ -110,8 +111,8 @@ def backlog(case: BackendCase) -> Iterator[Finding]:
 SUSPECTS = Trouble(
     "dhara.D084", Severity.WARNING,
     "Tasks were running when a worker died",
-    "One of them may have killed it. Workers try them again one at a time, in a child process, after all other tasks "
-    "of the same priority.",
+    "One of them may have killed it. Workers try each of them again in a child process, and one at a time after a "
+    "second loss.",
     "In the admin, search for is:suspect and read the attempts. Check the memory of the worker.\n"
     "With --processes, a function that kills its process does not kill the worker.\n"
     "For containers, see docs/deployment.md, Out of memory.",
@@ -121,7 +122,8 @@ SUSPECTS = Trouble(
 def suspects(case: BackendCase) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, count(*)::int AS n FROM (
-            SELECT function FROM dhara_task WHERE backend = %(backend)s AND {SUSPECTED} LIMIT 1000
+            SELECT function FROM dhara_task
+            WHERE backend = %(backend)s AND {SUSPECTED} AND NOT {is_cleared("dhara_task")} LIMIT 1000
         ) AS suspect GROUP BY function ORDER BY n DESC""")
     if found:
         yield SUSPECTS.seen(listed([f"{row.n} of {row.function}" for row in found]))

@@ -187,10 +187,10 @@ def idle_limit(case: Case) -> Iterator[Finding]:
 FEW_CONNECTIONS = Trouble(
     "dhara.D019", Severity.WARNING,
     "The workers may open more connections than the server allows",
-    "Each worker may open a connection for each of its threads or child processes, and three of its own. Two more, "
-    "which are not counted here, are rare: for the child process that runs a suspect, and for the process that renews"
-    " leases when the worker is blocked. Without a free connection workers wait, functions fail, and so does the "
-    "site.",
+    "Each worker may open a connection for each of its threads or child processes, and three of its own. A few "
+    "more, which are not counted here, are rare: for the child processes that run suspects, and for the process "
+    "that renews leases when the worker is blocked. Without a free connection workers wait, functions fail, and so "
+    "does the site.",
     "Run fewer workers, lower --concurrency, or use a pooler (docs/database.md, PgBouncer).\n"
     "Or raise the limit, and restart the server:\n"
     "ALTER SYSTEM SET max_connections = {wanted};",

@@ -13,6 +13,7 @@
     checkpoint.py the checkpoint that a function's own transaction writes
     contents.py the large columns of claimed tasks
     lanes.py   where a claim looks
+    suspicion.py how far a task is suspected of killing its workers
     wake.py    a `run_now()` for a task that is due or running
     twins.py   whether a unique task waits already
 

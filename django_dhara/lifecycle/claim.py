@@ -19,6 +19,7 @@ from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.lifecycle.lanes import IN_READY_INDEX, OF_ALL_QUEUES, OF_NAMED_QUEUES
+from django_dhara.lifecycle.suspicion import CLEARED, REPEATED, at_most_one_repeated, level, level_of
 from django_dhara.models import MIN_PRIORITY, PAUSED, Task
 
 
@@ -65,8 +66,12 @@ class Claim:
         return self.failures + self.lost + 1
 
     @property
+    def suspicion(self) -> int:
+        return level(self.lost, self.metadata, is_last_loss=self.tells_start)
+
+    @property
     def is_suspect(self) -> bool:
-        return self.lost > 0
+        return self.lost > 0 and self.suspicion != CLEARED
 
 
 class WorkerCommand(NamedTuple):
@@ -138,13 +143,13 @@ def claim(
     max_lost: int | None = None,
     notes: ClaimNotes | None = None,
     durable: bool = True,
+    suspicion: int = REPEATED,
 ) -> Claimed:
     """pending -> running: claim at most `limit` ready tasks for a worker, and read the commands to it.
 
     Args:
         limit: 0 only reads the commands.
-        suspects: how many of the tasks may be suspects, 0 or 1. A worker holds only one suspect at a time. So if a task
-            kills its workers, each task beside it loses at most one run.
+        suspects: how many of the tasks may have a lost run.
         lease_seconds: the leases end so many seconds from now.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
@@ -155,10 +160,11 @@ def claim(
             `tells_start`; None for others.
         notes: it is read and updated. None if the tables cannot hold tasks; nothing expires or is paused then.
         durable: False does not wait for the disk; see `reclaim.py`.
+        suspicion: the highest level that they may have; see `suspicion.py`. At most one of them is REPEATED.
     """
     parameters = _parameters(wanted, unknown, view, limit, suspects)
     statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None)
-    parameters["durable"] = durable
+    parameters |= {"durable": durable, "suspicion": suspicion}
     if notes:
         parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
@@ -189,6 +195,8 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
         "limit": limit,
         "lowest": MIN_PRIORITY,
         "suspects": min(suspects, limit),
+        "suspicion": REPEATED,
+        "max_lost": None,
         "since": view.since,
         "places": view.places,
     }
@@ -243,7 +251,7 @@ EMPTY_SECONDS, MOST_LANES = 600, 1000
 #: - `full_share`: the lanes that used their whole share, if others of the same priority did not and `room` is left.
 #:   None is left if the highest priority has filled the claim, which saves a sort.
 #: - `rest`: more tasks of these lanes. They come before tasks of a lower priority.
-#: - `suspect`: suspects, which have an index of their own.
+#: - `suspect`: tasks with a lost run, which have an index of their own.
 #: - `chosen`: the first `limit` of all these.
 #:
 #: Concurrent claims: rows that another transaction has locked are skipped. If another worker claimed a row after this
@@ -295,7 +303,7 @@ suspect AS MATERIALIZED ({suspect}),
 chosen AS MATERIALIZED (
     SELECT id FROM (SELECT id, priority, run_at, false AS is_rest FROM trusted
                     UNION ALL SELECT id, priority, run_at, true FROM rest
-                    UNION ALL SELECT id, priority, run_at, false FROM suspect) AS candidate
+                    UNION ALL {suspects}) AS candidate
     ORDER BY priority DESC, is_rest, run_at, id LIMIT %(limit)s
 )"""
 _START_OF_RUN = """
@@ -397,6 +405,8 @@ def _ready() -> Any:
 
 def _parts(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
     suspect = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
+    suspicion = level_of("dhara_task")
+    suspect = suspect.annotate(suspicion=number(suspicion)).filter(_exclude(f"{suspicion} > %(suspicion)s::int"))
     if named:
         suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
@@ -408,6 +418,7 @@ def _parts(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
             ready, alias, "full_share", "(run_at, id) > (full_share.run_at, full_share.id)", limit="full_share.room"
         ),
         "suspect": compiled(suspect, alias, limit="%(suspects)s"),
+        "suspects": at_most_one_repeated("suspect", "id, priority, run_at, false"),
     }
 
 

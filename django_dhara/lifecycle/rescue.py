@@ -13,6 +13,7 @@ from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
+from django_dhara.lifecycle.suspicion import METADATA_AFTER_LOSS
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
 
@@ -137,7 +138,7 @@ rescued AS (
         finished_at = CASE WHEN held.next <> 'PENDING' THEN statement_timestamp() END,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         lost = task.lost + 1 - held.free, interrupted = task.interrupted + held.free, lease = task.lease + held.free,
-        lease_until = NULL,
+        lease_until = NULL, metadata = {metadata},
         error_class = CASE WHEN held.free = 1 THEN task.error_class ELSE 'django_dhara.errors.WorkerLost' END,
         error_fingerprint = CASE WHEN held.free = 1 THEN task.error_fingerprint ELSE 'WorkerLost' END
     FROM decided AS held
@@ -235,6 +236,7 @@ def _rescue(alias: str) -> str:
         abandoned=abandoned,
         is_last=is_last_loss("held"),
         most_unstarted=MOST_UNSTARTED,
+        metadata=METADATA_AFTER_LOSS,
         waits_as=WAITS_AS,
         after_the_end=MARK,
     )

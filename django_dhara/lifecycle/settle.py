@@ -18,6 +18,7 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
+from django_dhara.lifecycle.suspicion import metadata_after_run
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (
     STORED_AS_NULL,
@@ -120,7 +121,7 @@ settled AS (
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
-        metadata = CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END,
+        metadata = {metadata_after_run(f"CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END")},
         run_at = CASE WHEN held.next = 'PENDING' AND held.is_woken THEN statement_timestamp()
                       WHEN held.next = 'PENDING' AND held.delay IS NOT NULL
                       THEN statement_timestamp() + make_interval(secs => held.delay) ELSE task.run_at END,

@@ -15,6 +15,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import Claim, start_of_run
+from django_dhara.lifecycle.suspicion import REPEATED, at_most_one_repeated, level_of
 from django_dhara.limiting.lines import Lane, keys_of
 from django_dhara.limiting.room import KEPT_UNTIL, OVERRIDES, TOKENS, Rooms
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
@@ -22,7 +23,9 @@ from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 #: What was read is valid for so long. It must be less than the time for which an unused key keeps its row.
 VALID_SECONDS = 60
 
-_MAY_START = """run_at <= statement_timestamp() AND (lost = 0 OR %(suspects)s > 0)
+_SUSPICION = f"CASE WHEN lost > 0 THEN {level_of('dhara_task')} END"
+_MAY_START = f"""run_at <= statement_timestamp()
+        AND (lost = 0 OR (%(suspects)s > 0 AND {level_of("dhara_task")} <= %(suspicion)s::int))
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
         AND NOT EXISTS (SELECT FROM dhara_queue
                         WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""
@@ -32,7 +35,7 @@ _IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(
 #: - `locked`: the keys that nobody has changed since they were read.
 #: - `share`: the lines all of whose keys are locked, if no override has changed.
 #: - `candidate`: their first tasks. With `fifo` that is the oldest task of the key, if it is in this line and due.
-#: - `chosen`: the same, with one suspect at most.
+#: - `chosen`: the same, with no more suspects than the worker has room for.
 #: - `stamped`: the keys that were used.
 #:
 #: The planner cannot see into `coalesce` and `(SELECT 'HELD')`, which leaves it only the right index. The rows are
@@ -55,7 +58,8 @@ share AS MATERIALIZED (
 ),
 candidate AS MATERIALIZED (
     SELECT task.* FROM share CROSS JOIN LATERAL (
-        SELECT id, line, lost FROM dhara_task WHERE {IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}
+        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
+        WHERE {IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}
         ORDER BY run_at, id LIMIT share.count FOR UPDATE SKIP LOCKED) AS task
     WHERE NOT share.fifo
     UNION ALL
@@ -65,13 +69,14 @@ candidate AS MATERIALIZED (
               AND {FIRST_KEY} = split_part(share.line, E'\\n', 1) || E'\\n'
         ORDER BY enqueued_at, id LIMIT 1) AS oldest
     CROSS JOIN LATERAL (
-        SELECT id, line, lost FROM dhara_task
+        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
         WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}, false)
         FOR UPDATE SKIP LOCKED) AS task
     WHERE share.fifo
 ),
 chosen AS MATERIALIZED (
-    SELECT id, line FROM candidate WHERE lost = 0 UNION ALL (SELECT id, line FROM candidate WHERE lost > 0 LIMIT 1)
+    SELECT id, line FROM candidate WHERE suspicion IS NULL
+    UNION ALL ({at_most_one_repeated("candidate", "id, line")} LIMIT %(suspects)s)
 ),
 used AS MATERIALIZED (
     SELECT key, sum(count) AS count, max(per_second) AS per_second, max(capacity) AS capacity
@@ -98,6 +103,7 @@ class Terms(NamedTuple):
     lease_seconds: float
     suspects: int = 1
     max_lost: int | None = None
+    suspicion: int = REPEATED
 
 
 class Taken(NamedTuple):

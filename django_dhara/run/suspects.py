@@ -25,7 +25,7 @@ TOGETHER_SECONDS = 60.0
 
 
 class SuspectProcess:
-    """At most one child, while there are suspects.
+    """One place for a suspect: at most one child, while it is needed. A worker has several of these.
 
     Args:
         done: called with each ended run, on the thread that ran it.

@@ -2,6 +2,7 @@
 
     loop.py            the control loop: claim, run, settle, wait
     claimed_runs.py       the runs that the worker holds
+    held_suspects.py   the suspects among them, and their child processes
     claiming.py        claims, even if a row cannot be read
     claim_scope.py     which part of the queue a claim scans
     prefetch.py        how many tasks to claim; unknown_functions.py whose tasks are left to other workers

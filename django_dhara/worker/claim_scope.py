@@ -92,4 +92,4 @@ class ClaimScope:
 
 def _kinds(claims: Iterable[Claim]) -> set[str]:
     found = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
-    return found | {"suspect" for claim in claims if claim.is_suspect}
+    return found | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}

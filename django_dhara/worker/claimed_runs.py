@@ -25,6 +25,7 @@ from django_dhara.states import HandedBack, Outcome
 from django_dhara.tasks import Task
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
+from django_dhara.worker.held_suspects import HeldSuspects
 from django_dhara.worker.lease_backup import LeaseBackup
 from django_dhara.worker.prefetch import Demand, KindShare, Load, Prefetch
 from django_dhara.worker.unknown_functions import UnknownFunctions
@@ -71,9 +72,6 @@ class ClaimedRuns:
         self._runs: dict[Run, None] = {}  # an ordered set: identity is cheaper to hash than a UUID
         self._open: set[Run] = set()
         self._open_async: set[Run] = set()
-        #: Suspects that run in a process of their own.
-        self._isolated: set[Run] = set()
-        self._suspects: set[Run] = set()
         self._abandoned: set[Run] = set()
         self._suspended: list[Run] = []
         self._unknown = UnknownFunctions()
@@ -93,7 +91,8 @@ class ClaimedRuns:
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._plain_executor(fail)
         max_tasks = options.max_tasks_per_child
-        self._suspect_process = SuspectProcess(self._on_ended, ring=self._ring, fail=fail, max_tasks=max_tasks)
+        new_process = partial(SuspectProcess, self._on_ended, ring=self._ring, fail=fail, max_tasks=max_tasks)
+        self._suspects = HeldSuspects(options.max_suspects, new_process)
 
     def _plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
         options, done, submit_async = self._options, self._on_ended, self._loop.submit
@@ -125,7 +124,7 @@ class ClaimedRuns:
     @property
     def children(self) -> list[int]:
         """The process ids of its children."""
-        return [*self._plain.children, *self._suspect_process.children]
+        return [*self._plain.children, *self._suspects.children]
 
     @property
     def runs(self) -> list[Run]:
@@ -199,9 +198,7 @@ class ClaimedRuns:
             limit = 0
         if at_most is not None:
             limit = min(limit, at_most)
-        if not self._suspects:
-            kinds |= {"suspect"}
-        return Demand(limit, int(not self._suspects), [*self._unknown.paths(), *no_room], kinds)
+        return self._suspects.demand(limit, [*self._unknown.paths(), *no_room], kinds)
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
         """Add claimed tasks and start them as soon as an executor has room."""
@@ -209,7 +206,7 @@ class ClaimedRuns:
         on_begin, now = self._lease_backup.show, monotonic()
         runs = [Run(claim, *common, lease_ends, on_begin, now) for claim in claims]
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
-        suspects = {run for run in runs if run.claim.lost}
+        suspects = [run for run in runs if run.claim.lost and run.claim.is_suspect]
         self._kind_share.brought(len(coroutines), len(runs))
         size = sum([len(run.claim.payload or "") for run in runs])  # none if the row was deleted before it was read
         for prefetch in (self._prefetch, self._async_prefetch):
@@ -217,31 +214,24 @@ class ClaimedRuns:
         self._runs |= dict.fromkeys(runs)
         self._open.update(runs)
         self._open_async |= coroutines
-        self._suspects |= suspects
-        self._isolated.update(filter(self._needs_isolation, suspects))
+        for run in suspects:  # with PROCESSES, a plain function has a child of its own anyway
+            self._suspects.add(run, needs_child=not self._options.processes or run in coroutines)
         if self._can_block_interpreter:
             self._lease_backup.start()
         submit = self._submit if coroutines or suspects else self._plain.submit
         for run in runs:
             submit(run)
 
-    def _needs_isolation(self, run: Run) -> bool:
-        """Should this suspect run in a process of its own, so that a crash ends nothing else? Ordinary child processes
-        isolate it as well."""
-        has_own_child = bool(self._options.processes) and run not in self._open_async
-        return not has_own_child and self._suspect_process.open()
-
     def _submit(self, run: Run) -> None:
         self._executor_of(run).submit(run)
 
     def _executor_of(self, run: Run) -> Executor:
         """The executor that runs it, or where it waits."""
-        if run in self._isolated and self._suspect_process.ground is not None:
-            return self._suspect_process.ground
-        return self._loop if run in self._open_async or run.is_async else self._plain
+        shared = self._loop if run in self._open_async or run.is_async else self._plain
+        return self._suspects.executor_of(run) or shared
 
     def _take_back(self) -> list[Run]:
-        return [*self._plain.take_back(), *self._loop.take_back(), *self._suspect_process.take_back()]
+        return [*self._plain.take_back(), *self._loop.take_back(), *self._suspects.take_back()]
 
     # ------------------------------------------------------------------------------------------------ ending
 
@@ -285,7 +275,7 @@ class ClaimedRuns:
     def _close_run(self, run: Run) -> None:
         self._open.discard(run)
         self._open_async.discard(run)
-        self._isolated.discard(run)
+        self._suspects.end(run)
         self._reported_blocked.discard(run)
 
     def forget(self, run: Run) -> Ending:
@@ -295,7 +285,7 @@ class ClaimedRuns:
 
     def _drop(self, run: Run) -> None:
         self._runs.pop(run, None)
-        self._suspects.discard(run)
+        self._suspects.drop(run)
         self._lease_backup.drop(run)
 
     def take_raised(self, run: Run) -> announcements.Raised | None:
@@ -340,7 +330,8 @@ class ClaimedRuns:
                 self._time_out(run)
         self._check_waiting(self._plain, self._prefetch, now)
         self._check_waiting(self._loop, self._async_prefetch, now)
-        self._check_suspects(now)
+        for run in self._suspects.check(now):
+            self._submit(run)
         self._check_receivers()
         self._check_loop()
         if self._can_block_interpreter:
@@ -351,11 +342,6 @@ class ClaimedRuns:
         if oldest is not None and now - oldest.taken > STALE_SECONDS:
             prefetch.stalled()
             self._hand_back(waiting.take_back())
-
-    def _check_suspects(self, now: float) -> None:
-        for run in self._suspect_process.check(now, is_busy=bool(self._isolated)):
-            self._isolated.discard(run)
-            self._submit(run)
 
     def _time_out(self, run: Run) -> None:
         run.abandoned = True
@@ -445,7 +431,7 @@ class ClaimedRuns:
     def close(self) -> None:
         """End the executors' threads, except those whose function does not end."""
         self._lease_backup.close()
-        self._suspect_process.close()
+        self._suspects.close()
         self._plain.close()
         self._loop.close()
         self._signal_thread.close(timeout=2.0)

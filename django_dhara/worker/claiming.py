@@ -56,6 +56,7 @@ class Claiming:
             self._wanted,
             self._worker,
             suspects=demand.suspects,
+            suspicion=demand.suspicion,
             lease_seconds=self._options.lease_seconds,
             unknown=demand.left_out,
             view=view,
@@ -83,7 +84,8 @@ class Claiming:
         return []
 
     def _terms(self, demand: Demand) -> Terms:
-        return Terms(self._worker, self._options.lease_seconds, demand.suspects, self._options.max_lost)
+        options = self._options
+        return Terms(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
 
     def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
         """Claim tasks that wait under limits, with the same care."""

@@ -1,12 +1,13 @@
-"""The memory of this process and its children, where the kernel reports it in /proc (Linux)."""
+"""The memory of this process and its children, and how much is left, where the kernel reports that (Linux)."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
-_PROC = Path("/proc")
+_PROC, _CGROUP = Path("/proc"), Path("/sys/fs/cgroup")
 
 
 def resident(children: Iterable[int] = ()) -> int | None:
@@ -25,3 +26,29 @@ def _resident(process: str) -> int | None:
     except OSError:  # no /proc, or a child that has ended
         return None
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
+
+
+def available() -> int | None:
+    """Bytes that are left on the machine, and under the limit of the container or service; None if unknown."""
+    group = _CGROUP / (_find(_PROC / "self/cgroup", r"0::/(.*)") or "")
+    kilobytes = _find(_PROC / "meminfo", r"MemAvailable: +(\d+) kB")
+    found = [
+        int(kilobytes) * 1024 if kilobytes else None,
+        _left_in_group(group, "memory.max", "anon"),
+        _left_in_group(_CGROUP / "memory", "memory.limit_in_bytes", "total_rss"),  # cgroup v1
+    ]
+    return min((each for each in found if each is not None), default=None)
+
+
+def _left_in_group(group: Path, limit_file: str, field: str) -> int | None:
+    """Cached files do not count as used, since the kernel drops them before it kills a process."""
+    limit, used = _find(group / limit_file, r"(\d+)"), _find(group / "memory.stat", rf"{field} (\d+)")
+    return int(limit) - int(used) if limit and used else None
+
+
+def _find(file: Path, line: str) -> str | None:
+    try:
+        found = re.search(f"^{line}$", file.read_text(), re.MULTILINE)
+    except OSError:  # another system, or no such limit
+        return None
+    return found[1] if found else None

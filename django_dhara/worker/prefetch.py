@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from django_dhara import registry
+from django_dhara.lifecycle.suspicion import REPEATED
 from django_dhara.run.executors import BRIEF_THREADS
 
 #: Prefetched tasks should start within this many seconds. More would only keep them from other workers.
@@ -29,12 +30,14 @@ class Demand(NamedTuple):
     """What to claim."""
 
     limit: int
-    #: How many of them may be suspects.
+    #: How many of them may have a lost run.
     suspects: int
     #: Paths of functions that this process does not know, or has no room for.
     left_out: list[str]
-    #: The kinds of tasks that may be claimed: "plain", "async", "suspect".
+    #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect".
     kinds: frozenset[str]
+    #: The highest level of suspicion among the tasks with a lost run.
+    suspicion: int = REPEATED
 
 
 class Load(NamedTuple):

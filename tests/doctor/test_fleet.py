@@ -178,6 +178,7 @@ def test_a_queue_that_falls_behind(patient, worker, waits):
 def test_suspects(patient, worker):
     worker()
     patient.database.add("count", lost=1)
+    patient.database.add("nap", lost=1, metadata='{"dhara.options": {"cleared_losses": 1}}')
     assert patient.has("dhara.D084").what == "1 of tests.app.tasks.count"
 
 

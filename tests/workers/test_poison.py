@@ -99,8 +99,8 @@ def test_twelve_killers_that_come_one_after_the_other_cost_no_neighbour_its_task
     until(lambda: set(database.states(*neighbours)) == {"COMPLETED"}, 60)
 
 
-def test_a_worker_holds_one_suspect_at_a_time(crew, database):  # D01
-    suspects = [database.add("nap", f"suspect {n}", 0.4, lost=1) for n in range(4)]
+def test_a_worker_holds_one_repeated_suspect_at_a_time(crew, database):  # D01
+    suspects = [database.add("nap", f"suspect {n}", 0.4, lost=2) for n in range(4)]
     crew.start()
     together = "SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'"
     seen = set()

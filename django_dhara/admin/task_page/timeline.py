@@ -109,7 +109,7 @@ def _obstacles(scene: TaskData) -> Iterator[SafeString | str]:
         due = scene.task.run_at <= scene.now and not scene.task.awaits
         yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if due else message
     if scene.task.lost:
-        yield _("It was running when a worker died. A worker runs only one such task at a time.")
+        yield _("It was running when a worker died. Until a run ends normally, it runs in a child process.")
 
 
 def _paused(scene: TaskData, since: datetime) -> SafeString:

@@ -11,7 +11,7 @@ LEAST, NO_DIFFERENCE = 100, 0.5
 
 
 def neighbours(e):
-    """poison: tasks that kill their worker end DEAD after their budget, and cost each neighbour one run at most."""
+    """poison: tasks that kill their worker end DEAD after their budget, and cost each neighbour two runs at most."""
     if not e.limits.poison:
         return
     victims = _victims(e)
@@ -21,7 +21,7 @@ def neighbours(e):
             yield Violation("poison", f"task {row.id}, which kills its worker, is {row.state}")
         if row.id not in killers and row.state == "DEAD" and row.lost >= 2:
             beside = set().union(*(ids & killers for ids in victims.values() if row.id in ids))
-            if len(beside) < row.lost:
+            if 2 * len(beside) < row.lost:
                 text = (
                     f"task {row.id} is DEAD, lost {row.lost} times, and harmless; beside it were {len(beside)} killers"
                 )

@@ -1,0 +1,64 @@
+"""How far a task is suspected of killing its workers.
+
+The column `lost` is also a budget and a part of the attempt's number, so it never falls. A run that ends normally
+stores the current number in the task's metadata instead. Only the losses after that count.
+"""
+
+from __future__ import annotations
+
+from django_dhara.encoding import rare_options
+from django_dhara.encoding.payload import OPTIONS_KEY
+
+#: The levels. FIRST: one lost run. REPEATED: several, or one more would make the task DEAD.
+CLEARED, FIRST, REPEATED = 0, 1, 2
+
+_NAME = "cleared_losses"
+_PATH = f"ARRAY['{OPTIONS_KEY}', '{_NAME}']"
+
+
+def level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
+    """The level of a task, from the JSON text of its metadata."""
+    cleared = rare_options.read(metadata, _NAME) if lost else 0
+    if lost == cleared:
+        return CLEARED
+    return REPEATED if is_last_loss or (lost > 1 and lost - 1 != cleared) else FIRST
+
+
+def level_of(row: str) -> str:
+    """SQL: the same for a row with a lost run. It compares jsonb, since a cast could fail. Parameter: `max_lost`."""
+    return f"""CASE WHEN {is_cleared(row)} THEN {CLEARED}
+        WHEN (%(max_lost)s::int IS NOT NULL AND {rare_options.is_last_loss(row)})
+             OR ({row}.lost > 1 AND to_jsonb({row}.lost - 1) IS DISTINCT FROM {row}.metadata #> {_PATH}) THEN {REPEATED}
+        ELSE {FIRST} END"""
+
+
+def is_cleared(row: str) -> str:
+    """SQL: has a run of this task ended normally since its last lost run?"""
+    return f"coalesce(to_jsonb({row}.lost) = {row}.metadata #> {_PATH}, false)"
+
+
+def at_most_one_repeated(rows: str, columns: str) -> str:
+    """SQL: select from the CTE `rows`, which has the level in its column `suspicion`."""
+    select = f"SELECT {columns} FROM {rows} WHERE suspicion"
+    return f"{select} < {REPEATED} UNION ALL ({select} = {REPEATED} LIMIT 1)"
+
+
+def metadata_after_run(metadata: str) -> str:
+    """SQL for the statement that settles: `metadata`, with the losses of `task` cleared if `held` has ended normally.
+
+    That is so if the function has raised an exception by itself. Other programs may have written metadata that is not
+    an object. Such a task stays a suspect.
+    """
+    return f"""CASE
+        WHEN task.lost > 0 AND held.next = 'PENDING'
+             AND (held.verb = 'snooze' OR (held.verb = 'fail' AND held.class <> 'django_dhara.errors.ChildDied'))
+             AND coalesce(jsonb_typeof(task.metadata), 'object') = 'object'
+        THEN coalesce({metadata}, '{{}}') || jsonb_build_object('{OPTIONS_KEY}',
+             coalesce(({metadata}) -> '{OPTIONS_KEY}', '{{}}') || jsonb_build_object('{_NAME}', task.lost))
+        ELSE {metadata} END"""
+
+
+#: For the statement that rescues `task`. A revived or copied task counts its losses from 0 again, so the stored number
+#: is out of date.
+METADATA_AFTER_LOSS = f"""CASE WHEN task.lost = 0 AND task.metadata #> {_PATH} IS NOT NULL
+                         THEN task.metadata #- {_PATH} ELSE task.metadata END"""
