@@ -337,7 +337,8 @@ def limits_table() -> str:
     rows = ["| limit | value | what it is |", "|---|---|---|"]
     defaults = doctor.Limits()
     for name, reason in reasons(doctor.Limits).items():
-        rows.append(f"| `{name}` | {_number(getattr(defaults, name))} | {reason} |")
+        default = getattr(defaults, name)
+        rows.append(f"| `{name}` | {'' if default is None else _number(default)} | {reason} |")
     return "\n".join(rows)
 
 

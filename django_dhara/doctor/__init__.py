@@ -54,8 +54,8 @@ OF_BACKEND: tuple[Callable[[BackendCase], Iterator[Finding]], ...] = (
     server.wake_ups, fleet.somebody_works, fleet.late_workers, fleet.hanging_children, fleet.versions,
     fleet.heartbeats_ahead, fleet.long_functions, fleet.interrupted_runs, queues.unknown_functions,
     queues.unserved_queues, queues.paused_queues, queues.backlog, queues.suspects, queues.dead_letters,
-    queues.abandoned_runs, queues.old_tasks, schedules.late_schedules, schedules.skipping_schedules,
-    schedules.dead_schedules, schedules.unheard_topics, held.held_tasks,
+    queues.failing_functions, queues.abandoned_runs, queues.old_tasks, schedules.late_schedules,
+    schedules.skipping_schedules, schedules.dead_schedules, schedules.unheard_topics, held.held_tasks,
 )  # fmt: skip
 
 

@@ -25,6 +25,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.conf import Options
 from django_dhara.database.session import Session
 from django_dhara.models import WAITING
+from django_dhara.operate import fleet
+from django_dhara.stats import rules
 
 #: Limits of one query on the server: its duration, and its wait for a lock. In milliseconds.
 STATEMENT_MS, LOCK_MS = 2000, 500
@@ -46,8 +48,8 @@ class Limits:
     held_seconds: float = 600.0
     #: Seconds that a session may hold or await a lock on a whole table. All other sessions wait behind it.
     table_lock_seconds: float = 5.0
-    #: Seconds that a ready task may wait.
-    ready_seconds: float = 300.0
+    #: Seconds that a ready task may wait. By default the overview's rule applies: 60 s, or 15 s without a worker.
+    ready_seconds: float | None = None
     #: Seconds that workers of two versions may run side by side. A deployment should take less.
     deploy_seconds: float = 3600.0
     #: Seconds by which the clock of this machine may differ from the server's.
@@ -149,8 +151,8 @@ class BackendCase:
     @property
     def aggregates(self) -> str:
         """A FROM clause with the statistics of settled runs. `stats.rollup` merges minutes into quarters of an hour."""
-        quarters = " UNION ALL SELECT start, backend, function, interrupted, dead FROM dhara_quarter"
-        minutes = "SELECT minute AS start, backend, function, interrupted, dead FROM dhara_minute"
+        quarters = " UNION ALL SELECT start, backend, function, interrupted, dead, failed, completed FROM dhara_quarter"
+        minutes = "SELECT minute AS start, backend, function, interrupted, dead, failed, completed FROM dhara_minute"
         return f"({minutes}{quarters if '0003_operators' not in self.case.unapplied else ''}) AS aggregate"
 
     @cached_property
@@ -168,6 +170,19 @@ class BackendCase:
             if lane.seconds > 0:
                 found[lane.queue] = max(lane.seconds, found.get(lane.queue, 0.0))
         return found
+
+    def late_queues(self, *, are_served: bool) -> dict[str, float]:
+        """Queues that are not paused and whose oldest ready task has waited for too long, with that time in seconds."""
+        limit = self.limits.ready_seconds
+        return {
+            queue: seconds for queue, seconds in sorted(self.ready_queues.items())
+            if queue not in self.paused and are_served == self.serves(queue)
+            and (rules.queue_problem(seconds, is_served=are_served) if limit is None else seconds > limit)
+        }  # fmt: skip
+
+    def serves(self, queue: str) -> bool:
+        """Whether a worker claims tasks from this queue."""
+        return any(fleet.takes(queue, worker.queues, worker.exclude) for worker in self.claiming)
 
     @cached_property
     def paused(self) -> dict[str, float]:

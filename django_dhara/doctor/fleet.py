@@ -18,9 +18,8 @@ NOBODY = Trouble(
 
 
 def somebody_works(case: BackendCase) -> Iterator[Finding]:
-    oldest = max(case.ready_queues.values(), default=0.0)
-    if oldest > case.limits.ready_seconds and not case.alive:
-        yield NOBODY.seen(f"the oldest ready task has waited for {span(oldest)}", backend=case.alias)
+    if not case.alive and (waits := case.late_queues(are_served=False)):
+        yield NOBODY.seen(f"the oldest ready task has waited for {span(max(waits.values()))}", backend=case.alias)
 
 
 LATE = Trouble(

@@ -10,7 +10,6 @@ from django_dhara.doctor import queues
 from django_dhara.doctor.case import BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, span
 from django_dhara.lifecycle.held import can_hold
-from django_dhara.operate import fleet
 from django_dhara.stats import held
 from django_dhara.stats.held import Holdup
 
@@ -55,13 +54,10 @@ _TROUBLES = {
 
 
 def held_tasks(case: BackendCase) -> Iterator[Finding]:
-    def is_served(queue: str) -> bool:
-        return any(fleet.takes(queue, worker.queues, worker.exclude) for worker in case.claiming)
-
     if not can_hold(case.case.execute):
         return
     found, now = held.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
-    yield from (_finding(seen, now) for seen in held.holdups(found, now, is_served) if seen.reason in _TROUBLES)
+    yield from (_finding(seen, now) for seen in held.holdups(found, now, case.serves) if seen.reason in _TROUBLES)
     due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
     for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
         what = f"{queue} has been paused for {span(case.paused[queue])}, and has held tasks that are due"

@@ -11,7 +11,7 @@ from django_dhara.lifecycle.held import can_hold
 from django_dhara.lifecycle.suspicion import is_cleared
 from django_dhara.limiting import taker
 from django_dhara.models import SUSPECTED, WAITING
-from django_dhara.operate import fleet
+from django_dhara.stats.rules import failure_level
 from django_dhara.worker.maintenance import retention
 
 UNKNOWN_FUNCTION = Trouble(
@@ -63,19 +63,10 @@ NOT_SERVED = Trouble(
 
 
 def unserved_queues(case: BackendCase) -> Iterator[Finding]:
-    waits = _late_queues(case, are_served=False)
+    waits = case.late_queues(are_served=False)
     if waits and case.alive:
         what = listed([f"{queue} (its oldest ready task has waited for {span(waits[queue])})" for queue in waits])
         yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(waits))
-
-
-def _late_queues(case: BackendCase, *, are_served: bool) -> dict[str, float]:
-    """Queues whose oldest ready task has waited for too long, and how long, in seconds. Paused ones do not count."""
-    return {
-        queue: seconds for queue, seconds in sorted(case.ready_queues.items())
-        if seconds > case.limits.ready_seconds and queue not in case.paused
-        and are_served == any(fleet.takes(queue, worker.queues, worker.exclude) for worker in case.claiming)
-    }  # fmt: skip
 
 
 PAUSED = Trouble(
@@ -94,7 +85,7 @@ def paused_queues(case: BackendCase) -> Iterator[Finding]:
 
 
 BACKLOG = Trouble(
-    "dhara.D083", Severity.WARNING,
+    "dhara.D083", Severity.ERROR,
     "Ready tasks wait for a long time",
     "Tasks arrive faster than the workers of this queue finish them, or some functions take too long.",
     "Start more workers for the queue, or give slow functions a queue of their own (docs/workers.md, How many "
@@ -103,7 +94,7 @@ BACKLOG = Trouble(
 
 
 def backlog(case: BackendCase) -> Iterator[Finding]:
-    for queue, seconds in _late_queues(case, are_served=True).items():
+    for queue, seconds in case.late_queues(are_served=True).items():
         what = f"the oldest ready task of {queue} has waited for {span(seconds)}"
         yield BACKLOG.seen(what, queue=queue, seconds=seconds)
 
@@ -153,6 +144,32 @@ def dead_letters(case: BackendCase) -> Iterator[Finding]:
     if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * usual:
         what = f"{row.now} deaths in the last hour, {usual:.3g} an hour in the day before"
         yield DEAD_GROWING.seen(what, backend=case.alias, now=row.now)
+
+
+_READ_ERRORS = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
+MOSTLY_FAILING = Trouble(
+    "dhara.D088", Severity.ERROR,
+    "At least half of the runs of a function fail",
+    "Its work is delayed, and its tasks are DEAD when they have used up their attempts.",
+    _READ_ERRORS,
+)  # fmt: skip
+OFTEN_FAILING = Trouble(
+    "dhara.D089", Severity.WARNING,
+    "At least a tenth of the runs of a function fail",
+    "Its work is delayed by retries.",
+    _READ_ERRORS,
+)  # fmt: skip
+
+
+def failing_functions(case: BackendCase) -> Iterator[Finding]:
+    found = case.rows(f"""
+        SELECT function, sum(failed)::int AS failed, sum(completed)::int AS completed FROM {case.aggregates}
+        WHERE backend = %(backend)s AND start > statement_timestamp() - interval '5 minutes'
+        GROUP BY function HAVING sum(failed) > 0 ORDER BY 2 DESC LIMIT 100""")
+    for row in found:
+        if level := failure_level(row.failed, row.completed):
+            what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
+            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
 
 
 NOT_RESCUED = Trouble(

@@ -18,6 +18,15 @@ from django_dhara.humanize import capped, grouped, isolated, span
 from django_dhara.stats import held, schedules
 from django_dhara.stats.past import History, Range, Tally
 from django_dhara.stats.present import COUNT_LIMIT, DEPTH_LIMIT, Died, Holder, Standing, Waiting, WorkerSeen
+from django_dhara.stats.rules import (  # noqa: F401 - the released path of the thresholds
+    BEHIND_SECONDS,
+    BROKEN_SHARE,
+    FAILED_RUNS,
+    FAILED_SHARE,
+    UNSERVED_SECONDS,
+    failure_level,
+    queue_problem,
+)
 
 Level = Literal["harm", "warning", "notice"]
 Kind = Literal[
@@ -25,13 +34,6 @@ Kind = Literal[
     "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held.Reason,
 ]  # fmt: skip
 
-#: A queue is behind if a task has been ready for this long.
-BEHIND_SECONDS = 60
-#: After this time a queue without workers is reported. A deploy takes less.
-UNSERVED_SECONDS = 15
-#: A function is failing if at least this many of its runs failed, and at least this share, in the period or in the last
-#: 5 minutes. From the second share on the level is "harm".
-FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 #: The most items of one kind.
 NAMED = 5
 
@@ -111,7 +113,7 @@ def _without_workers(facts: Facts) -> dict[str, Item]:
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready = sum(queue.ready for queue in queues)
-        if since and _seconds(facts, since) >= UNSERVED_SECONDS:
+        if since and queue_problem(_seconds(facts, since), is_served=False):
             told = ngettext(
                 "No worker is alive, and %(number)s task is ready.",
                 "No worker is alive, and %(number)s tasks are ready.",
@@ -138,14 +140,15 @@ def _queue(queue: Waiting, facts: Facts) -> Item | None:
         )
         return Item("paused", "warning", told % names, queue.paused_at, **about)  # type: ignore[arg-type]
     waited = _seconds(facts, queue.ready_since) if queue.ready_since else 0.0
-    if waited >= UNSERVED_SECONDS and not _is_served(facts, queue.backend, queue.queue):
+    problem = queue_problem(waited, is_served=_is_served(facts, queue.backend, queue.queue))
+    if problem == "unserved":
         told = ngettext(
             "No worker serves queue %(queue)s, and %(number)s task is ready.",
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
             queue.ready,
         )
         return Item("unserved", "harm", told % names, queue.ready_since, **about)  # type: ignore[arg-type]
-    if waited >= BEHIND_SECONDS:
+    if problem == "behind":
         told = _("Queue %(queue)s is behind: %(number)s ready, the oldest for %(span)s; %(trend)s.")
         told %= {**names, "span": span(waited), "trend": _trend(queue.queue, facts, waited)}
         return Item("behind", "harm", told, queue.ready_since, **about)  # type: ignore[arg-type]
@@ -194,7 +197,7 @@ def _failures(facts: Facts) -> Iterator[_Failure]:
     seen = set()
     for past in (facts.lately, facts.past):
         for function, tally in (past.functions if past else {}).items():
-            if past and function not in seen and tally.failed >= FAILED_RUNS and tally.failure_share >= FAILED_SHARE:
+            if past and function not in seen and failure_level(tally.failed, tally.completed):
                 seen.add(function)
                 lately = facts.lately.functions.get(function, Tally()) if facts.lately else tally
                 yield _Failure(function, tally, past.range, lately)
@@ -221,7 +224,7 @@ def _failed(facts: Facts) -> Iterator[Item]:
 
 
 def _level(tally: Tally) -> Level:
-    return "harm" if tally.failure_share >= BROKEN_SHARE else "warning"
+    return failure_level(tally.failed, tally.completed) or "warning"
 
 
 def _failure(failure: _Failure, sentence: str, level: Level) -> Item:

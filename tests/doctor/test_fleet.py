@@ -51,7 +51,7 @@ def test_a_worker_lives_behind_1500_that_were_killed(patient, worker, waits):
         "lease_seconds, heartbeat_at, started_at) SELECT gen_random_uuid(), 'default', 'killed', 'here', 1, '0.1.0', "
         "'[]', '[]', 5, 30, now() - interval '1 h', now() - interval '2 h' FROM generate_series(1, 1500)"
     )
-    late, behind = patient.findings()
+    behind, late = patient.findings()
     assert (late.id, behind.id) == ("dhara.D071", "dhara.D083")
     assert late.what.startswith("1500 in the last day (killed)")
 

@@ -22,7 +22,7 @@ from django_dhara.models import Queue
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Held
 from django_dhara.stats import RANGES, Point, Tally, Waiting, WorkerSeen
-from django_dhara.stats.trouble import BEHIND_SECONDS
+from django_dhara.stats.rules import BEHIND_SECONDS
 
 T = TypeVar("T")
 
