@@ -124,15 +124,17 @@ def test_a_timeout_is_raised_at_once_beyond_the_bound(rate, wait):
         next(tokens.waits("default", rate, rate.name, 2.5 * HOUR))
 
 
-@pytest.mark.parametrize("limit", [{"timeout": 60, "soft_timeout": None}, {"timeout": 9 * HOUR, "soft_timeout": 60}])
-def test_a_run_reserves_no_token_that_comes_after_its_timeout(wait, limit):
-    """A child process that is killed at its timeout could not return it."""
-    reset = current_run.set(SimpleNamespace(seconds=1.0, **limit))
+@pytest.mark.parametrize(
+    ("timeout", "soft_timeout", "tokens_reserved"), [(60, None, 0), (9 * HOUR, 60, 0), (5, None, 0), (9 * HOUR, 5, 1)]
+)
+def test_a_run_reserves_no_token_that_comes_after_its_timeout(wait, timeout, soft_timeout, tokens_reserved):
+    """A child process that is killed could not return it, and an overdue thread would hold it until it is too late."""
+    reset = current_run.set(SimpleNamespace(seconds=10.0, timeout=timeout, soft_timeout=soft_timeout))
     try:
         wait()
     finally:
         current_run.reset(reset)
-    assert reserved() == 0
+    assert reserved() == tokens_reserved
 
 
 API = Rate(5, name="retry-after")

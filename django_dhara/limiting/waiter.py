@@ -82,8 +82,9 @@ class Waiter:
         if room.opens_in > patience:
             return room.opens_in
         self._factor = _draw_factor()
-        pause = left_in_run if room.opens_in > left_in_run else room.opens_in - bound * self._factor
-        return max(pause, PAUSE_SECONDS)
+        if room.opens_in > left_in_run:  # wake up for the timeout, and after it only for a token that is free
+            return max(left_in_run or room.opens_in, PAUSE_SECONDS)
+        return max(room.opens_in - bound * self._factor, PAUSE_SECONDS)
 
     def give_back(self, execute: Execute) -> None:
         """Return the reserved token, and the spare ones before it."""
@@ -121,9 +122,9 @@ def _draw_factor() -> float:
 
 
 def _seconds_left_in_run() -> float:
-    """The time until the calling function's next timeout. A token that is due after that would not be used."""
+    """The time until the calling function's next timeout, or 0 if it is overdue. A later token would not be used."""
     run = current_run.get()
     if run is None:
         return inf
-    spent = run.seconds or 0.0
-    return min((limit - spent for limit in (run.timeout, run.soft_timeout) if limit and limit > spent), default=inf)
+    spent, soft = run.seconds or 0.0, run.soft_timeout or 0.0
+    return max(min(run.timeout, soft if soft > spent else inf) - spent, 0.0)
