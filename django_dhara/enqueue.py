@@ -35,6 +35,7 @@ from django_dhara.signals import announce, current_task, is_heard, task_committe
 from django_dhara.states import State
 from django_dhara.tasks import Call
 from django_dhara.telemetry import counters, tracing
+from django_dhara.timing import utc
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -237,7 +238,7 @@ def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows:
         chunk = rows[start : start + CHUNK]
         _insert(connection, backend, chunk, now)
         if is_sorted and now is None:
-            now = next((row.enqueued_at for row in chunk if row.enqueued_at), None)
+            now = next((utc(row.enqueued_at) for row in chunk if row.enqueued_at), None)
 
 
 def _insert(

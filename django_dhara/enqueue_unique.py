@@ -54,7 +54,7 @@ def find_existing(
     undecided, existing = {key: _chosen(calls[key]) for key in sorted(calls)}, {}
     while undecided:
         found = twins.find(execute, current_task.get(), [twins.key_of(row) for row in undecided.values()])
-        for key, twin in found.items():
+        for key, twin in sorted(found.items()):  # every bulk locks in this order
             if twin.is_alive and _covers(execute, twin, calls[key], new_task):
                 existing[key] = twin.task
                 del undecided[key]

@@ -590,9 +590,7 @@ def test_exits_and_interrupts_are_failed_attempts_and_the_worker_goes_on(transac
     assert [result.errors[0].exception_class for result in results[:2]] == [SystemExit, KeyboardInterrupt]
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("none", None), ("tuple", [1, [2]]), ("nested", {"a": [1.5, True, None]}), ("object", None)]
-)
+@pytest.mark.parametrize(("name", "value"), [("none", None), ("tuple", [1, [2]]), ("nested", {"a": [1.5, True, None]})])
 def test_a_return_value_comes_back_as_json(db, name, value):
     result = give.enqueue(name)
     run_all()

@@ -16,8 +16,10 @@ from django_dhara.models import Schedule, Slot, Task
 from django_dhara.scheduling import define, renames, tick
 from django_dhara.stats import schedules as statistics
 from django_dhara.tasks import backend_of
+from django_dhara.testing import run_one
 from django_dhara.worker import scheduler
 from django_dhara.worker.scheduler import Scheduler
+from tests.api.conftest import Api, a_secret
 from tests.app.tasks import add
 from tests.rows import ago
 
@@ -276,3 +278,35 @@ def test_a_schedule_that_the_renamed_function_no_longer_has_ends_again(release):
     make_due()
     a_scheduler().tick(here)
     assert (names(), Task.objects.count()) == ([], 0)
+
+
+def test_an_idle_worker_keeps_a_restarted_old_one_from_running_a_paused_schedule(release):
+    release(**NEW)
+    schedules.pause("shop.new")
+    new_code = registry._tasks, registry._aliases
+    release(**OLD)
+    registry._tasks, registry._aliases = new_code
+    a_scheduler().tick(here)
+    assert (names(), schedules.get("shop.new").paused_at is None) == (["shop.new"], False)
+
+
+@pytest.mark.parametrize("has_the_new_one_run_since", [False, True])
+def test_a_pause_of_the_former_row_is_kept_unless_it_was_paused_as_a_duplicate(release, has_the_new_one_run_since):
+    release(**NEW)
+    release(**OLD)
+    Schedule.objects.filter(name="shop.old").update(paused_at=ago(60))
+    Schedule.objects.filter(name="shop.new").update(last_slot=ago(30 if has_the_new_one_run_since else 90))
+    release(**NEW)
+    assert (Schedule.objects.get().paused_at is None) == has_the_new_one_run_since
+
+
+def test_a_schedule_that_cannot_be_stored_does_not_fail_the_api_for_the_others(release):
+    with pytest.raises(ScheduleError):
+        release(schedule=[every(hours=1, name="x" * 250), every(hours=1, name="good")], **OLD)
+    assert Api(a_secret()).delete("/schedules/shop.old good").status_code == 409
+
+
+def test_run_now_starts_a_task_whose_limit_key_cannot_be_computed(db):
+    hourly(book.bind(0))
+    schedules.run_now("hourly")
+    assert "ZeroDivisionError" in run_one().errors[0].exception_class_path

@@ -44,7 +44,7 @@ from django_dhara.humanize import plain as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.recurrence import Recurrence
 from django_dhara.scheduling import owners
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, declared, define, definition, recurrence_of
+from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, define, definition, is_declared, recurrence_of
 from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
 from django_dhara.stats.trouble import of_schedules
 from django_dhara.tasks import Call, backend_of
@@ -242,7 +242,7 @@ def _check_is_undeclared(row: Any) -> None:
     except Exception:  # noqa: BLE001 - whatever a module of the project raises
         detail = "The code may still declare this schedule, but some of it cannot be imported. Fix that, or pause it."
         raise Problem("other-source", detail, field="name") from None
-    if row.name in declared(row.backend):
+    if is_declared(row.backend, row.name):
         detail = f"The code of {row.function} declares this schedule. Remove it there, or pause it."
         raise Problem("other-source", detail, field="name")
 
@@ -281,7 +281,7 @@ def _write(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
         row = rows.select_for_update(no_key=True).first()
         if row is not None:
             _check_owner(row, backend, caller)
-        elif registry.known(wanted.name.partition(" ")[0]) and wanted.name in declared(backend.alias):
+        elif registry.known(wanted.name.partition(" ")[0]) and is_declared(backend.alias, wanted.name):
             raise _other_source(wanted.name, models.Schedule.Source.CODE)
         try:
             define(sql.on(alias), backend.alias, [wanted], by_api=True)

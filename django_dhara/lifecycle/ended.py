@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from functools import cache
+from dataclasses import dataclass, field
+from functools import cache, lru_cache
 from typing import Any
 from uuid import UUID
 
 from django_dhara import registry
+from django_dhara.conf import Options
 from django_dhara.database.sql import array
 from django_dhara.encoding.payload import Encoded, encode_metadata
 from django_dhara.errors import PayloadError
@@ -61,17 +63,35 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
         registry.discover()
     if not registry.followers:
         return statement, {}
-    rows = [
-        (path, state, each.backend, new_task(follower_row(each)))
+    subscriptions = tuple(
+        _Subscription(path, state, id(each), each, options)
         for (path, state), followers in registry.followers.items()
         for each in followers.values()
-        if hasattr(each.get_backend(), "settings")  # a system check reports the others
-    ]
-    if not rows:
-        return statement, {}
-    paths, states, backends, tasks = zip(*rows, strict=True)
-    parameters = {"followed": array(paths), "at": array(states), "follower_backend": array(backends)}
-    return _extended(statement, ended), parameters | columns(tasks, "follower_")
+        if (options := getattr(each.get_backend(), "settings", None))  # a system check reports the others
+    )
+    return (_extended(statement, ended), _parameters(subscriptions)) if subscriptions else (statement, {})
+
+
+@dataclass(frozen=True, slots=True)
+class _Subscription:
+    """Everything that a follower's row depends on. Tasks with different options can be equal, so `identity` counts."""
+
+    path: str
+    state: str
+    identity: int
+    follower: Task = field(compare=False)
+    options: Options = field(hash=False)
+
+
+@lru_cache(maxsize=4)
+def _parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
+    """They are cached, because every statement that ends tasks needs them."""
+    return {
+        "followed": array([each.path for each in subscriptions]),
+        "at": array([each.state for each in subscriptions]),
+        "follower_backend": array([each.follower.backend for each in subscriptions]),
+        **columns([new_task(follower_row(each.follower)) for each in subscriptions], "follower_"),
+    }
 
 
 def follower_row(follower: Task, ended: UUID | None = None) -> Row:

@@ -85,7 +85,11 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     now, schedule = found
     with suppress(Exception):  # a site may not have imported the function, whose options the task gets
         registry.resolve(schedule.function)
-    row = row_of(schedule, SlotOf(schedule.name, utc(now), schedule.last_slot), options)
+    slot = SlotOf(schedule.name, utc(now), schedule.last_slot)
+    try:
+        row = row_of(schedule, slot, options)
+    except Exception:  # noqa: BLE001 - if a `per` has raised it, the run fails with it, as that of a slot would
+        row = row_of(schedule, slot, options, line="")
     with isolation_explained():
         for existing in find_existing(execute, by_key([row])).values():
             return Started(existing, row.function, row.queue)

@@ -142,6 +142,11 @@ def declared(backend: str) -> dict[str, Definition]:
     return {name: declared_definition(task, each) for name, (task, each) in _in_code(backend).items()}
 
 
+def is_declared(backend: str, name: str) -> bool:
+    """Whether the code declares a schedule with this name. It imports nothing, and does not check the schedule."""
+    return name in _in_code(backend)
+
+
 def _in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
     tasks = registry.with_schedules(backend)
     return {declared_name(task.module_path, each): (task, each) for task in tasks for each in task.schedule}

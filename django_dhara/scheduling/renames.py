@@ -34,7 +34,8 @@ RETURNING id
 #: - `current`: the row with the new name. There is none if the code no longer has this schedule, or if
 #:   a schedule of another source has its name. The former row is then only removed.
 #:
-#: The current row gets the slots of the former one, so it does not take them again.
+#: The current row gets the slots of the former one, so it does not take them again. It also gets its pause, unless it
+#: has run since: the former row was then paused because it was a duplicate.
 _MERGE = """/* dhara:merge_schedules */
 WITH former AS MATERIALIZED (
     SELECT * FROM dhara_schedule
@@ -61,6 +62,8 @@ merged AS (
     SET last_task_id = CASE WHEN removed.last_slot > coalesce(schedule.last_slot, '-infinity') THEN removed.last_task_id
                             ELSE schedule.last_task_id END,
         last_slot = greatest(schedule.last_slot, removed.last_slot),
+        paused_at = coalesce(schedule.paused_at, CASE WHEN removed.paused_at > coalesce(schedule.last_slot, '-infinity')
+                                                      THEN removed.paused_at END),
         revision = schedule.revision + 1
     FROM removed WHERE schedule.id = (SELECT id FROM current)
 )

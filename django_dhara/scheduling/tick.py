@@ -104,6 +104,7 @@ _IS_BUSY = """(
     EXISTS (SELECT FROM dhara_task WHERE id = schedule.last_task_id AND finished_at IS NULL)
     OR EXISTS (SELECT FROM dhara_slot AS slot
                WHERE slot.schedule_id = schedule.id AND slot.slot >= coalesce(schedule.last_slot, '-infinity')
+                 AND slot.task_id IS NOT NULL
                  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
 
 #: An open transaction may be inserting the same unique key. No query can see that, so the statement gives up when it

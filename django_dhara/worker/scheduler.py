@@ -68,6 +68,7 @@ class Scheduler:
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._lines, self.is_waiting = {}, False
+            renames.follow(execute, self._backend.alias)  # before a former row is due, which knows of no pause
         self.due_at = monotonic() + min(wait, LOOK_SECONDS)
 
     def _declare(self, execute: Execute) -> bool:
