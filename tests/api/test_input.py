@@ -70,7 +70,7 @@ def test_nul_in_an_address_of_the_admin_finds_nothing(db, model, key):
     assert client.get(page.list_address, {"q": "a\0b"}).status_code in (200, 302)
 
 
-@pytest.mark.parametrize("id_", [1, str(uuid4())])
+@pytest.mark.parametrize("id_", [1, "0198c5f2-0000-7000-8000-000000000000"])
 def test_too_many_ids_in_after_are_refused_with_one_error(api, settings, id_):
     settings.DHARA = {"API_MAX_BODY_BYTES": 20_000_000}
     item = {**NEW, "after": [id_] * 300_000}
