@@ -160,8 +160,9 @@ def _check_follower_options() -> Iterator[CheckMessage]:
     from django_dhara.lifecycle.ended import ignored_options
 
     followers = {name: task for each in registry.followers.values() for name, task in each.items()}
+    ours = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
-        if isinstance(follower.get_backend(), QueueBackend) and (ignored := ignored_options(follower)):
+        if follower.backend in ours and (ignored := ignored_options(follower)):
             yield Warning(
                 f"{name} follows the end of a task, and is then enqueued without {' and '.join(ignored)}.",
                 hint="Each end gets a follower of its own. Remove the option, or move it to a second task that the "

@@ -206,10 +206,8 @@ def test_6_an_awkward_return_value_is_no_crash(transactional_db):
     assert burst() == 0
     for result in results:
         result.refresh()
-    assert [(result.state, result.return_value) for result in results] == [
-        (State.COMPLETED, None),
-        (State.COMPLETED, [1, 2]),
-    ]
+    assert [result.state for result in results] == [State.COMPLETED] * 2
+    assert ("could not be stored" in results[0].reason, results[1].return_value) == (True, [1, 2])
 
 
 def test_7_exits_and_interrupts_are_failed_attempts(transactional_db):

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import pytest
 
-from django_dhara import enqueue_many, enqueue_rows, lifecycle
+from django_dhara import enqueue_many, lifecycle, task_rows
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
 from django_dhara.dependencies import advance, connect, links, sweep
@@ -292,7 +292,7 @@ class World:
 def play(monkeypatch):
     """Slices and batches are small, so that graphs span several. Ids are the same in each run."""
     numbers = count(1)
-    monkeypatch.setattr(enqueue_rows, "uuid7", lambda: UUID(int=next(numbers)))
+    monkeypatch.setattr(task_rows, "uuid7", lambda: UUID(int=next(numbers)))
     monkeypatch.setattr(connect, "uuid4", lambda: UUID(int=next(numbers)))
     for module, name, size in [(sweep, "SLICE", 40), (links, "CHUNK", 10), (advance, "BATCH", 20)]:
         monkeypatch.setattr(module, name, size)

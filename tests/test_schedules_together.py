@@ -86,6 +86,17 @@ def test_a_slot_stays_due_while_an_open_transaction_enqueues_its_unique_task(ses
     assert worker.execute("SHOW lock_timeout", None) == [("0",)]
 
 
+@pytest.mark.parametrize(("started_ago", "tasks"), [(1, 1), (20, 2)], ids=["since the slot", "before the slot"])
+def test_a_slot_adds_no_task_if_an_equal_one_has_started_since_it_was_due(db, started_ago, tasks):
+    hourly(index.bind(7))
+    make_due(10)
+    index.enqueue(7)
+    run_one()
+    Task.objects.update(started_at=ago(started_ago))
+    take(tick.look(here, "default")[0])
+    assert Task.objects.count() == tasks
+
+
 def test_a_schedule_that_may_not_start_does_not_use_up_the_key_of_another(db):
     at = hourly(index.bind(7), "busy").next_slot
     Schedule.objects.update(last_task_id=add.enqueue(1).id)

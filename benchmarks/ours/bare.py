@@ -23,9 +23,9 @@ from django.core.management import call_command
 
 from benchmarks.peers.shared import harness
 from django_dhara import lifecycle
-from django_dhara.enqueue_rows import uuid7
 from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
 from django_dhara.states import Completed
+from django_dhara.task_rows import uuid7
 
 _BATCH = 500
 _LEASE_SECONDS = 30.0

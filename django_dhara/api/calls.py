@@ -60,7 +60,12 @@ def call_of(item: NewTask, caller: Caller) -> Call:
 def _check_queues(task: Task, caller: Caller) -> None:
     detail = f"This token is not valid for the queue {task.queue_name!r}."
     decision.require(caller, task.queue_name, Problem("forbidden", detail, field="queue"))
-    what, field = ("a unique call", "type") if task.unique else ("an idempotency key", "idempotency_key")
+    check_keys(task, caller, "type" if task.unique else "idempotency_key")
+
+
+def check_keys(task: Task, caller: Caller, field: str) -> None:
+    """Refuse a call whose key would affect the calls in a queue that the caller lacks."""
+    what = "a unique call" if task.unique else "an idempotency key"
     detail = (
         f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
         "queue. Use a token that is valid for it."

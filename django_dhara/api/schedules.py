@@ -47,7 +47,7 @@ from django_dhara.scheduling import owners
 from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, define, definition, is_declared, recurrence_of
 from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
 from django_dhara.stats.trouble import of_schedules
-from django_dhara.tasks import Call, backend_of
+from django_dhara.tasks import Call, Task, backend_of
 from django_dhara.telemetry import log_lines
 from django_dhara.timing import utc
 
@@ -85,8 +85,11 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
 def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleRun:
     """Start a task of a schedule now, even if it is paused. Its slots stay as they are."""
     backend, caller = _asked(request, query)
-    with _locked(name, backend, caller):
+    with _locked(name, backend, caller) as row:
         task_id: Any = schedules.run_now(name, backend=backend.alias)
+        task = registry.known(row.function)  # `run_now` has imported it
+        if isinstance(task, Task) and task.unique:
+            calls.check_keys(task, caller, "name")
         decision.require_tasks(caller, backend.settings.database, [task_id], calls.taken("name"))
     _log(caller, "run", name, backend)
     return planned.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
@@ -339,7 +342,9 @@ def _tried(field: str, make: Callable[[], _T]) -> _T:
     try:
         return make()
     except (ScheduleError, OverflowError) as error:
-        raise Problem("invalid", str(error), field=field) from None
+        names_python = "every(" in str(error) or "jitter=" in str(error)
+        hint = ' In this API, these are the fields "every" and "jitter", in seconds.' if names_python else ""
+        raise Problem("invalid", f"{error}{hint}", field=field) from None
 
 
 # -------------------------------------------------------------------------------------------------------------- showing

@@ -11,6 +11,7 @@ that are not unique pay nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -36,6 +37,7 @@ class Twin(NamedTuple):
     is_waiting: bool
     patience: float
     expires: bool = False
+    started_at: datetime | None = None
 
 
 #: A task that was claimed and handed back has not started.
@@ -61,7 +63,7 @@ alive AS MATERIALIZED (
     ORDER BY task.id {{lock}}
 )
 SELECT known.key, known.task_id, alive.id IS NOT NULL, coalesce({_IS_WAITING}, false),
-       known.patience, task.expires_at IS NOT NULL
+       known.patience, task.expires_at IS NOT NULL, task.started_at
 FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS task ON task.id = known.task_id
 """
 

@@ -189,6 +189,7 @@ class _Move(NamedTuple):
     rows: dict[datetime, Row]
     next_slot: datetime | None
     due_at: datetime | None
+    now: datetime
 
     @property
     def is_unique(self) -> bool:
@@ -223,13 +224,13 @@ def _move(schedule: Due, line: str | None, options: Options, now: datetime) -> _
         for slot in recurrence.due(utc(schedule.next_slot), now):
             rows[slot] = row_of(schedule, SlotOf(schedule.name, slot, previous), options, line=line)
             previous = slot
-        return _Move(schedule, rows, *place(recurrence, schedule.name, now))
+        return _Move(schedule, rows, *place(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
         # Another program has written it, or the function has changed. The others in this batch must go on.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
         overdue = (now - utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
         pause = min(max(1.0, overdue), BROKEN.total_seconds())
-        return _Move(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause))
+        return _Move(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
 
 
 def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> Ticked | None:
@@ -257,7 +258,6 @@ def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes
     if not moves:
         return Ticked([], has_moved=False)
     rows = [row for move in moves for row in move.rows.values()]
-    alive = {twin.key for twin in known.values() if twin.is_alive}
     takings = [twins.Taking(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
     given: dict[str, list[Any]] = {
         "schedule": [move.schedule.id for move in moves],
@@ -268,12 +268,23 @@ def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes
         "of": [move.schedule.id for move in moves for _ in move.rows],
         "slot": [slot for move in moves for slot in move.rows],
         "is_unique": [row.twin_key is not None for row in rows],
-        "is_duplicate": [row.twin_key in alive for row in rows],
+        "is_duplicate": [
+            _is_covered(slot, known.get(row.twin_key or b""), move.now)
+            for move in moves
+            for slot, row in move.rows.items()
+        ],
     }
     parameters: dict[str, Any] = {name: array(values) for name, values in given.items()}
     parameters |= columns([*map(task_rows.new_task, rows)]) | twins.taking_parameters(takings, known)
     answer = execute(_TICK, {**parameters, "backend": backend, "parent": None})
     return Ticked([Started(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
+
+
+def _is_covered(slot: datetime, twin: twins.Twin | None, now: datetime) -> bool:
+    """Whether an equal task is waiting, or has started since the slot was due, as it does after a slot had to wait."""
+    if twin is None:
+        return False
+    return twin.is_alive or (twin.started_at is not None and slot <= utc(twin.started_at) <= now)
 
 
 def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: str | None = None) -> Row:

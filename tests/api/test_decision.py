@@ -76,6 +76,7 @@ def test_every_route_has_a_decision():
 
 
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.thorough
 def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
     needed = CALLS[name][3]
     others = tuple(scope for scope in tokens.SCOPES if scope != needed)
@@ -216,6 +217,11 @@ def test_a_unique_function_of_another_queue_cannot_be_called_through_the_own_que
     assert_refused(mail, "POST", "/tasks/bulk", {"tasks": [PLAIN, PAYOUT]}, 403, "tasks[1].type")
     assert_refused(mail, "PUT", "/schedules/payout", {**PAYOUT, "every": 60}, 403, "type")
     assert Api(a_secret(queues=["mail", "billing"])).post("/tasks", PAYOUT).status_code == (201 if is_first else 200)
+
+
+def test_a_schedule_of_a_unique_function_of_another_queue_cannot_be_run_by_hand(mail):
+    schedules.set("payout", every(hours=1), payout.using(queue_name="mail").bind(7))
+    assert_refused(mail, "POST", "/schedules/payout/run", None, 403, "name")
 
 
 def test_a_unique_task_in_another_queue_is_not_replaced(mail, monkeypatch):

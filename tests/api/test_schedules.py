@@ -157,9 +157,9 @@ def test_pause_resume_run_and_remove(api):
 def test_a_schedule_that_the_code_declares_cannot_be_removed(api, monkeypatch):
     schedules.set(ADD, every(hours=1), add.bind(1))
     Schedule.objects.update(source="CODE")
-    monkeypatch.setattr("django_dhara.api.schedules.declared", lambda backend: {ADD: None})
+    monkeypatch.setattr("django_dhara.api.schedules.is_declared", lambda backend, name: name == ADD)
     assert "pause it" in problem(api.delete(f"/schedules/{ADD}"), 409, "name")["detail"]
-    monkeypatch.setattr("django_dhara.api.schedules.declared", lambda backend: {})
+    monkeypatch.setattr("django_dhara.api.schedules.is_declared", lambda backend, name: False)
     assert api.delete(f"/schedules/{ADD}").json()["changed"] is True
 
 
