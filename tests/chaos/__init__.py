@@ -15,5 +15,5 @@ Where to look:
     clock.py       the server's times in the history's
     checker/       the history against the promises       report.py      what a run came to
     document.py    what all recorded runs came to         results.jsonl  their figures
-    README.md      rules, results, faults found
+    README.md      rules, results, faults found           mixed/         the profile with all features at once
 """

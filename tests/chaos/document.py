@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.chaos.checker.recovery import percentile
+from tests.chaos.mixed.verdict import FLOORS
 from tests.chaos.profiles import PROFILES
 
 HERE = Path(__file__).parent
@@ -79,8 +80,8 @@ def figures():
     """The generated part of the page."""
     runs = [json.loads(line) for line in RECORDS.read_text(encoding="utf-8").splitlines()]
     blocks = [_summary(runs), _targets(runs), _profiles(runs), _faults(runs), _recoveries(runs), _notes(runs)]
-    blocks.append(_machines(runs))
-    return "\n\n".join(blocks)
+    blocks += [_mixed(runs), _machines(runs)]
+    return "\n\n".join(filter(None, blocks))
 
 
 def _summary(runs):
@@ -158,6 +159,12 @@ def _faults(runs):
     rows = ["| fault or event | count |", "|---|--:|"]
     rows += [f"| {what} ({code}) | {hits[code]:,} |" for code, what in FAULTS.items() if hits[code]]
     return "\n".join(rows)
+
+
+def _mixed(runs):
+    hits = sum((Counter(run["hits"]) for run in runs if PROFILES[run["profile"]].is_mixed), Counter())
+    rows = ["| in the mixed profile | count |", "|---|--:|", *(f"| {name} | {hits[name]:,} |" for name in FLOORS)]
+    return "\n".join(rows) if hits else ""
 
 
 def _recoveries(runs):

@@ -32,9 +32,9 @@ class Ledger:
         return at
 
     def _open(self):
-        self._pid = os.getpid()
-        path = self._folder / f"{self._role}-{self._pid}.jsonl"
+        path = self._folder / f"{self._role}-{os.getpid()}.jsonl"
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        self._pid = os.getpid()  # only now, or another thread would write before the file is open
         self._append(
             {"t": monotonic(), "e": "hello", "p": self._pid, "role": self._role, "parent": os.getppid(), "wall": time()}
         )

@@ -6,6 +6,8 @@ nothing and is VACUOUS.
 
 from dataclasses import dataclass, field
 
+from tests.chaos.mixed import audit
+
 
 @dataclass(frozen=True)
 class Load:
@@ -63,6 +65,8 @@ class Profile:
         pickup: seconds within which an acknowledged task must have started in a quiet time, as P11 has it.
         pickup_in_faults: ... and in any other time, too.
         recovers: throughput must come back after faults of the database.
+        is_mixed: the load and the rules are those of `mixed/`; of `load` only the rate counts.
+        operators: processes, in the mixed profile.
     """
 
     name: str
@@ -87,6 +91,8 @@ class Profile:
     pickup: float | None = None
     pickup_in_faults: bool = False
     recovers: bool = True
+    is_mixed: bool = False
+    operators: int = 1
 
     @property
     def is_poisoned(self):
@@ -312,6 +318,21 @@ PROFILES = {
             pickup=4.0,
             pickup_in_faults=True,
             recovers=False,
+        ),
+        Profile(
+            "M",
+            "mixed: all features at once, beside operators; workers killed and frozen, the server crashing",
+            Load({}, {}, rate=12),
+            (
+                Lane({"kill busy worker": 4, "kill child": 1, "freeze": 3}, 3.0),
+                Lane({"crash": 2, "end sessions": 1, "end some sessions": 3}, 6.0),
+            ),
+            env={"DJANGO_SETTINGS_MODULE": "tests.chaos.mixed.settings", "DHARA_SCHEDULE": 1},
+            server={**audit.SETTINGS, "max_wal_size": "256MB"},
+            floors={"F1": 1, "F2": 0.5, "F4": 1, "F5": 2},
+            is_mixed=True,
+            operators=3,
+            actions=4.0,
         ),
     )
 }

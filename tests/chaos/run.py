@@ -7,11 +7,11 @@ import tempfile
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from math import ceil
 from pathlib import Path
 
 from benchmarks import machine
-from tests.chaos.checker import Verdict, check
+from tests.chaos.checker import Verdict
+from tests.chaos.mixed.stage import MixedStage
 from tests.chaos.plan import Plan
 from tests.chaos.profiles import Profile
 from tests.chaos.stage import Stage
@@ -75,14 +75,15 @@ def run(profile, *, seed, minutes, plant="", keep=None):
         base.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix=f"chaos-{profile.name}-{seed}-", dir=base))
     calm = minutes * 60 * CALM if profile.is_poisoned else 0.0
-    stage = Stage(Plan(profile.name, seed, str(folder), plant, profile.lease, calm), profile, minutes)
+    kind = MixedStage if profile.is_mixed else Stage
+    stage = kind(Plan(profile.name, seed, str(folder), plant, profile.lease, calm), profile, minutes)
     with stage.built():
         stage.play(minutes * 60)
         on = _described(stage.server.value("SHOW server_version"))
         with _without_gc():
             evidence = stage.evidence(stage.limits())
     with _without_gc():
-        verdict = check(evidence, _floors(profile, minutes))
+        verdict = stage.check(evidence, stage.floors)
     if verdict.word == "pass" and not keep:
         shutil.rmtree(folder, ignore_errors=True)
     return Result(profile, seed, minutes, verdict, folder, plant, on)
@@ -102,8 +103,3 @@ def _described(postgresql):
     found, versions = machine.describe(""), machine.versions(postgresql)
     software = ", ".join(f"{name} {version}" for name, version in versions.items())
     return f"{datetime.now(UTC).date()}: {found['cores']} cores of {found['cpu']}, {found['memory']}; {software}"
-
-
-def _floors(profile, minutes):
-    """Half of what is expected, and at least one of each, however short the run is."""
-    return {code: max(ceil(floor * minutes * 0.5), 1) for code, floor in profile.floors.items()}

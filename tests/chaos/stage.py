@@ -4,11 +4,13 @@ import os
 import sys
 import threading
 from contextlib import contextmanager
+from math import ceil
 from pathlib import Path
 from time import monotonic, sleep
+from types import MappingProxyType
 
 from tests.chaos import faults, history, nemesis
-from tests.chaos.checker import Attempt, Evidence, Row
+from tests.chaos.checker import Attempt, Evidence, Row, check
 from tests.chaos.checker.evidence import Limits
 from tests.chaos.clock import Clock
 from tests.chaos.fleet import Fleet
@@ -34,11 +36,17 @@ class Stage:
     Args:
         plan: of the run.
         profile: of `profiles.py`.
-        minutes: of load, by which the disk is measured.
+        minutes: of load, by which the disk and the floors are measured.
     """
+
+    #: Floors beside those of the profile.
+    expected = MappingProxyType({})
+    check = staticmethod(check)
 
     def __init__(self, plan, profile, minutes):
         self.plan, self.profile = plan, profile
+        #: Half of what is expected, and at least one of each, however short the run is.
+        self.floors = {code: ceil(n * minutes / 2) or 1 for code, n in (self.expected | profile.floors).items()}
         self.folder = Path(plan.folder)
         self.folder.mkdir(parents=True, exist_ok=True)
         self.ledger = history.Ledger(self.folder, "stage")
@@ -96,14 +104,17 @@ class Stage:
         self.proxy.cut()
 
     def _cast(self):
-        for number, flags in enumerate(self.profile.workers):
-            env = self.profile.worker_env[number] if self.profile.worker_env else {}
-            words = ("manage.py", "dhara_worker", "--concurrency", "4", "--drain-timeout", "3", *flags)
-            self._add("worker", number, *words, **env)
+        self._cast_workers()
         for number in range(self.profile.enqueuers):
             self._add("enqueuer", number, "-m", "tests.chaos.enqueuer", str(number))
         if self.profile.actions:
             self._add("operator", 0, "-m", "tests.chaos.operator")
+
+    def _cast_workers(self):
+        for number, flags in enumerate(self.profile.workers):
+            env = self.profile.worker_env[number] if self.profile.worker_env else {}
+            words = ("manage.py", "dhara_worker", "--concurrency", "4", "--drain-timeout", "3", *flags)
+            self._add("worker", number, *words, **env)
 
     def _add(self, role, number, *words, **env):
         url = self.pooler.url if self.pooler else self.server.url
@@ -127,9 +138,11 @@ class Stage:
         self._phase("load")
         monitor.start()
         harm.start()
-        self._ends.wait(seconds)
-        self._phase("heal")
-        harm.end()
+        try:
+            self._load(seconds)
+        finally:  # or faults would go on, and start the server again
+            self._phase("heal")
+            harm.end()
         nemesis.heal(arena)
         self.fleet.stop(lambda slot: not slot.is_worker, 30)
         self._phase("drain")
@@ -137,6 +150,9 @@ class Stage:
         self._phase("stop")
         self.fleet.stop(lambda slot: slot.is_worker, 20)
         monitor.end()
+
+    def _load(self, seconds):
+        self._ends.wait(seconds)
 
     def _phase(self, name):
         self.ledger.write("phase", phase=name, wall=os.times().elapsed)

@@ -1,6 +1,7 @@
-"""The short form: half a minute of three profiles. The long one is `python -m tests.chaos`.
+"""The short form: half a minute of three profiles, and less of the mixed one.
 
-The seed is another one each time, and is in the message of a failure; `CHAOS_SEED=N` repeats it.
+The long form is `python -m tests.chaos`. The seed is another one each time, and is in the message of a failure;
+`CHAOS_SEED=N` repeats it.
 """
 
 import os
@@ -17,6 +18,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400)]
 
 SEED = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(10**6))
 SHORT = ("A", "B", "C")
+IN_CI = "running tasks have no slot"
 
 
 @pytest.mark.parametrize("profile", SHORT)
@@ -26,10 +28,16 @@ def test_nothing_is_lost_and_nothing_happens_twice(profile):
     assert result.verdict.word == "pass", report.text(result)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("bug", FOUND_BY)
+def test_all_features_work_together():
+    result = run(PROFILES["M"], seed=SEED, minutes=0.2)
+    print(report.text(result))
+    assert result.verdict.word == "pass", report.text(result)
+
+
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[] if bug == IN_CI else pytest.mark.slow) for bug in FOUND_BY])
 def test_a_planted_bug_is_found(bug):
+    """The mixed profile goes on until it has found its bug."""
     profile, rules = FOUND_BY[bug]
-    result = run(PROFILES[profile], seed=SEED, minutes=1.0, plant=bug)
+    result = run(PROFILES[profile], seed=SEED, minutes=0.05 if profile == "M" else 1.0, plant=bug)
     found = {violation.rule for violation in result.verdict.violations}
     assert found & rules, report.text(result)

@@ -10,6 +10,7 @@ from functools import wraps
 from importlib import import_module
 from threading import BoundedSemaphore
 
+from tests.chaos.mixed.plants import PLANTS as MIXED
 from tests.chaos.plan import Plan
 
 #: name: (profile, rules one of which must be broken)
@@ -29,6 +30,7 @@ FOUND_BY = {
     "deaths are not marked": ("W", {"I22"}),
     "release in any state": ("W", {"I23"}),
     "settle by any worker": ("N", {"I24"}),
+    **{name: ("M", rules) for name, (_, rules) in MIXED.items()},
 }
 
 
@@ -222,4 +224,5 @@ _PLANTS = {
     "any order": _any_order,
     "renewals from the pool": _renewals_from_the_pool,
     "select then insert": _select_then_insert,
+    **{name: function for name, (function, _) in MIXED.items()},
 }

@@ -47,6 +47,13 @@ def _busy_slot(arena, draw):
     return draw.choice([slot for slot in arena.fleet.workers if slot.pid in busy] or arena.fleet.workers)
 
 
+@fault("kill busy worker")
+def kill_busy_worker(arena, draw):
+    """Where most functions are short, a worker that is chosen at random is often idle."""
+    slot = _busy_slot(arena, draw)
+    _kill(arena, "kill", [slot.pid, *slot.children])
+
+
 @fault("freeze")
 def freeze(arena, draw):
     """SIGSTOP for one to three leases, then SIGCONT: what wakes up believes that nothing has happened."""

@@ -1,0 +1,103 @@
+"""A user, an operator, or the hooks of a phase: `python -m tests.chaos.mixed.actor user|operator|close|end`."""
+
+import os
+import random
+import signal
+import sys
+import traceback
+from contextlib import contextmanager, nullcontext
+from itertools import count
+from time import sleep
+
+import django
+from django.db import connection, transaction
+
+from tests.chaos.mixed import catalog
+from tests.chaos.mixed.records import described, event
+from tests.chaos.plan import Plan
+from tests.chaos.profiles import PROFILES
+
+#: Users wait while so many tasks have not ended. Behind a long backlog, little would happen before the faults are over.
+BACKLOG = 200
+
+
+class _RolledBack(Exception):
+    """Raised by the caller's own code."""
+
+
+class Actor:
+    """The argument of an action.
+
+    Attributes:
+        draw: its random generator.
+        made: the `uid` of each task that the current action has enqueued.
+    """
+
+    def __init__(self, plan):
+        self.draw = random.Random(f"{plan.seed} {os.environ['CHAOS_ROLE']}")
+        self.made = []
+        self._numbers = count()
+        self._stops = False
+
+    def name(self):
+        """A name that nothing else in this run has."""
+        return f"{os.getpid()}-{next(self._numbers)}"
+
+    @property
+    def tasks(self):
+        from django_dhara.models import Task
+
+        return Task.objects.order_by("?")
+
+    @contextmanager
+    def transaction(self):
+        """A transaction that sometimes stays open for a while, and sometimes rolls back. That ends the action."""
+        with transaction.atomic():
+            yield
+            sleep(self.draw.choices([0, 0.05, 0.4], [6, 3, 1])[0])
+            if self.draw.random() < 0.15:
+                raise _RolledBack
+
+    def maybe_transaction(self):
+        return self.transaction() if self.draw.random() < 0.5 else nullcontext()
+
+    def serve(self, role, rate):
+        """Each action once, so that a short run has them all, and then by their weights."""
+        signal.signal(signal.SIGTERM, self._stop)
+        weights = catalog.ACTIONS[role]
+        firsts = self.draw.sample(list(weights), len(weights))
+        while not self._stops:
+            self._perform(firsts.pop() if firsts else self.draw.choices(list(weights), weights.values())[0], role)
+            sleep(self.draw.expovariate(rate))
+
+    def _stop(self, *_):
+        self._stops = True
+
+    def _perform(self, act, role):
+        self.made = []
+        try:
+            if role == "user" and self.tasks.filter(finished_at=None).count() > BACKLOG:
+                return
+            act(self)
+        except _RolledBack:
+            event("undone", action=act.__name__, made=self.made)
+        except Exception as error:
+            event("unknown", action=act.__name__, where=traceback.format_exc(-4), **described(error))
+            connection.close()
+        else:
+            event("done", action=act.__name__, made=self.made)
+
+
+def main():
+    plan, role = Plan.here(), sys.argv[1]
+    django.setup()
+    catalog.load()
+    actor, profile = Actor(plan), PROFILES[plan.profile]
+    if role in catalog.ACTIONS:
+        actor.serve(role, profile.load.rate if role == "user" else profile.actions)
+    for hook in catalog.HOOKS[role]:
+        hook(actor)
+
+
+if __name__ == "__main__":
+    main()

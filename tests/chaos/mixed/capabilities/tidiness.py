@@ -1,0 +1,43 @@
+"""Nothing is left: every task ends and is pruned, and then every table of the app is empty."""
+
+from datetime import timedelta
+
+from django.apps import apps
+from django.core.management import call_command
+from django.db.models import DateTimeField, F
+
+from tests.chaos.mixed.catalog import hook, rule
+from tests.chaos.mixed.records import event
+
+#: Tables that keep a row for each backend or queue, as docs/database.md says, and the most rows that they may have.
+PERMANENT = {"dhara_reaper": 1, "dhara_sweep": 1, "dhara_queue": 2}
+#: Longer than any record is kept.
+AGE = timedelta(days=400)
+
+
+@hook("end")
+def count_rows(operator):
+    """Many records are kept for hours or days, so they are made older. Tasks are not: the workers had to prune them."""
+    models = list(apps.get_app_config("dhara").get_models())
+    tasks = operator.tasks.count()
+    for model in models:
+        times = [field.name for field in model._meta.fields if isinstance(field, DateTimeField)]
+        model.objects.update(**{name: F(name) - AGE for name in times})
+    for _ in range(2):  # the first time turns statistics into coarser ones
+        call_command("dhara_prune")
+    event("rows", tables={model._meta.db_table: model.objects.count() for model in models} | {"dhara_task": tasks})
+
+
+@rule("left")
+def every_task_ends_and_is_pruned(e):
+    for life in e.lives.values():
+        if not life[-1].is_deleted:
+            yield f"task {life.id} is left {life[-1].state}", life, life.kwargs
+
+
+@rule("left")
+def tables_empty(e):
+    for census in e.of("rows"):
+        for table, count in census["tables"].items():
+            if count > PERMANENT.get(table, 0):
+                yield (f"{table} still has {count} rows",)

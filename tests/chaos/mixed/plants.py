@@ -1,0 +1,76 @@
+"""Bugs to plant in the mixed profile; see `app/plants.py`."""
+
+from importlib import import_module
+
+#: name: (the function that plants it, rules one of which must be broken)
+PLANTS = {}
+
+
+def plant(name, *rules):
+    return lambda function: PLANTS.update({name: (function, set(rules))})
+
+
+def _module(path):
+    """Some packages have a function with the name of a module."""
+    return import_module(f"django_dhara.{path}")
+
+
+def _replace(path, name, old, new):
+    """Change the text of a statement."""
+    statements = vars(_module(path))
+    assert old in statements[name], old
+    statements[name] = statements[name].replace(old, new)
+
+
+@plant("running tasks have no slot", "limit")
+def _running_tasks_have_no_slot():
+    _replace("limiting.room", "_READ", "state > 'HELD'", "state = 'PENDING'")
+
+
+@plant("tokens are not spent", "rate")
+def _tokens_are_not_spent():
+    _replace("lifecycle.take", "_TAKE", "- count, counted_at", ", counted_at")
+
+
+@plant("fifo is ignored", "fifo")
+def _fifo_is_ignored():
+    _module("limiting.room").Rooms.is_fifo = lambda self, line: False
+
+
+@plant("steps end without their parts", "upstream")
+def _steps_end_without_their_parts():
+    _replace("dependencies.links", "_MARK", "AND NOT has_open THEN", "THEN")
+
+
+@plant("needed tasks are pruned", "cause", "input")
+def _needed_tasks_are_pruned():
+    needed = _module("dependencies.links").IS_NEEDED
+    _replace("lifecycle.remove", "_REMOVE", needed, "false")
+    _module("lifecycle.remove").IS_REMOVABLE = _module("lifecycle.rescue").IS_REMOVABLE = "true"
+
+
+@plant("cancels have no followers", "follower")
+def _cancels_have_no_followers():
+    _module("lifecycle.change").with_followers = lambda statement, ended: (statement, {})
+
+
+@plant("checkpoints commit at once", "checkpoint")
+def _checkpoints_commit_at_once():
+    _module("run.checkpoints")._in_transaction = list
+
+
+@plant("run_now is forgotten", "wake")
+def _run_now_is_forgotten():
+    _replace("lifecycle.settle", "_SETTLE", "'PENDING' AND held.is_woken", "'PENDING' AND false")
+
+
+@plant("old arguments are retried", "unique")
+def _old_arguments_are_retried():
+    _module("run.execution")._refuse_if_replaced = lambda run: None
+
+
+@plant("attempts are never deleted", "left")
+def _attempts_are_never_deleted():
+    _replace(
+        "lifecycle.remove", "_REMOVE", "DELETE FROM dhara_attempt WHERE", "DELETE FROM dhara_attempt WHERE false AND"
+    )

@@ -1,0 +1,65 @@
+"""What functions, users and operators write down: events, which always stay, and notes, which can roll back."""
+
+import json
+import os
+from functools import cache, wraps
+
+from django.core.management import CommandError
+from django.db import InterfaceError, OperationalError, connection
+
+from tests.chaos.history import Ledger
+from tests.chaos.plan import Plan
+
+
+@cache
+def _ledger():
+    return Ledger(Plan.here().folder, os.environ["CHAOS_ROLE"])
+
+
+def event(name, **fields):
+    """Write into the history of this process."""
+    _ledger().write(name, **fields)
+
+
+def note(kind, **fields):
+    """Write a row in the current transaction. The checker sees it if that has committed."""
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO chaos_note (kind, fields) VALUES (%s, %s)", [kind, json.dumps(fields)])
+
+
+def run_of(context):
+    """The fields that name a run."""
+    return {"id": context.task_result.id, "lease": context.lease}
+
+
+def recorded(body, *, is_atomic):
+    """The function with events for its start and its end. An atomic one also writes a note, as its effect."""
+
+    @wraps(body)
+    def runs(context, *args, **kwargs):
+        event("start", **run_of(context))
+        try:
+            if is_atomic:
+                note("effect", **run_of(context))
+            value = body(context, *args, **kwargs)
+        except BaseException as error:
+            event("end", ok=False, **described(error), **run_of(context))
+            raise
+        event("end", ok=True, **run_of(context))
+        return value
+
+    return runs
+
+
+def described(error):
+    """The fields of an exception. `is_outage`: it says that the connection is gone, or could not be made."""
+    return {"error": type(error).__name__, "message": str(error)[:300], "is_outage": _is_outage(error)}
+
+
+def _is_outage(error):
+    if isinstance(error, CommandError):
+        return _is_outage(error.__cause__)
+    if not isinstance(error, (OperationalError, InterfaceError)):
+        return False
+    code = getattr(error.__cause__, "sqlstate", None)
+    return code is None or code.startswith(("08", "57P"))

@@ -1,0 +1,11 @@
+"""Settings of the mixed profile: no app but its own, and finished tasks are kept for seconds."""
+
+from tests.chaos.mixed.catalog import RETENTION
+from tests.chaos.settings import *  # noqa: F403
+from tests.chaos.settings import INSTALLED_APPS, TASKS
+
+INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "example_project.shop" and ".contrib." not in app]
+INSTALLED_APPS += ["tests.chaos.mixed"]
+MIDDLEWARE, TEMPLATES, ROOT_URLCONF = [], [], None
+TASKS["default"]["OPTIONS"] |= {f"RETAIN_{state}_SECONDS": seconds for state, seconds in RETENTION.items()}
+TASKS["default"]["OPTIONS"] |= {"PRUNE_SECONDS": 1, "BACKOFF_CAP_SECONDS": 0.5}

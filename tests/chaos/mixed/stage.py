@@ -1,0 +1,89 @@
+"""One run of the mixed profile: its processes, how long the load lasts, and what is read in the end."""
+
+import sys
+from time import monotonic, sleep
+
+import psycopg
+
+from tests.chaos import history
+from tests.chaos.checker import Verdict
+from tests.chaos.mixed import audit, catalog, verdict
+from tests.chaos.mixed.evidence import MixedEvidence
+from tests.chaos.mixed.plants import PLANTS
+from tests.chaos.stage import Stage
+from tests.workers.harness import Process
+
+ACTOR = ("-m", "tests.chaos.mixed.actor")
+#: A shorter load goes on, up to so many seconds in all, until everything has occurred.
+OVERTIME = 150.0
+#: The drain is given up when no task has changed for so many seconds.
+STALLED = 30.0
+
+_LEFT = """
+SELECT EXISTS (SELECT FROM dhara_task) OR EXISTS (SELECT FROM dhara_link), (SELECT last_value FROM chaos_order)
+"""
+
+
+class MixedStage(Stage):
+    expected = verdict.FLOORS
+    check = staticmethod(verdict.check)
+
+    def _cast(self):
+        self.server.ask(audit.TRIGGERS)
+        self._cast_workers()
+        for number in range(self.profile.enqueuers):
+            self._add("enqueuer", number, *ACTOR, "user")
+        for number in range(self.profile.operators):
+            self._add("operator", number, *ACTOR, "operator")
+
+    def play(self, seconds):
+        super().play(seconds)
+        self._call_hooks("end")
+        with self.server.connect() as connection:
+            audit.save(connection, self.folder)
+
+    def _load(self, seconds):
+        """So a busy machine makes a short run longer, and not VACUOUS."""
+        ends = monotonic() + OVERTIME
+        super()._load(seconds)
+        while monotonic() < ends and not self._has_seen_enough():
+            sleep(2)
+
+    def _has_seen_enough(self):
+        """Everything has occurred, or the planted bug has shown."""
+        try:
+            e = self.evidence(self.limits())
+        except psycopg.OperationalError:  # the server is down
+            return False
+        if self.plan.plant not in PLANTS:
+            return not Verdict([], verdict.hits(e), self.floors).missed
+        _, broken = PLANTS[self.plan.plant]
+        return any(any(rule(e)) for rule, name in catalog.RULES.items() if name in broken)
+
+    def _drain(self, seconds):
+        """Until all tasks have ended and the workers have pruned them."""
+        self._call_hooks("close")
+        ends, changed, last = monotonic() + seconds, monotonic(), None
+        while monotonic() < min(ends, changed + STALLED):
+            [[is_left, newest]] = self.server.ask(_LEFT)
+            if not is_left:
+                return
+            if newest != last:
+                changed, last = monotonic(), newest
+            sleep(0.2)
+
+    def _call_hooks(self, phase):
+        env = {**self.plan.env, **self.profile.env, "DATABASE_URL": self.server.url, "CHAOS_ROLE": phase}
+        process = Process([sys.executable, *ACTOR, phase], self.folder / f"{phase}.log", **env)
+        try:
+            assert process.ends(120) == 0, process.log
+        finally:
+            process.kill()
+
+    def evidence(self, limits):
+        events = history.read(self.folder)  # first, so that the copies have every task that an event names
+        with self.server.connect() as connection:
+            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            versions, notes = audit.read(connection)
+        errors = list(audit.errors(self.server.place.data))
+        return MixedEvidence(events, limits=limits, versions=versions, notes=notes, errors=errors)

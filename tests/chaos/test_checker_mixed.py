@@ -1,0 +1,380 @@
+"""The rules of the mixed profile. Each has a small history that passes, and fails with one thing changed."""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+from django_dhara.encoding.payload import SLOT_KEY
+from django_dhara.states import EXPIRED, NOT_NEEDED
+from tests.chaos.mixed import catalog, verdict
+from tests.chaos.mixed.audit import Note, Stamp, Version
+from tests.chaos.mixed.capabilities import (
+    basics,
+    checkpoints,
+    events,
+    expiry,
+    flows,
+    followers,
+    limits,
+    operations,
+    pauses,
+    schedules,
+    tidiness,
+    unique,
+    wakeups,
+)
+from tests.chaos.mixed.evidence import MixedEvidence
+
+pytestmark = pytest.mark.fast
+
+#: The rule, and the function that tells a story with or without its fault.
+STORIES = []
+
+
+class Story:
+    """Each write is a transaction that sees all earlier ones, 10 ms after the last. The id of a task is its uid."""
+
+    def __init__(self):
+        self.e, self.n, self.t, self.rows = MixedEvidence(), 0, 0.0, {}
+
+    def _stamp(self, joins):
+        """`joins`: it is in the transaction of the last write."""
+        self.n, self.t = self.n + 1, self.t + 0.01
+        self.xid = self.xid if joins else self.n
+        times = dict.fromkeys(("at", "stated", "committed"), self.t)
+        return {"n": self.n, "xid": self.xid, "snapshot": f"{self.xid}:{self.xid}:", **times}
+
+    def add(self, uid, function=basics.plain, *, joins=False, columns=(), **kwargs):
+        state = "HELD" if "when" in kwargs or "limits" in catalog.OPTIONS[catalog.path_of(function)] else "PENDING"
+        row = {"function": catalog.path_of(function), "state": state, "awaits": kwargs.get("when"), **dict(columns)}
+        payload = {"kwargs": {"uid": uid, "does": "succeeds", **kwargs}}
+        return self._keep(Version(**self._stamp(joins), id=uid, payload=payload, enqueued_at=self.t, **row))
+
+    def change(self, uid, state=None, *, joins=False, **columns):
+        row = self.rows[uid]
+        return self._keep(replace(row, **self._stamp(joins), before=row, state=state or row.state, **columns))
+
+    def _keep(self, version):
+        self.rows[version.id] = version
+        self.e.versions.append(version)
+        return self
+
+    def note(self, kind, *, joins=False, **fields):
+        self.e.notes.append(Note(**self._stamp(joins), kind=kind, fields=fields))
+        return self
+
+    def event(self, name, **fields):
+        self.e.events.append({"t": self.t, "e": name, "p": 1, **fields})
+        return self
+
+    def start(self, uid):
+        lease = self.rows[uid].lease + 1
+        return self.change(uid, "RUNNING", lease=lease, started_at=self.t).event("start", id=uid, lease=lease)
+
+    def end(self, uid, state="COMPLETED", error=None):
+        raised = {"error": error, "message": "", "is_outage": False} if error else {}
+        return self.event("end", id=uid, lease=self.rows[uid].lease, ok=not error, **raised).change(uid, state)
+
+    def run(self, uid):
+        return self.start(uid).end(uid)
+
+    def die(self, uid):
+        return self.start(uid).end(uid, "DEAD", "Discard")
+
+    def release(self, uid):
+        return self.change(uid, "PENDING", awaits=None)
+
+    def delete(self, uid):
+        return self.change(uid, is_deleted=True)
+
+    def slot(self, uid, function, second, *, joins=True):
+        time = datetime.fromtimestamp(second, UTC).isoformat()
+        self.note("slot", schedule_id=1, slot=time, outcome="STARTED", task_id=uid)
+        return self.add(uid, function, joins=joins, columns={"metadata": {SLOT_KEY: {"schedule": "s", "slot": time}}})
+
+    def call(self, uid, lasts=None, called=0.0):
+        return self.note("unique", id=uid, is_duplicate=True, called=called, lasts=lasts)
+
+
+def breaks(rule):
+    return lambda tell: STORIES.append(pytest.param(rule, tell, id=tell.__name__))
+
+
+@breaks(basics.committed_means_queued)
+def a_task_outlives_a_rollback(s, wrong):
+    s.add("a").event("undone" if wrong else "done", made=["a"])
+
+
+@breaks(basics.committed_means_queued)
+def a_committed_task_is_missing(s, wrong):
+    s.event("done" if wrong else "undone", made=["a"])
+
+
+@breaks(basics.completed_means_run)
+def a_failed_run_completes_its_task(s, wrong):
+    s.add("a").start("a").end("a", error="Planned" if wrong else None)
+
+
+@breaks(basics.completed_means_run)
+def a_waiting_task_is_deleted(s, wrong):
+    s.add("a").add("b").run("b").delete("a" if wrong else "b")
+
+
+@breaks(basics.changes_are_arrows)
+def a_completed_task_is_revived(s, wrong):
+    s.add("a").start("a").end("a", "COMPLETED" if wrong else "DEAD").change("a", "PENDING")
+
+
+@breaks(basics.each_run_has_its_own_claim)
+def two_runs_share_a_lease(s, wrong):
+    s.add("a").start("a").event("start" if wrong else "other", id="a", lease=1)
+
+
+@breaks(basics.effects_happen_once)
+def an_effect_commits_by_itself(s, wrong):
+    s.add("a", basics.atomic).run("a").note("effect", id="a", joins=not wrong)
+
+
+@breaks(basics.failures_have_a_cause)
+def a_task_dies_before_its_function_starts(s, wrong):
+    error = "django.tasks.exceptions.TaskResultDoesNotExist" if wrong else "django_dhara.errors.WorkerLost"
+    s.add("a").change("a", "RUNNING", lease=1).change("a", "DEAD", error_class=error)
+
+
+@breaks(basics.failures_have_a_cause)
+def a_waiter_is_canceled_when_its_completed_upstream_is_pruned(s, wrong):
+    s.add("a").add("b", after=["a"], when="succeeded")
+    (s.run if wrong else s.die)("a").delete("a").change("b", "CANCELED")
+
+
+@breaks(basics.failures_have_a_cause)
+def a_handler_misses_a_death(s, wrong):
+    s.add("a").add("b", after=["a"], when="dead")
+    (s.die if wrong else s.run)("a").delete("a").change("b", "CANCELED", reason=NOT_NEEDED)
+
+
+@breaks(basics.failures_have_a_cause)
+def an_unneeded_part_cancels_what_follows_its_step(s, wrong):
+    s.add("a").add("b", after=["a"], when="succeeded").add("c").run("c").start("a")
+    s.add("part", part_of="a", after=["c"], when="dead").end("a")
+    s.change("part", "CANCELED", **({"reason": NOT_NEEDED} if wrong else {"cancel_requested_at": s.t}))
+    s.change("b", "CANCELED")
+
+
+@breaks(basics.failures_have_a_cause)
+def a_handler_is_canceled_while_a_revived_part_may_still_die(s, wrong):
+    s.add("a").add("b", after=["a"], when="dead").start("a").add("part", part_of="a", after=["c"], when="dead")
+    s.add("c").run("c").end("a").change(
+        "part", "CANCELED", cancel_requested_at=s.t, reason=None if wrong else NOT_NEEDED
+    )
+    s.change("part", "HELD", reason=None).change("b", "CANCELED", reason=NOT_NEEDED)
+
+
+@breaks(basics.failures_have_a_cause)
+def a_task_expires_early(s, wrong):
+    s.add("a", columns={"expires_at": 5.0 if wrong else 0.0}).change("a", "CANCELED", reason=EXPIRED)
+
+
+@breaks(basics.no_unexpected_exceptions)
+def an_operator_meets_a_deadlock(s, wrong):
+    s.event("unknown", action="cancel", error="OperationalError", message="", is_outage=not wrong)
+
+
+@breaks(basics.no_errors_in_the_server)
+def a_worker_meets_a_deadlock(s, wrong):
+    s.e.errors.append({"state_code": "40P01" if wrong else "57014", "application_name": "dhara worker", "message": ""})
+
+
+@breaks(expiry.expiry_is_stored)
+def an_expiry_is_dropped(s, wrong):
+    s.add("a", expires=1, columns={"expires_at": None if wrong else 1.0})
+
+
+@breaks(expiry.expired_tasks_do_not_start)
+def an_expired_task_starts(s, wrong):
+    s.add("a", columns={"expires_at": 0.0 if wrong else 5.0}).run("a")
+
+
+@breaks(flows.nothing_starts_before_its_upstreams)
+def a_part_is_not_awaited(s, wrong):
+    s.add("a").add("b", after=["a"], when="succeeded").start("a").add("part", part_of="a").end("a")
+    (s.start if wrong else s.run)("part").release("b")
+
+
+@breaks(flows.nothing_starts_before_its_upstreams)
+def a_revived_upstream_counts_as_ended(s, wrong):
+    s.add("a").add("b", after=["a"], when="ended").die("a").change("a", "PENDING" if wrong else "DEAD").release("b")
+
+
+@breaks(flows.nothing_starts_before_its_upstreams)
+def a_handler_starts_without_a_death(s, wrong):
+    s.add("a").add("b", after=["a"], when="dead")
+    (s.run if wrong else s.die)("a").release("b")
+
+
+@breaks(flows.a_revived_flow_runs_in_its_order)
+def a_closing_task_is_revived_beside_its_member(s, wrong):
+    s.add("a").add("b", after=["a"], when="ended").die("a").release("b").die("b").change("a", "PENDING")
+    s.change("b", "PENDING" if wrong else "HELD", joins=True, awaits=None if wrong else "ended")
+
+
+@breaks(flows.inputs_are_the_results_of_their_tasks)
+def a_result_arrives_as_none(s, wrong):
+    s.add("a").add("b", after=["a"], takes=["a"], when="succeeded")
+    s.event("inputs", id="b", got=[None if wrong else "a"])
+
+
+@breaks(limits.no_task_starts_above_a_limit)
+def two_functions_exceed_their_common_limit(s, wrong):
+    s.add("a", limits.pooled, key="a").add("b", limits.pooled, key="b").add("c", limits.pooled_atomic)
+    (s.start if wrong else s.run)("a").start("b").start("c")
+
+
+@breaks(limits.no_window_has_more_than_number_and_burst)
+def a_burst_is_too_large(s, wrong):
+    for uid in range(limits.RATE.number + limits.RATE.burst + wrong):
+        s.add(str(uid), limits.rated).run(str(uid))
+
+
+@breaks(limits.no_task_passes_an_older_one)
+def a_retry_is_passed(s, wrong):
+    s.add("a", limits.ordered, key="a").add("b", limits.ordered, key="a")
+    s.start("a").end("a", "HELD" if wrong else "DEAD", "Planned").run("b")
+
+
+@breaks(limits.no_task_passes_an_older_one)
+def a_bulk_is_inserted_in_another_order(s, wrong):
+    s.add("b", limits.ordered, key="a", place=["bulk", 1]).add("a", limits.ordered, key="a", place=["bulk", 0])
+    s.run("b" if wrong else "a")
+
+
+@breaks(unique.no_change_is_lost)
+def a_call_meets_a_task_that_has_started(s, wrong):
+    s.add("a", unique.reindex, key="a")
+    (s.start("a").call("a") if wrong else s.call("a").start("a")).end("a")
+
+
+@breaks(unique.no_change_is_lost)
+def the_earlier_expiry_wins(s, wrong):
+    s.add("a", unique.reindex, key="a").call("a", lasts=None if wrong else 0.0).change("a", "CANCELED", reason=EXPIRED)
+
+
+@breaks(unique.one_task_waits)
+def two_unique_tasks_wait(s, wrong):
+    s.add("a", unique.reindex, key="a").add("b", unique.reindex, key="a" if wrong else "b")
+
+
+@breaks(unique.the_last_call_replaces_the_arguments)
+def the_first_arguments_stay(s, wrong):
+    s.add("a", unique.export, key="a", called=1.0 if wrong else 2.0).call("a", called=1.0).call("a", called=2.0).run(
+        "a"
+    )
+
+
+@breaks(unique.replaced_arguments_never_run_after_newer_ones)
+def a_retry_writes_an_old_version(s, wrong):
+    s.add("a", unique.export, key="a", called=0.001).call("a", called=0.001).start("a").end("a", "HELD", "Planned")
+    s.add("b", unique.export, key="a", called=1.0).call("b", called=1.0)
+    s.run("b").run("a") if wrong else s.run("a").run("b")
+
+
+@breaks(events.each_subscriber_gets_each_event_once)
+def a_replay_repeats_an_event(s, wrong):
+    s.note("published", event="e")
+    for number, subscriber in enumerate([events.book, events.mail, *[events.count] * (1 + wrong)]):
+        s.add(str(number), subscriber, event="e")
+
+
+@breaks(followers.each_end_is_followed_once)
+def a_follower_is_added_after_the_commit(s, wrong):
+    s.add("a", followers.watched).run("a").add("b", followers.report, joins=not wrong, columns={"parent_id": "a"})
+
+
+@breaks(followers.a_follower_gets_the_result_of_its_task)
+def a_follower_gets_another_result(s, wrong):
+    s.add("b", followers.report, columns={"parent_id": "a"}).event("followed", id="b", of="c" if wrong else "a")
+
+
+@breaks(schedules.each_slot_commits_with_one_task)
+def a_slot_commits_before_its_task(s, wrong):
+    s.slot("a", schedules.beat, 1, joins=not wrong)
+
+
+@breaks(schedules.each_slot_commits_with_one_task)
+def a_slot_is_taken_twice(s, wrong):
+    s.slot("a", schedules.beat, 1).slot("b", schedules.beat, 1 if wrong else 2)
+
+
+@breaks(schedules.no_slot_is_left_out)
+def a_slot_is_left_out(s, wrong):
+    s.slot("a", schedules.beat, 1).slot("b", schedules.beat, 3 if wrong else 2)
+
+
+@breaks(schedules.slots_do_not_overlap)
+def a_slot_starts_beside_a_long_run(s, wrong):
+    s.slot("a", schedules.sweep, 1)
+    (s.start if wrong else s.run)("a").slot("b", schedules.sweep, 2)
+
+
+@breaks(checkpoints.each_row_is_written_once)
+def a_checkpoint_outlives_a_rollback(s, wrong):
+    s.add("a", checkpoints.copy_in_halves).run("a")
+    for row in range(1 + wrong, checkpoints.ROWS + 1):
+        s.note("row", id="a", row=row)
+
+
+@breaks(wakeups.no_task_sleeps_after_run_now)
+def run_now_is_forgotten(s, wrong):
+    s.add("a", wakeups.ship_when_paid).start("a").note("woken", id="a")
+    s.change("a", "PENDING", run_at=s.t + wrong * wakeups.DAY)
+
+
+@breaks(operations.cancel_does_what_it_answers)
+def a_running_task_is_said_to_be_canceled(s, wrong):
+    s.add("a").start("a").change("a", cancel_requested_at=s.t)
+    s.note("cancel", id="a", answer="canceled" if wrong else "requested")
+
+
+@breaks(operations.a_canceled_run_is_the_last)
+def a_canceled_run_is_retried(s, wrong):
+    s.add("a").start("a").change("a", cancel_requested_at=s.t).end("a", "PENDING" if wrong else "CANCELED", "Planned")
+
+
+@breaks(pauses.nothing_starts_during_a_pause)
+def a_paused_limit_starts_a_task(s, wrong):
+    s.add("a", limits.pooled_atomic).note("pause", verb="pause", subject="limit" if wrong else "queue").run("a")
+
+
+@breaks(tidiness.every_task_ends_and_is_pruned)
+def a_task_is_left_held(s, wrong):
+    s.add("a", limits.rated)
+    wrong or s.run("a").delete("a")
+
+
+@breaks(tidiness.tables_empty)
+def a_link_is_left(s, wrong):
+    s.event("rows", tables={"dhara_link": int(wrong), "dhara_sweep": 1})
+
+
+@pytest.mark.parametrize("wrong", [False, True], ids=["right", "wrong"])
+@pytest.mark.parametrize(("rule", "tell"), STORIES)
+def test_a_rule_finds_its_fault_and_nothing_else(rule, tell, wrong):
+    story = Story()
+    tell(story, wrong)
+    assert bool(list(rule(story.e))) == wrong
+
+
+def test_every_rule_has_a_story():
+    assert {story.values[0] for story in STORIES} == set(catalog.RULES)
+
+
+def test_a_run_in_which_nothing_has_happened_proves_nothing():
+    found = verdict.check(MixedEvidence(), verdict.FLOORS)
+    assert (found.word, found.missed) == ("VACUOUS", verdict.FLOORS)
+
+
+@pytest.mark.parametrize(("xid", "is_seen"), [(9, True), (10, False), (11, True), (12, False), (14, False)])
+def test_a_statement_sees_the_transactions_that_had_committed_when_it_began(xid, is_seen):
+    statement = Stamp(2, 0.0, 0.0, 0.0, xid=20, snapshot="10:14:10,12")
+    assert statement.saw(replace(statement, n=1, xid=xid)) == is_seen
