@@ -1,19 +1,23 @@
 """A finished task stays while another one needs it, whoever tries to delete it and whenever."""
 
+from dataclasses import replace
 from io import StringIO
+from math import inf
 from uuid import UUID
 
 import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_dhara import Flow, batch, cancel, enqueue_many, lifecycle, registry, revive, search
+from django_dhara import Flow, batch, cancel, chain, enqueue_many, lifecycle, registry, revive, search
+from django_dhara.compat import task_backends
 from django_dhara.dependencies import links, sweep
 from django_dhara.models import Link, Task
 from django_dhara.operate import bulk
 from django_dhara.operate.operations import change
 from django_dhara.states import DISCARDED, FINAL
 from django_dhara.testing import run_all, run_one
+from django_dhara.worker.maintenance import Pruner
 from tests.app.steps import charge, echo, report
 from tests.sessions import wait
 from tests.test_flows import claim, do, end, here, now, prune, settle, states
@@ -238,13 +242,106 @@ def test_an_open_enqueue_keeps_only_its_own_upstreams(sessions):
         assert prune_by(pruner) == 4
 
 
-def test_a_transaction_with_many_waiters_takes_few_locks():
-    members = enqueue_many([echo.bind()] * 100)
-    for member in members:
-        echo.enqueue(member)
+def pins():
     with connection.cursor() as cursor:
         cursor.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
-        assert 0 < cursor.fetchone()[0] < 20
+        return cursor.fetchone()[0]
+
+
+def test_a_transaction_with_many_waiters_takes_few_locks(commits):
+    members = enqueue_many([echo.bind()] * 100)
+    with transaction.atomic():
+        for member in members:
+            echo.enqueue(member)
+        assert 0 < pins() < 20
+
+
+@pytest.mark.parametrize(
+    "enqueue", [lambda calls: batch(calls, then=echo.bind()), lambda calls: chain(*calls)], ids=["batch", "chain"]
+)
+def test_an_open_transaction_does_not_pin_the_tasks_that_it_has_inserted(callers, enqueue):
+    [operator] = callers(1)
+    flow = echo.enqueue(echo.enqueue()).flow
+    with transaction.atomic():
+        with transaction.atomic():
+            enqueue([echo.bind()] * 20)
+        assert operator.start(lambda: (flow.cancel(), flow.delete())).result() == (2, 2)
+        assert pins() == 0
+
+
+def test_a_task_that_was_committed_after_the_transaction_began_is_pinned(callers):
+    [other] = callers(1)
+    with transaction.atomic():
+        own = enqueue_many([echo.bind()] * 20)
+        echo.using(after=[other.start(echo.enqueue).result(), *own]).enqueue()
+        assert pins() == 1
+
+
+@pytest.fixture
+def pruner(monkeypatch):
+    """Keeps nothing, works in batches of two, and pauses forever when a state has no more tasks."""
+    monkeypatch.setattr(Pruner, "BATCH", 2)
+    ages = {f"retain_{what}_seconds": 0 for what in ("completed", "canceled", "dead", "keyed")}
+    pruner = Pruner("default", "default", replace(task_backends["default"].settings, **ages))
+    pruner._pause = inf
+    return pruner
+
+
+def prune_one_state(pruner, execute=here):
+    pruner.tick(execute)
+    while pruner.due_at < inf:
+        pruner.tick(execute)
+
+
+def discarded():
+    return Task.objects.filter(reason=DISCARDED).count()
+
+
+def die_one_by_one(count):
+    enqueue_many([charge.bind()] * count)
+    for each in claim():
+        end([each], "discard")
+
+
+def test_the_pruner_discards_one_batch_at_a_time_and_comes_back(followed, pruner):
+    die_one_by_one(5)
+    for _ in ("COMPLETED", "CANCELED"):
+        prune_one_state(pruner)
+    pruner.tick(here)
+    assert (discarded(), pruner.due_at < inf) == (2, True)
+    prune_one_state(pruner)
+    assert discarded() == 5
+
+
+def test_the_pruner_continues_behind_the_tasks_that_it_has_kept(followed, pruner):
+    die_one_by_one(5)
+    for _ in ("COMPLETED", "CANCELED"):
+        prune_one_state(pruner)
+    pruner.tick(here)
+    Task.objects.filter(state="PENDING").delete()
+    prune_one_state(pruner)
+    assert Task.objects.count() == 1, "the oldest task is not looked at again in this round"
+    for _ in pruner._jobs.copy():
+        prune_one_state(pruner)
+    assert Task.objects.count() == 0
+
+
+def test_dhara_prune_continues_after_batches_that_only_discard(followed, pruner):
+    die_one_by_one(5)
+    by_command(None)
+    assert discarded() == 5
+
+
+@pytest.mark.parametrize("pinned", [1, 2])
+@pytest.mark.parametrize("way", ["pruner", "dhara_prune"])
+def test_pinned_tasks_do_not_stall_pruning(callers, pruner, way, pinned):
+    [other] = callers(1)
+    tasks = enqueue_many([echo.bind()] * 7)
+    with transaction.atomic():
+        echo.using(after=tasks[:pinned]).enqueue()
+        other.start(run_all).result()
+        other.start(lambda: prune_one_state(pruner) if way == "pruner" else by_command(None)).result()
+        assert Task.objects.finished().count() == pinned
 
 
 def test_a_task_is_not_deleted_without_a_link_that_is_locked(sessions):

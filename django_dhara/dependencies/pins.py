@@ -5,6 +5,7 @@ which nobody ever waits for: a deletion reads them from `pg_locks`.
 
 The server has room for a limited number of locks. A transaction with many upstreams therefore pins the minutes in which
 they were enqueued instead: the fourth byte of their ids, which has 256 values. That also keeps other tasks meanwhile.
+Tasks that the transaction has inserted itself, such as the members of a batch, need no pin: nobody else can see them.
 """
 
 from __future__ import annotations
@@ -17,13 +18,21 @@ from django_dhara.database import sql
 
 #: The first half of the key of each pin.
 NAMESPACE = int.from_bytes(b"dhar")
-#: Single tasks are pinned if an enqueue has at most so many upstreams, and the transaction so many commit callbacks.
+#: Single tasks are pinned if an enqueue has at most so many to pin, and the transaction so many commit callbacks.
 MOST_SINGLE = 12
 
 _OF_TASK, _OF_MINUTE = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
+#: The transaction that wrote a row. `xmin` has only the lower 32 bits of its id, so that id must be a recent one.
+_WRITER = """(pg_current_xact_id()::text::bigint
+    + ((xmin::text::bigint - pg_current_xact_id()::text::bigint + 2147483648) & 4294967295) - 2147483648)::text::xid8"""
+#: If a row is visible while its writer is in progress, that is this transaction or one of its savepoints.
+_IS_OWN = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statement_timestamp()
+    THEN pg_xact_status({_WRITER}) = 'in progress' END"""
 _PIN = f"""/* dhara:pin */
-SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key)
-FROM (SELECT DISTINCT {{}} AS key FROM unnest(%(id)s::uuid[]) AS id) AS keys
+SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key) FROM (
+    SELECT DISTINCT CASE WHEN count(*) OVER () <= %(most_single)s THEN {_OF_TASK} ELSE {_OF_MINUTE} END AS key
+    FROM unnest(%(id)s::uuid[]) AS given(id)
+    WHERE (SELECT {_IS_OWN} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
 """
 #: SQL: has another transaction pinned the task `id`? A transaction sees its own links.
 IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
@@ -35,6 +44,6 @@ IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
 def pin(database: str, ids: Sequence[str]) -> None:
     """Pin tasks until the end of the transaction. Check afterwards that they exist."""
     # Each enqueue registers a callback, and Django empties that list at the end of the transaction.
-    are_few = max(len(ids), len(connections[database].run_on_commit)) <= MOST_SINGLE
+    most_single = MOST_SINGLE if len(connections[database].run_on_commit) <= MOST_SINGLE else 0
     if ids:
-        sql.on(database)(_PIN.format(_OF_TASK if are_few else _OF_MINUTE), {"id": sql.array(ids)})
+        sql.on(database)(_PIN, {"id": sql.array(ids), "most_single": most_single})

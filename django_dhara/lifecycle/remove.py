@@ -11,6 +11,7 @@ An enqueue locks the finished tasks that it links to, and the second statement l
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -28,11 +29,16 @@ class Removed(NamedTuple):
 
     deleted: list[UUID]
     discarded: list[UUID]
+    #: How many tasks were locked and not pinned, including those that had to be left as they are.
+    found: int = 0
+    #: When the newest of those ended, in seconds since 1970.
+    last_ended: float = -inf
 
 
 _LOCK = f"""/* dhara:{{verb}} */
-WITH held AS MATERIALIZED ({{locked}})
-SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id) FROM held WHERE NOT {IS_PINNED}
+WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
+SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
+FROM held WHERE NOT {IS_PINNED}
 """
 _STILL_HELD = """/* dhara:remove */
 WITH held AS MATERIALIZED (
@@ -69,11 +75,13 @@ def remove(execute: Execute, verb: str, locked: str, parameters: Mapping[str, An
 
     Args:
         verb: the name of the statement in the server's log.
-        locked: a query that returns the ids of finished tasks, and locks their rows FOR UPDATE.
+        locked: a query that returns `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
         has_links: False for the tables of the first release.
     """
     rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
-    if rows:
-        ids, lockers = map(array, zip(*rows, strict=True))
-        rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": ids, "locker": lockers})
-    return Removed([id_ for id_, is_gone in rows if is_gone], [id_ for id_, is_gone in rows if not is_gone])
+    if not rows:
+        return Removed([], [])
+    ids, lockers, ends = zip(*rows, strict=True)
+    rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": array(ids), "locker": array(lockers)})
+    deleted, discarded = [id_ for id_, is_gone in rows if is_gone], [id_ for id_, is_gone in rows if not is_gone]
+    return Removed(deleted, discarded, len(ids), max(ends))

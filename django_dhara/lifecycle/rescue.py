@@ -9,10 +9,11 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, compiled, condition, text
 from django_dhara.dependencies.links import IS_NEEDED
+from django_dhara.dependencies.pins import IS_PINNED
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import WAITS_AS, can_hold
-from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
+from django_dhara.lifecycle.remove import IS_REMOVABLE, Removed, remove
 from django_dhara.lifecycle.suspicion import METADATA_AFTER_LOSS
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
@@ -266,12 +267,29 @@ def prune(
     Args:
         keyed_older_than: the seconds for tasks with an idempotency key, if that is longer.
     """
-    parameters = {**_ages(backend, older_than, keyed_older_than), "limit": limit}
+    ages = {"older_than": older_than, "keyed_older_than": keyed_older_than}
+    return len(prune_batch(execute, alias, backend, state, **ages, limit=limit).deleted)
+
+
+def prune_batch(
+    execute: Execute,
+    alias: str,
+    backend: str,
+    state: State,
+    *,
+    older_than: float,
+    keyed_older_than: float,
+    limit: int,
+    since: float = -inf,
+) -> Removed:
+    """Like `prune`, but return all that was done. The oldest tasks come first.
+
+    Args:
+        since: Unix time in seconds. Tasks that ended before it are left out.
+    """
+    parameters = {**_ages(backend, older_than, keyed_older_than), "limit": limit, "since": since}
     has_links = can_hold(execute)
-    while True:
-        removed = remove(execute, "prune", _prune(alias, state, has_links=has_links), parameters, has_links=has_links)
-        if removed.deleted or len(removed.discarded) < limit:
-            return len(removed.deleted)
+    return remove(execute, "prune", _prune(alias, state, has_links=has_links), parameters, has_links=has_links)
 
 
 def count_expired(
@@ -290,8 +308,10 @@ def _ages(backend: str, older_than: float, keyed_older_than: float) -> dict[str,
 
 @cache
 def _prune(alias: str, state: State, *, has_links: bool = True) -> str:
-    expired = _expired(state, IS_REMOVABLE if has_links else "true")
-    return compiled(expired.values_list("id").select_for_update(skip_locked=True), alias, limit="%(limit)s")
+    """Pinned tasks are left out before the limit. Otherwise they could fill every batch."""
+    expired = _expired(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    rest = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
+    return compiled(rest.select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
 
 def _expired(state: State, applies: str) -> TaskQuerySet:

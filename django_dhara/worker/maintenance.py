@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Protocol
 
@@ -18,6 +19,7 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Contact, Rescued, twins
+from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.waker import Waker
@@ -165,8 +167,7 @@ class Pruner:
     def __init__(self, alias: str, backend: str, options: Options) -> None:
         self.due_at = monotonic() + options.prune_seconds
         self._jobs: list[Callable[[Execute], int]] = [
-            partial(prune, alias=alias, backend=backend, options=options, state=state, seconds=seconds)
-            for state, seconds in retention(options)
+            TaskPruning(alias, backend, options, state, seconds) for state, seconds in retention(options)
         ]
         self._jobs += record_jobs(options)
         #: Work that this process has not finished once. A burst may end before any of it is due.
@@ -191,6 +192,33 @@ class Pruner:
         random.shuffle(self._unfinished)
         while self._unfinished:
             self._unfinished = [job for job in self._unfinished if monotonic() < ends and job(execute) >= self.BATCH]
+
+
+class TaskPruning:
+    """The job that prunes the tasks of one state, which are kept for `seconds`.
+
+    Tasks that are still needed stay at the front of the index. So each batch begins where the one before it ended, and
+    they are judged once in each round instead of once in each batch.
+    """
+
+    def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float) -> None:
+        keyed = options.retain_keyed_seconds
+        self._prune = partial(
+            prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed
+        )
+        self._since = -inf
+        #: The numbers of tasks so far.
+        self.deleted = self.discarded = 0
+
+    def __call__(self, execute: Execute) -> int:
+        """Prune one batch. Returns `Pruner.BATCH` if there may be more, and 0 at the end of a round."""
+        removed = self._prune(execute, limit=Pruner.BATCH, since=self._since)
+        self.deleted += len(removed.deleted)
+        self.discarded += len(removed.discarded)
+        has_advanced = removed.deleted or removed.discarded or removed.last_ended > self._since
+        has_more = removed.found >= Pruner.BATCH and has_advanced
+        self._since = removed.last_ended if has_more else -inf
+        return Pruner.BATCH if has_more else 0
 
 
 def serve(services: list[Service], options: Options, name: str) -> int:

@@ -63,13 +63,16 @@ def _count(execute: sql.Execute, options: Options, backend: str, state: State, s
 
 def _delete(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
     """Go on until nothing is left in any state: a deleted task may have been the last one that needed another."""
-    retention = dict(maintenance.retention(options))
-    totals, before = dict.fromkeys(retention, 0), None
-    while totals != before:
-        before = totals.copy()
-        for state, seconds in retention.items():
-            with transaction.atomic(using=options.database):
-                totals[state] += maintenance.prune(
-                    execute, alias=options.database, backend=backend, options=options, state=state, seconds=seconds
-                )
-    return totals
+    jobs = {
+        state: maintenance.TaskPruning(options.database, backend, options, state, seconds)
+        for state, seconds in maintenance.retention(options)
+    }
+    before = None
+    while (done := sum(job.deleted + job.discarded for job in jobs.values())) != before:
+        before = done
+        for job in jobs.values():
+            has_more = True
+            while has_more:
+                with transaction.atomic(using=options.database):
+                    has_more = bool(job(execute))
+    return {state: job.deleted for state, job in jobs.items()}
