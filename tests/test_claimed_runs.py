@@ -3,11 +3,15 @@
 from contextlib import closing
 from dataclasses import replace
 from math import inf
+from threading import Event
 from uuid import uuid4
 
 import pytest
 
+from django_dhara import task
 from django_dhara.compat import task_backends
+from django_dhara.errors import TaskTimeout
+from django_dhara.run import overdue
 from django_dhara.worker.claimed_runs import MOST_ENDINGS, ClaimedRuns
 from django_dhara.worker.lease_backup_process import Renewer
 from django_dhara.worker.reports import Reports
@@ -75,3 +79,28 @@ def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(run
     gather_all(runs)
     seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._runs()
     assert sorted(seen) == sorted(run.key for run in runs.runs)
+
+
+steps = {}
+
+
+@task
+def outstay(*args, **kwargs):
+    steps["started"].set()
+    steps["go"].wait(60)
+    try:
+        overdue.raise_if_superseded()
+        steps["query"] = "ran"
+    except TaskTimeout:
+        steps["query"] = "was stopped"
+
+
+def test_a_thread_that_has_lost_its_lease_is_stopped_after_its_timeout(runs, take):
+    steps.update(started=Event(), go=Event(), query=None)
+    take(1, function=outstay.module_path)
+    assert steps["started"].wait(60)
+    runs.lose(*runs.runs)
+    runs.check(inf)
+    steps["go"].set()
+    until(lambda: steps["query"])
+    assert steps["query"] == "was stopped"

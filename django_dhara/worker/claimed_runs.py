@@ -350,6 +350,7 @@ class ClaimedRuns:
         if not executor.replace(run):
             self._abandoned.add(run)
         if run.lost:
+            run.is_superseded = True  # see `overdue.py`
             self._close_run(run)
         elif isinstance(run.task, Task) and run.task.backoff is not None:
             self._signal_thread.submit(
