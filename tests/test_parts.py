@@ -5,11 +5,13 @@ from uuid import UUID
 import pytest
 from django.db import transaction
 
-from django_dhara import batch, cancel, enqueue_many, lifecycle
+from django_dhara import batch, cancel, enqueue_many, lifecycle, search
 from django_dhara.compat import task_backends
 from django_dhara.dependencies import connect, sweep
 from django_dhara.errors import TaskFailed, WaitTimeout
 from django_dhara.models import Link, Task
+from django_dhara.operate import bulk
+from django_dhara.operate.operations import change
 from django_dhara.states import NOT_NEEDED
 from django_dhara.testing import run_all, run_one
 from tests.app.models import Note
@@ -95,6 +97,39 @@ def test_a_revived_flow_closes_after_its_revived_members(commits, size, closing_
     assert closing.flow.revive() == size + (closing_is != "PENDING")
     assert states(closing) == ["HELD"]
     assert [each.id for each in run_all()][size:] == [closing.id]
+
+
+def retry_in_bulk(batch_size):
+    """Each step changes one batch, in a transaction of its own."""
+    started = bulk.create("default", "revive", search.parse("state:dead"))
+    while not bulk.step("default", started.pk, seconds=0, batch=batch_size).finished_at:
+        pass
+
+
+RETRIES = {
+    "selection": lambda: change("revive", [*Task.objects.values_list("id", flat=True)], database="default"),
+    "one batch": lambda: retry_in_bulk(500),
+    "many batches": lambda: retry_in_bulk(1),
+}
+
+
+@pytest.mark.parametrize("size", [2, 12])
+@pytest.mark.parametrize("retry", RETRIES.values(), ids=RETRIES)
+def test_a_closing_task_waits_for_the_members_that_are_revived_with_it(commits, size, retry):
+    closing = batch([echo.bind()] * size, then=echo.using(priority=9).bind(), when="ended")
+    for _ in range(2):
+        end(claim(), "discard")
+    retry()
+    assert states(closing) == ["HELD"]
+    assert [each.id for each in run_all()][size:] == [closing.id]
+
+
+@pytest.mark.parametrize("retry", RETRIES.values(), ids=RETRIES)
+def test_a_released_task_that_is_not_revived_does_not_wait_again(commits, retry):
+    handler = batch([echo.bind()] * 2, then=echo.bind(), when="dead")
+    end(claim(), "discard")
+    retry()
+    assert states(handler) == ["PENDING"]
 
 
 @pytest.mark.parametrize(("second_try", "state"), [("complete", "CANCELED"), ("discard", "PENDING")])

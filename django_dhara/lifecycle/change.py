@@ -15,6 +15,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.dependencies.links import RELINK, REOPEN
 from django_dhara.lifecycle.ended import MARK, with_followers
 from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.release import wait_for_revived
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
@@ -122,9 +123,8 @@ _PUT_OFF = _MOVE.format(
 )
 
 _IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
-_TO_DELETE = (
-    "SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"
-)
+_TO_DELETE = """SELECT id, finished_at FROM dhara_task
+WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"""
 
 #: The idempotency key of a copy. Because of it, a task is copied only once after each run, even by concurrent requests.
 _COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
@@ -193,8 +193,14 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """`revive` for many tasks; `wait` as in `cancel_all`."""
-    return _change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
+    """`revive` for many tasks; `wait` as in `cancel_all`.
+
+    Those that wait for others among them do so again. Call it in a transaction, so that no worker claims them first.
+    """
+    tally = _change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
+    if len(revived := tally.changed.get("revived", ())) > 1 and can_hold(execute):
+        wait_for_revived(execute, revived)
+    return tally
 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
@@ -235,7 +241,7 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     has_links, rest = can_hold(execute), set(ids)
     applies = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
     locked = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
-    deleted, discarded = remove(execute, "delete", locked, {"id": list(rest)}, has_links=has_links)
+    deleted, discarded, *_ = remove(execute, "delete", locked, {"id": list(rest)}, has_links=has_links)
     if deleted and (kept := rest.difference(deleted)):  # the deleted tasks may be the ones that needed these
         again = remove(execute, "delete", locked, {"id": list(kept)}, has_links=has_links)
         deleted, discarded = deleted + again.deleted, list({*discarded, *again.discarded}.difference(again.deleted))

@@ -1,11 +1,12 @@
 """The end of a wait: a task is released or canceled because of the tasks that it waits for, or it expires.
 
-When its flow is revived, a released task can wait again.
+When its flow is revived, or it is revived together with its upstreams, a released task can wait again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import NamedTuple
 from uuid import UUID
 
@@ -133,10 +134,15 @@ WHERE id = ANY (ARRAY(
     SELECT task.id FROM unfinished CROSS JOIN LATERAL (
         SELECT id FROM dhara_task
         WHERE id = unfinished.id AND coalesce(state IN ('PENDING', 'HELD') AND awaits IS NULL, false)
-          AND (is_revived OR NOT {_IS_HANDLER})
+          AND (is_revived OR NOT {_IS_HANDLER}) AND {{applies}}
         FOR NO KEY UPDATE SKIP LOCKED) AS task
     WHERE is_waiter))
+RETURNING id
 """
+#: A revive sets `run_at` to the time of its statement.
+_WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
+    %(since)s::timestamptz, (SELECT run_at FROM dhara_task WHERE id = (%(id)s::uuid[])[1])
+) AND statement_timestamp(), false)"""
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
@@ -147,7 +153,18 @@ def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[U
         unfinished: other tasks that have not ended.
     """
     is_revived = [True] * len(revived) + [False] * len(unfinished)
-    execute(_WAIT_AGAIN, {"id": array([*revived, *unfinished]), "is_revived": array(is_revived)})
+    execute(_WAIT_AGAIN.format(applies="true"), {"id": array([*revived, *unfinished]), "is_revived": array(is_revived)})
+
+
+def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime | None = None) -> None:
+    """pending -> held, for the tasks that were revived together with some of their upstreams.
+
+    Args:
+        revived: tasks that one statement of this transaction has revived.
+        since: tasks that were revived since this time wait for them, too.
+    """
+    parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since}
+    execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)
 
 
 _BREAK_CYCLE = f"""/* dhara:break_cycle */

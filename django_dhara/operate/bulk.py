@@ -18,8 +18,11 @@ from django.db import transaction
 from django.db.models.functions import Now
 
 from django_dhara import search
+from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.lifecycle import Tally
+from django_dhara.lifecycle.held import can_hold
+from django_dhara.lifecycle.release import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import operations
 
@@ -100,6 +103,9 @@ def _go_on(
     for ids, last in _parts(alias, change, batch):
         if ids:
             tally = operations.change(_verb(change), ids, database=alias, **change.arguments)
+            if (revived := tally.changed.get("revived")) and can_hold(sql.on(alias)):
+                # A task is newer than its upstreams, so an earlier batch may have revived it.
+                wait_for_revived(sql.on(alias), revived, since=change.created_at)
             counts.update(counted(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)

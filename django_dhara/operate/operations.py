@@ -207,8 +207,8 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "snooze": lifecycle.put_off_all,
         "delete": lifecycle.delete_all,
     }
-    # A deletion keeps its locks from one statement to the next.
-    with transaction.atomic(using=database, savepoint=False) if verb == "delete" else nullcontext():
+    # These two keep their locks from one statement to the next.
+    with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
         tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
     _follow_at_commit(database, tally)
     return tally
