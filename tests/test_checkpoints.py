@@ -1,6 +1,7 @@
 """A checkpoint commits or rolls back with the transaction in which it was saved."""
 
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from django.db import DatabaseError, connection, connections, transaction
@@ -8,6 +9,7 @@ from django.db import DatabaseError, connection, connections, transaction
 from django_dhara import Snooze, task
 from django_dhara.errors import LeaseLost
 from django_dhara.models import Task
+from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
 from tests.app import leaky
 from tests.app.models import Note
@@ -169,6 +171,7 @@ def test_transactions_on_all_databases_have_to_commit(database, outer, inner, fa
     def function(context):
         with suppress(Undo), transaction.atomic(using=outer):
             with transaction.atomic(using=inner):
+                Note.objects.using("other").create(text="row")
                 context.save_checkpoint("saved")
                 transaction.set_rollback(failing == "inner", using=inner)
             assert context.checkpoint == (None if failing == "inner" else "saved")
@@ -178,12 +181,62 @@ def test_transactions_on_all_databases_have_to_commit(database, outer, inner, fa
     assert left_by(function) == (None if failing else "saved")
 
 
+@pytest.mark.parametrize("reads", [True, False])
+def test_a_transaction_that_only_reads_another_database_holds_no_checkpoint_back(database, reads):
+    database("other")
+
+    def function(context):
+        with transaction.atomic(using="other"):
+            if reads:
+                Note.objects.using("other").count()
+            context.save_checkpoint("kept")
+            raise Snooze(0)
+
+    assert left_by(function) == "kept"
+
+
+@pytest.mark.parametrize(
+    "work", [lambda: Note.objects.using("other").create(text="row"), lambda: transaction.on_commit(str, using="other")]
+)
+def test_a_transaction_on_another_database_holds_checkpoints_back_once_it_has_work_to_commit(database, work):
+    database("other")
+
+    def function(context):
+        with transaction.atomic(using="other"):
+            context.save_checkpoint("kept")
+            work()
+            context.save_checkpoint("undone")
+            raise Snooze(0)
+
+    assert left_by(function) == "kept"
+
+
+@pytest.mark.parametrize("rolled_back", [0, 1])
+@pytest.mark.parametrize("committed", [0, 1])
+def test_a_snooze_that_loses_all_checkpoints_of_its_run_is_logged(commits, monkeypatch, committed, rolled_back):
+    logged = Mock()
+    monkeypatch.setattr(log_lines, "CHECKPOINTS_LOST", logged)
+
+    def function(context):
+        for _ in range(committed):
+            with transaction.atomic():
+                context.save_checkpoint("kept")
+        with transaction.atomic():
+            for _ in range(rolled_back):
+                context.save_checkpoint("undone")
+            raise Snooze(0)
+
+    left_by(function)
+    assert logged.log_throttled.called == (rolled_back > committed)
+
+
 @pytest.mark.parametrize("alias", ["default", "other"])
 def test_a_commit_that_postgresql_turns_into_a_rollback_stores_nothing(database, alias):
     database("other")
 
     def function(context):
         with suppress(DatabaseError), transaction.atomic(using=alias):
+            Note.objects.using(alias).create(text="row")
             context.save_checkpoint("undone")
             with suppress(DatabaseError), connections[alias].cursor() as cursor:
                 cursor.execute("SELECT 1 / 0")

@@ -6,6 +6,9 @@ rollback, and is written just before the commit.
 
 That is possible only in a transaction on the queue's database that can update the task. In any other the checkpoint is
 stored right after the commit. If the worker dies in between, the next run repeats work, but it never skips any.
+
+A transaction on another database that has only read so far has nothing to roll back, so a checkpoint does not wait for
+it. A function may keep one open for its whole run, to read through a cursor.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from django_dhara.database import sql
 from django_dhara.errors import LeaseLost
 from django_dhara.lifecycle.checkpoint import can_write_checkpoint, write_checkpoint
 from django_dhara.run import commits
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.run.execution import Run
@@ -60,7 +64,10 @@ def save(run: Run, text: str) -> None:
     Raises:
         LeaseLost: the run has lost its task.
     """
-    open_ = _in_transaction()
+    if run.last_saved is None:
+        run.resumed_at = run.claim.checkpoint
+    run.last_saved = text
+    open_ = [each for each in _in_transaction() if each.alias == run.options.database or not _has_only_read(each)]
     if not open_:
         _store(run, text)
         return
@@ -79,6 +86,12 @@ def current(run: Run) -> str | None:
     return run.claim.checkpoint
 
 
+def warn_if_all_lost(run: Run) -> None:
+    """Call it when the function snoozes. A snooze uses no attempt, so the task could repeat the same work forever."""
+    if run.last_saved not in (None, run.resumed_at) and current(run) == run.resumed_at:
+        log_lines.CHECKPOINTS_LOST.log_throttled(run.claim.function, function=run.claim.function, task_id=run.claim.id)
+
+
 def refusal(run: Run) -> LeaseLost:
     return LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
 
@@ -92,6 +105,17 @@ def _store(run: Run, text: str) -> None:
 def _in_transaction() -> list[Any]:
     opened = connections.all(initialized_only=True)
     return [connection for connection in opened if connection.connection is not None and not connection.autocommit]
+
+
+def _has_only_read(connection: Any) -> bool:
+    """PostgreSQL gives a transaction an id at its first write. Other databases do not tell."""
+    if connection.vendor != "postgresql" or connection.run_on_commit or connection.needs_rollback:
+        return False
+    if (status := _status(connection)) != TransactionStatus.INTRANS:
+        return status == TransactionStatus.IDLE  # it has not run a query yet
+    # Django's cursor could raise SoftTimeout before the checkpoint is saved.
+    with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+        return bool(cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NULL").fetchone())
 
 
 def _wait_for_commit(checkpoint: _Checkpoint, connection: Any) -> None:
@@ -155,8 +179,11 @@ def _commit(connection: Any, commit: Callable[[], None]) -> None:
 
 def _has_failed(connection: Any) -> bool:
     """After a failed query PostgreSQL answers COMMIT with a rollback, and Django does not notice."""
-    info = getattr(connection.connection, "info", None)
-    return getattr(info, "transaction_status", None) == TransactionStatus.INERROR
+    return _status(connection) == TransactionStatus.INERROR
+
+
+def _status(connection: Any) -> int | None:
+    return getattr(getattr(connection.connection, "info", None), "transaction_status", None)
 
 
 def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:

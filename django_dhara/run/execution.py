@@ -40,7 +40,7 @@ from django_dhara.errors import (
 )
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.limiting import lines
-from django_dhara.run import backoff, soft_timeout, unstarted
+from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_run, current_task, is_heard
 from django_dhara.states import (
@@ -147,6 +147,9 @@ class Run:
     unknown: bool = False
     #: The stack of a function in a child process, read shortly before its timeout.
     seen: str = ""
+    #: The checkpoint before the function's first `save_checkpoint()`, and the value of its last, stored or not.
+    resumed_at: str | None = None
+    last_saved: str | None = None
 
     @property
     def key(self) -> tuple[UUID, int]:
@@ -396,6 +399,7 @@ def judge(run: Run, error: BaseException) -> Outcome:
     """Return the outcome of a function that raised `error`. It never raises, and all text in it can be stored."""
     run.exception = error
     if isinstance(error, Snooze):
+        checkpoints.warn_if_all_lost(run)
         return Snoozed(backoff.own_delay(error))
     if isinstance(error, CancelledError) and run.abandoned:
         return interrupt(run)

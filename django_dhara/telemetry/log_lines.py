@@ -215,6 +215,12 @@ RUN_ENDED = _of_workers(
 )
 RESULT_CHANGED = _of_workers("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")
 BACKOFF_FAILED = _of_workers("run.backoff_failed", ERROR, "The backoff of %(function)s failed; the default was used")
+CHECKPOINTS_LOST = _of_workers(
+    "run.checkpoints_lost",
+    WARNING,
+    "Task %(task_id)s (%(function)s) snoozed, and all checkpoints of this run were rolled back, so it will repeat its "
+    "work. Save each checkpoint in a transaction that commits before the snooze, and do not use atomic=True",
+)
 CONNECTION_LEFT = _of_workers(
     "run.left_connection",
     WARNING,
