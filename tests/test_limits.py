@@ -168,6 +168,12 @@ def test_a_new_limit_holds_for_tasks_that_wait_already(line):
     assert [(each.return_value, each.attempts) for each in run_all()] == [(1, 1)]
 
 
+def test_cleared_tasks_need_no_room_among_the_suspects():
+    enqueue_many([render.bind()] * 2)
+    Task.objects.update(lost=1, metadata={"dhara.options": {"cleared_losses": 1}})
+    assert len(taken()) == 2
+
+
 def test_a_worker_takes_one_suspect_at_most():
     enqueue_many(map(sync.bind, "abc"))
     Task.objects.update(lost=1)

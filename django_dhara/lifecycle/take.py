@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import Claim, start_of_run
-from django_dhara.lifecycle.suspicion import REPEATED, at_most_one_repeated, level_of
+from django_dhara.lifecycle.suspicion import CLEARED, REPEATED, at_most_one_repeated, level_of
 from django_dhara.limiting.lines import Lane, keys_of
 from django_dhara.limiting.room import KEPT_UNTIL, OVERRIDES, TOKENS, Rooms
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
@@ -23,7 +23,8 @@ from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 #: What was read is valid for so long. It must be less than the time for which an unused key keeps its row.
 VALID_SECONDS = 60
 
-_SUSPICION = f"CASE WHEN lost > 0 THEN {level_of('dhara_task')} END"
+#: NULL for a task that is not a suspect.
+_SUSPICION = f"CASE WHEN lost > 0 THEN nullif({level_of('dhara_task')}, {CLEARED}) END"
 _MAY_START = f"""run_at <= statement_timestamp()
         AND (lost = 0 OR (%(suspects)s > 0 AND {level_of("dhara_task")} <= %(suspicion)s::int))
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
