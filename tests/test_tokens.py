@@ -117,6 +117,16 @@ def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
     assert (list(waiter), reserved()) == ([], 0)
 
 
+@pytest.mark.parametrize("line_seconds", [2.5, 4.0])
+def test_a_waiter_beyond_the_bound_sleeps_long_but_is_back_before_the_tokens_run_out(line_seconds):
+    rate = Rate(10, name=f"busy {uuid4()}")
+    rate.take()
+    for _ in range(20):
+        # No tokens are earned while they are counted in the future.
+        LimitKey.objects.update(tokens=1 - 10 * line_seconds, counted_at=datetime.now(UTC) + timedelta(hours=1))
+        assert line_seconds / 2 <= next(tokens.waits("default", rate, rate.name, None)) <= line_seconds
+
+
 def test_a_timeout_is_raised_at_once_beyond_the_bound(rate, wait):
     for _ in range(6):
         wait()

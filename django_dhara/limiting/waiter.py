@@ -25,6 +25,9 @@ from django_dhara.signals import current_run
 AHEAD_SECONDS, AHEAD_TOKENS = 1.0, 2
 #: The shortest pause between two attempts.
 PAUSE_SECONDS = 0.05
+#: A waiter that finds no room sleeps for at least half of the line, so that many of them do not flood the database. It
+#: is back before the last reserved token is due. Only so many seconds of the line count, since tokens can be returned.
+BACK_OFF_SECONDS = 4.0
 
 
 class Token(NamedTuple):
@@ -84,7 +87,8 @@ class Waiter:
         self._factor = _draw_factor()
         if room.opens_in > left_in_run:  # wake up for the timeout, and after it only for a token that is free
             return max(left_in_run or room.opens_in, PAUSE_SECONDS)
-        return max(room.opens_in - bound * self._factor, PAUSE_SECONDS)
+        back_off = min(room.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
+        return max(room.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
 
     def give_back(self, execute: Execute) -> None:
         """Return the reserved token, and the spare ones before it."""
