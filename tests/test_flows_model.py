@@ -51,11 +51,21 @@ class Node:
     customer: int | None
     when: str | None
     after: list = field(repr=False)
+    #: The upstreams that it waits for as members of a set.
+    members: list = field(repr=False)
     parts: list = field(default_factory=list, repr=False)
     state: str = "WAITING"
     failures: int = 0
     is_asked_to_stop: bool = False
     is_discarded: bool = False
+    #: The `when` that it had until it was released.
+    waited_for: str | None = None
+
+    def waits_for_any(self, nodes):
+        return any(each.has_any(nodes) for each in self.after + self.members)
+
+    def has_any(self, nodes):
+        return self in nodes or any(part.has_any(nodes) for part in self.parts)
 
     def states(self):
         return {self.state, *["CANCELED"] * self.is_discarded}.union(*(part.states() for part in self.parts))
@@ -64,7 +74,7 @@ class Node:
     def verdict(self):
         if self.state != "WAITING" or not self.when:
             return None
-        states = set().union(*(each.states() for each in self.after))
+        states = set().union(*(each.states() for each in self.after + self.members))
         starts, never = {
             "succeeded": (states <= {"COMPLETED"}, "CANCELED" in states),
             "dead": ("DEAD" in states, states <= ENDED),
@@ -149,18 +159,23 @@ class World:
         groups = [each for kind in (sets, singles[-15:], steps) if self.draw.random() < 0.5 for each in self.some(kind)]
         when = self.draw.choice(["succeeded", "succeeded", "ended", "ended", "dead"]) if groups else None
         given = {"after": [upstream for upstream, _ in groups] or None, "when": when}
-        after = [node for _, nodes in groups for node in nodes]
-        self.new(self.draw.choice([1, 1, 1, 1, 2, 2, 11]), lambda calls: enqueue_many(calls, **given), when, after)
+        after = [nodes[0] for _, nodes in groups if len(nodes) == 1]
+        members = [node for _, nodes in groups if len(nodes) > 1 for node in nodes]
+        size = self.draw.choice([1, 1, 1, 1, 2, 2, 11])
+        self.new(size, lambda calls: enqueue_many(calls, **given), when, after, members)
 
     def add_parts(self):
         for step in self.some([node for node in self.having("RUNNING") if not node.is_asked_to_stop], 1):
             step.parts += self.new(2, partial(task_backends["default"].add_parts, step.id, self.runs[step.id].lease))
             self.seen["parts"] += 1
 
-    def new(self, size, enqueue, when=None, after=()):
+    def new(self, size, enqueue, when=None, after=(), members=()):
         customers = [self.draw.randint(1, 4) if self.draw.random() < 0.4 else None for _ in range(size)]
         results = enqueue([(sync if each else echo).using(max_attempts=ATTEMPTS).bind(each) for each in customers])
-        nodes = [Node(UUID(result.id), each, when, [*after]) for result, each in zip(results, customers, strict=True)]
+        nodes = [
+            Node(UUID(result.id), each, when, [*after], [*members])
+            for result, each in zip(results, customers, strict=True)
+        ]
         self.nodes |= {node.id: node for node in nodes}
         self.stages += [(results, nodes)] * (size > 10)
         self.seen["nodes"] += size
@@ -216,6 +231,7 @@ class World:
             node = self.nodes[task.id]
             assert node.verdict == ("cancel" if task.reason else "release"), f"wrong decision: {task}"
             self.seen[node.verdict, node.when] += 1
+            node.waited_for = node.when
             node.state, node.when = ("CANCELED", node.when) if task.reason else ("WAITING", None)
 
     def kill(self):
@@ -255,6 +271,8 @@ class World:
         self.change("revive", nodes := nodes or self.some(self.having("DEAD", "CANCELED"), 4))
         for node in nodes:
             node.state, node.failures, node.is_asked_to_stop, node.is_discarded = "WAITING", 0, False, False
+            if not node.when and node.waited_for in ("ended", "dead") and node.waits_for_any(nodes):
+                node.when = node.waited_for
 
     def copy(self):
         """A copy takes the place of its original, and adds its own parts."""
@@ -263,7 +281,9 @@ class World:
         copies = {old: replace(self.nodes[old], id=new, parts=[], **fresh) for old, new in ids.items()}
         self.nodes |= {node.id: node for node in copies.values()}
         for node in self.nodes.values():
-            node.after, node.parts = ([copies.get(each.id, each) for each in old] for old in (node.after, node.parts))
+            has_kept_originals = not node.when and node not in copies.values()
+            for name in ["members", "parts"] + ["after"] * (not has_kept_originals):
+                setattr(node, name, [copies.get(each.id, each) for each in getattr(node, name)])
         self.stages = [stage for stage in self.stages if not any(node.id in copies for node in stage[1])]
 
     def delete(self):
