@@ -152,10 +152,23 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_d
     )
 
 
+#: Does a handler still wait for a set or a step that the row `link` leads to? Each dead member of a set asks this, so
+#: it looks at a limited number of the tasks that wait for the set.
+_HAS_HELD_HANDLER = """EXISTS (
+            WITH RECURSIVE whole(id) AS (
+                SELECT link.owner_id
+                UNION
+                SELECT up.owner_id FROM whole CROSS JOIN LATERAL (
+                    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = whole.id ORDER BY owner_id LIMIT 10) AS up
+                WHERE up.kind = 'PART')
+            SELECT FROM whole CROSS JOIN LATERAL (
+                SELECT owner_id, kind FROM dhara_link WHERE upstream_id = whole.id ORDER BY owner_id LIMIT 10) AS up
+            WHERE up.kind = 'AFTER'
+              AND (SELECT state = 'HELD' AND awaits = 'dead' FROM dhara_task WHERE id = up.owner_id))"""
 #: Must this finished task stay? Pruning, discarding and deleting all ask this. It must while:
 #:
 #: - A link does not say yet how it has ended, or its parts have not ended. Without its row it would count as canceled.
-#: - It is DEAD, and a task that waits for that is not released yet.
+#: - It is DEAD, and a task that waits for that is not released yet, even if it waits through a set or a step.
 #: - A task that has not completed, and so may still run or be revived, has its result among its arguments. The
 #:   exception is a failure that keeps that task from starting.
 #: - A follower has not completed. Followers have no links, but their parent is the task that they follow, and the
@@ -165,6 +178,7 @@ IS_NEEDED = f"""(EXISTS (
     WHERE link.upstream_id = dhara_task.id AND (
         (dhara_task.state = 'COMPLETED' AND link.status <> {COMPLETED})
         OR link.status = {OPEN} OR {has_link("dhara_task.id", "PART", OPEN)}
+        OR (dhara_task.state = 'DEAD' AND link.kind = 'PART' AND {_HAS_HELD_HANDLER})
         OR ((link.argument IS NOT NULL OR dhara_task.state = 'DEAD') AND (
             SELECT (dhara_task.state = 'DEAD' AND owner.state = 'HELD' AND owner.awaits = 'dead')
                    OR (link.argument IS NOT NULL AND owner.state <> 'COMPLETED'
