@@ -40,8 +40,9 @@ def enqueue_unique(user):
         using = {"run_after": timedelta(seconds=delay), "expires": lasts and timedelta(seconds=lasts)}
         with user.transaction():
             called = time()
-            result = task.using(**using).enqueue(key=key, called=called, fails=draw.random() < 0.3)
+            result = task.using(**using).enqueue(key=key, called=called, fails=draw.random() < 0.5)
             note("unique", id=result.id, is_duplicate=result.duplicate, called=called, lasts=lasts)
+        sleep(draw.choice([0, 0.2]))
 
 
 def _calls(e):
