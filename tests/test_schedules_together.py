@@ -22,6 +22,7 @@ from django_dhara.worker.scheduler import Scheduler
 from tests.api.conftest import Api, a_secret
 from tests.app.tasks import add
 from tests.rows import ago
+from tests.workers.harness import until
 
 HOUR, MINUTE = timedelta(hours=1), timedelta(minutes=1)
 here = sql.on("default")
@@ -102,13 +103,23 @@ def test_a_schedule_that_may_not_start_does_not_use_up_the_key_of_another(db):
     Schedule.objects.update(last_task_id=add.enqueue(1).id)
     hourly(index.bind(7), "free")
     hourly(index.bind(7), "equal")
-    assert len(take(at)) == 1
+    busy_first = sorted(tick.due(here, "default", at, limit=10), key=lambda schedule: schedule.id)
+    assert len(tick.tick(here, "default", backend_of(add).settings, at, busy_first)) == 1
 
 
 def test_a_slot_that_finds_its_task_waiting_keeps_it_from_expiring(db):
     index.using(expires=MINUTE).enqueue(7)
     assert take(hourly(index.bind(7)).next_slot) == []
     assert Task.objects.get().expires_at is None
+
+
+def test_a_slot_stays_due_while_the_expiry_of_its_waiting_task_is_locked(sessions):
+    [worker], at = sessions(1), hourly(index.bind(7)).next_slot
+    index.using(expires=MINUTE).enqueue(7)
+    with transaction.atomic():
+        index.using(expires=HOUR).enqueue(7)
+        assert worker.start(lambda execute: take(at, execute)).result(20) == []
+        assert schedules.get("hourly").next_slot == at
 
 
 def test_run_now_returns_the_unique_task_that_waits(db):
@@ -126,6 +137,7 @@ def test_a_slot_is_skipped_while_any_of_the_last_tasks_has_not_ended(db, unfinis
     make_due()
     [started] = take(tick.look(here, "default")[0])
     ids = [started.id, schedules.run_now("hourly"), schedules.run_now("hourly")]
+    assert schedules.get("hourly").last_task_id == started.id, "workers of the previous release look only at this"
     last = ids.pop(unfinished)
     cancel(ids)
     at = schedules.get("hourly").next_slot
@@ -279,6 +291,20 @@ def test_no_slot_is_taken_while_the_former_row_is_locked(release, sessions):
     assert renames.without_former(here, "default", tick.due(here, "default", now, limit=10)) == []
     assert names() == ["shop.new", "shop.old"]
     old_worker.end()
+
+
+def test_a_former_row_is_not_merged_if_a_slot_was_taken_during_the_statement(release, sessions):
+    """The merge could not see that slot, and the current row would take it again."""
+    release(**NEW)
+    release(**OLD)
+    keeper, worker = sessions(2)
+    worker.holds = True
+    given = {"id": schedules.get("shop.old").id, "backend": "default", "name": "shop.new"}
+    with keeper.gate():
+        merge = worker.start(lambda execute: execute(renames._MERGE, given))
+        until(lambda: keeper.execute("SELECT pg_blocking_pids(%(pid)s)", {"pid": worker.pid})[0][0])
+        assert "shop.old" in [started.function for started in take(schedules.get("shop.old").next_slot)]
+    assert (merge.result(20), names()) == ([], ["shop.new", "shop.old"])
 
 
 def test_a_schedule_that_the_renamed_function_no_longer_has_ends_again(release):

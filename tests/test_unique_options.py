@@ -120,6 +120,22 @@ def test_a_revived_task_stays_replaced_after_the_newer_one_was_pruned_but_a_copy
     assert WRITTEN[1:] == [2, 1]
 
 
+def test_a_copy_does_not_cancel_a_newer_call(db):
+    first = export.enqueue(7, version=1, failure="discard")
+    run_one()
+    export.using(run_after=HOUR).enqueue(7, version=2)
+    change("copy", [id_of(first)], database="default")
+    run_all(include_scheduled=True)
+    assert WRITTEN[1:] == [1, 2]
+
+
+def test_the_calls_of_a_bulk_do_not_replace_those_with_other_keys(db):
+    first, _ = enqueue_many([aexport.bind(7, "of 7"), aexport.bind(8, "of 8")])
+    Task.objects.filter(id=first.id).update(priority=-1)
+    run_all()
+    assert WRITTEN == ["of 8", "of 7"]
+
+
 def test_recorded_starts_are_pruned(db):
     export.enqueue(7)
     run_one()
