@@ -30,7 +30,7 @@ from django_dhara import __version__, registry, signals
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
-from django_dhara.run import announcements, execution, isolation, stacks
+from django_dhara.run import announcements, execution, isolation, query_interrupt, stacks
 from django_dhara.run.checkpoints import refusal
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import call_coroutine
@@ -41,6 +41,8 @@ from django_dhara.telemetry import counters
 IDLE_SECONDS = 60.0
 #: The time that an idle child has to end normally after its parent has ended.
 LEAVE_SECONDS = 1.0
+#: A cancel waits at most this long for a safe moment in the function's database work.
+MAX_POSTPONED_SECONDS = 1.0
 _PR_SET_PDEATHSIG = 1
 
 
@@ -99,6 +101,9 @@ class Child:
         self._coroutine: asyncio.Task[Any] | None = None
         #: The main thread is sending. An exception in the middle of a message would corrupt all later ones.
         self._is_shielded = False
+        #: The function was in the middle of database work when the signal came, which therefore has to be sent again.
+        self._is_postponed = False
+        self._stop_by = 0.0
         #: The last state of the run that the parent has sent, maybe while its function was still being imported.
         self._run_state: tuple[bool, ...] = ()
         self._context = isolation.own_context(contextvars.copy_context())
@@ -247,8 +252,16 @@ class Child:
             if run.is_async:
                 self._cancel_coroutine()
             else:
-                self._to_stop = run
+                self._to_stop, self._stop_by = run, monotonic() + MAX_POSTPONED_SECONDS
+                threading.Thread(target=self._repeat_stop, args=(run,), name="dhara-stop", daemon=True).start()
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def _repeat_stop(self, run: Run) -> None:
+        while self._to_stop is run and self._current is run:
+            if self._is_postponed:
+                self._is_postponed = False
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            sleep(0.005)
 
     def _cancel_coroutine(self) -> None:
         coroutine = self._coroutine
@@ -265,13 +278,18 @@ class Child:
     def _on_stop(self, number: int, frame: Any) -> None:
         """Raise CancelledError in the function, as `async def` functions get it. Python calls this on the main thread
         between two bytecode instructions."""
-        if not self._is_shielded:
-            self._stop_here()
+        if self._is_shielded:
+            return
+        exception = query_interrupt.exception_for(frame)
+        if exception is None and monotonic() < self._stop_by:
+            self._is_postponed = self._to_stop is not None
+        else:
+            self._stop_here(exception or CancelledError)
 
-    def _stop_here(self) -> None:
+    def _stop_here(self, exception: type[CancelledError] = CancelledError) -> None:
         run, self._to_stop = self._to_stop, None
         if run is not None and run is self._current:
-            raise CancelledError
+            raise exception
 
     def _exit(self) -> NoReturn:
         """End the process: the parent is gone or has closed the connection."""

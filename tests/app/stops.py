@@ -5,6 +5,7 @@ import time
 from contextlib import suppress
 
 from asgiref.sync import sync_to_async
+from django.db import connection, transaction
 
 from django_dhara import Discard, Retry, Snooze
 from django_dhara.errors import TaskCanceled
@@ -67,3 +68,16 @@ def be_deaf(name):
     while True:
         with suppress(BaseException):
             time.sleep(0.05)
+
+
+@task
+def query_until_canceled(name, seconds):
+    """Its cleanup needs the connection on which it was interrupted."""
+    try:
+        mark(f"{name} began")
+        while True:
+            with transaction.atomic(), connection.cursor() as cursor:
+                cursor.execute("SELECT pg_sleep(%s)", [seconds])
+    except asyncio.CancelledError:
+        mark(f"{name} cleaned up")
+        raise

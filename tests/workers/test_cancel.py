@@ -94,3 +94,14 @@ def test_a_canceled_function_in_a_child_has_its_grace_to_clean_up(crew, database
     until(lambda: database.states(task) == ["CANCELED"])
     assert database.effects("sleeps cleaned") == 1
     assert lives(child)
+
+
+def test_a_cancel_leaves_the_connection_of_a_child_usable(crew, database):
+    """One long query is canceled. In a loop of short ones, the cancel comes at a random place."""
+    crew.start("--processes", "1", DHARA_CANCEL_SECONDS=30)
+    for number, seconds in enumerate([60, *[0] * 8]):
+        task = database.add("", str(number), seconds, function="tests.app.stops.query_until_canceled")
+        until(lambda number=number: database.effects(f"{number} began"))
+        cancel(str(task))
+        until(lambda task=task: database.states(task) == ["CANCELED"])
+        assert database.effects(f"{number} cleaned up") == 1

@@ -62,12 +62,18 @@ def no_change_is_lost(e):
         for call in calls:
             end = life and next((end for end in life.ends if end.n > call.n), None)
             if end is None:
-                if life is None or life[-1].is_deleted:
+                if life is None or (life[-1].is_deleted and not _was_canceled_during(life, call)):
                     yield f"task {id_} had ended when a call met it", call, life
             elif end.reason == EXPIRED and (call["lasts"] is None or end.at < call["called"] + call["lasts"]):
                 yield f"task {id_} expired sooner than a call had asked", call, life
             elif end.state == "COMPLETED" and life.claims[-1].at < call.committed:
                 yield f"task {id_} started before the commit of a call that met it", call, life
+
+
+def _was_canceled_during(life, call):
+    """An operator's cancel that overlaps the call counts as coming after it."""
+    last = life.ends[-1]
+    return last.verb == "cancel" and last.committed > call["called"]
 
 
 @rule("unique")
