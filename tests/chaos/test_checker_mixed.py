@@ -260,6 +260,12 @@ def the_earlier_expiry_wins(s, wrong):
     s.add("a", unique.reindex, key="a").call("a", lasts=None if wrong else 0.0).change("a", "CANCELED", reason=EXPIRED)
 
 
+@breaks(unique.no_change_is_lost)
+def a_call_meets_a_task_that_was_canceled_before_the_call_began(s, wrong):
+    s.add("a", unique.reindex, key="a").change("a", "CANCELED", verb="cancel")
+    s.call("a", called=s.t + (0.005 if wrong else -0.005)).change("a", verb="remove", is_deleted=True)
+
+
 @breaks(unique.one_task_waits)
 def two_unique_tasks_wait(s, wrong):
     s.add("a", unique.reindex, key="a").add("b", unique.reindex, key="a" if wrong else "b")
