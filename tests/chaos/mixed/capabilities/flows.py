@@ -184,11 +184,14 @@ def _will_never_succeed(decision, seen):
 
 
 def _is_a_missed_death(e, decision, seen):
-    """A dead task that was deleted counts only if the handler was waiting at that time."""
+    """A dead task that was deleted counts only if the handler was waiting for it at that time.
+
+    A handler under a limit is still HELD after its release, so the state alone does not tell.
+    """
     if seen.state != "DEAD" or not seen.is_deleted:
         return seen.state == "DEAD"
     handler = e.lives[decision.id].seen_by(seen)
-    return handler is not None and handler.state == "HELD"
+    return handler is not None and handler.state == "HELD" and handler.awaits is not None
 
 
 @rule("input")
