@@ -15,7 +15,7 @@ EDGES = {(arrow.source.value, arrow.target.value) for arrow in ARROWS}
 #: How a function ends because it was told to.
 ON_PURPOSE = {"Planned", "Retry", "Snooze", "Discard", "Cancel"}
 #: How it ends because an operator has canceled it, or because it has lost its task.
-STOPPED = {"TaskCanceled", "CancelledError", "LeaseLost"}
+STOPPED = {"TaskCanceled", "CancelledError", "QueryInterrupted", "LeaseLost"}
 #: What a fault can make a run fail with. A commit or a child process fails outside the function.
 HARMED = {"OperationalError", "InterfaceError", "ChildDied", "WorkerLost", "LeaseLost"}
 #: The errors of the server that the manual names: their code, and a part of their statement. A worker gives up a
