@@ -185,7 +185,7 @@ def _notes(runs):
         name = f"{run['profile']}, seed {run['seed']}"
         if run["profile"] == "E":
             lines.append(f"{name}: {run['tasks'] / run['minutes'] / 60:,.0f} tasks a second")
-        if run["minutes"] >= 20:
+        if run["minutes"] >= 20 and run["megabytes an hour"]:
             growths = ", ".join(f"{growth:+.1f}" for growth in run["megabytes an hour"].values())
             lines.append(f"{name}: memory growth of each worker in the last half of the run, in MB/h: {growths}")
         for key, what in SPREADS.items():
