@@ -7,7 +7,17 @@ The public modules have the names of Celery's. The private ones translate, in th
 Projects import this package while their settings load, so its import reads no setting and loads no model.
 """
 
-from django_dhara.contrib.celery import _checks, _loading, _relay, exceptions, result, schedules, signals, states
+from django_dhara.contrib.celery import (
+    _checks,
+    _loading,
+    _relay,
+    _state,
+    exceptions,
+    result,
+    schedules,
+    signals,
+    states,
+)
 from django_dhara.contrib.celery._stand_in import stand_in_for_celery
 from django_dhara.contrib.celery._state import current_app, current_task
 from django_dhara.contrib.celery.app import Celery, shared_task
@@ -49,6 +59,7 @@ __all__ = [
     "xstarmap",
 ]
 
+_state.app_class = Celery
 _loading.install()
 _relay.install()
 _checks.install()

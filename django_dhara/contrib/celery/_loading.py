@@ -45,12 +45,10 @@ def is_used() -> bool:
 
 def task_named(name: str) -> Task:
     """The task with this name, or a foreign one that can only be enqueued."""
-    from django_dhara.contrib.celery.app.task import Task
-
     if name not in _state.declared.tasks:
         with suppress(UnknownFunction):
             registry.resolve(name)
-    return _state.declared.tasks.get(name) or type("Foreign", (Task,), {"name": name, "is_foreign": True})()
+    return _state.declared.tasks.get(name) or _state.get_current_app().foreign_task(name)
 
 
 def load() -> list[str]:

@@ -49,10 +49,8 @@ def using(task: Task, **options: Any) -> DjangoTask:
 
 
 def _function(task: Task) -> Callable[..., Any]:
-    from django_dhara.contrib.celery._running import in_worker
-
     def function(context: Context, /, *args: Any, **kwargs: Any) -> Any:
-        return in_worker(task, context, args, kwargs)
+        return task.run_in_worker(context, args, kwargs)
 
     function.__module__, function.__doc__ = task.__module__, task.__doc__
     function.__name__ = function.__qualname__ = task.__name__

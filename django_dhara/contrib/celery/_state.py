@@ -53,16 +53,16 @@ class Declared:
 
 
 declared = Declared()
+#: `Celery`. The package sets it, because that class is built on this module.
+app_class: Any = None
 #: The tasks that are being called in this thread, the innermost last.
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())
 
 
 def get_current_app() -> Celery:
     """The app that was created last. A project without one gets an app that reads the settings `CELERY_*`."""
-    from django_dhara.contrib.celery.app import Celery
-
     if declared.current is None:
-        declared.current = Celery("default", config_source="django.conf:settings", namespace="CELERY")
+        declared.current = app_class("default", config_source="django.conf:settings", namespace="CELERY")
         declared.current.is_implicit = True
     return declared.current
 

@@ -163,6 +163,11 @@ class Celery:
         made.on_bound(self)
         return made
 
+    def foreign_task(self, name: str) -> AnyTask:
+        """A task that can only be enqueued, because this project does not have its function."""
+        made: AnyTask = type("Foreign", (AnyTask,), {"name": name, "is_foreign": True})()
+        return made
+
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> result.AsyncResult:

@@ -18,6 +18,7 @@ from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededErr
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app import Celery
+    from django_dhara.run.context import Context as RunContext
 
 __all__ = ["Context", "Task"]
 
@@ -101,6 +102,10 @@ class Task:
     def native(self) -> tasks.Task:
         """The task of django_dhara that runs this one, for `@on`, `schedules.set()` and the assertions of tests."""
         return _native.task_of(self)
+
+    def run_in_worker(self, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """The function of `native`. Only workers call it."""
+        return _running.in_worker(self, context, args, kwargs)
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
         """The function."""
