@@ -216,7 +216,10 @@ def test_after_the_summary_the_next_one_is_told_in_full(caplog):
     assert [record.dhara_event for record in caplog.records] == ["run.failed"] * 2
 
 
-def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog):
+@pytest.mark.parametrize("apps_are_reloaded", [False, True])
+def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, settings, apps_are_reloaded):
+    if apps_are_reloaded:
+        settings.INSTALLED_APPS = [*settings.INSTALLED_APPS]  # Django calls ready() of each app again
     for _ in range(20):
         tasks.fail.using(max_attempts=1).enqueue()
     run_all()

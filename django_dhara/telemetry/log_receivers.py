@@ -106,8 +106,10 @@ class Named(logging.Filter):
             record.msg = f"{record.msg} (same traceback as in an earlier record with fingerprint {fingerprint})"
 
 
+_named = Named()
+
+
 def install() -> None:
-    """Add the filter to Django's logger and to that of the backport."""
-    named = Named()
+    """Add the filter to Django's logger and to that of the backport. Further calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
-        logging.getLogger(name).addFilter(named)
+        logging.getLogger(name).addFilter(_named)
