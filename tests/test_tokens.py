@@ -112,7 +112,9 @@ def test_only_a_few_tokens_are_reserved_ahead(wait):
 
 
 def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
-    *_, (waiter, _) = (wait() for _ in range(6))
+    LimitKey.objects.update(tokens=-5)  # each waiter draws its bound, which is at most four tokens
+    waiter, _ = wait()
+    assert reserved() == 5
     LimitKey.objects.update(tokens=1)
     assert (list(waiter), reserved()) == ([], 0)
 
