@@ -155,6 +155,13 @@ def a_handler_misses_a_death(s, wrong):
 
 
 @breaks(basics.failures_have_a_cause)
+def a_handler_under_a_limit_misses_a_death_that_is_deleted_before_its_release(s, wrong):
+    s.add("a").add("b", limits.rated, after=["a"], when="dead").die("a")
+    s.change("b", "HELD", awaits="dead" if wrong else None).delete("a")
+    s.change("b", "HELD", awaits="dead").change("b", "CANCELED", reason=NOT_NEEDED)
+
+
+@breaks(basics.failures_have_a_cause)
 def an_unneeded_part_cancels_what_follows_its_step(s, wrong):
     s.add("a").add("b", after=["a"], when="succeeded").add("c").run("c").start("a")
     s.add("part", part_of="a", after=["c"], when="dead").end("a")
