@@ -225,7 +225,7 @@ def test_a_soft_timeout_of_one_call_fails_its_run():
 
 
 def sleep():
-    time.sleep(60)
+    time.sleep(60)  # until the soft timeout interrupts it
 
 
 def test_a_coroutine_goes_on_after_its_soft_timeout():
@@ -237,6 +237,7 @@ def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
     monkeypatch.setattr(soft_timeout, "CHECK_SECONDS", 0.0001)
 
     def race():
+        """The first call ends at about the moment of its timeout. The second gives a late signal time to arrive."""
         for _ in range(200):
             with suppress(SoftTimeout):
                 soft_timeout.call(0.0005, lambda: time.sleep(0.0004))
@@ -262,11 +263,11 @@ def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch
 def test_a_soft_timeout_is_not_swallowed_by_logging():
     class SlowStream:
         def write(self, text):
-            time.sleep(0.1)
+            time.sleep(0.1)  # so that the soft timeout falls due inside of logging
 
     def log_and_wait():
         logging.StreamHandler(SlowStream()).emit(logging.makeLogRecord({}))
-        time.sleep(5)
+        time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
         soft_timeout.call(0.01, log_and_wait)
@@ -275,7 +276,7 @@ def test_a_soft_timeout_is_not_swallowed_by_logging():
 @pytest.mark.parametrize("module", ["logging_app.tasks", "psycopg_jobs", "importlib_extras.tasks"])
 def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(module):
     def wait():
-        time.sleep(5)
+        time.sleep(5)  # until the soft timeout interrupts it
 
     with pytest.raises(SoftTimeout):
         soft_timeout.call(0.01, FunctionType(wait.__code__, {"__name__": module, "time": time}))
@@ -294,7 +295,7 @@ def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypat
 def test_a_soft_timeout_stops_the_tasks_of_a_group():
     async def wait():
         async with asyncio.TaskGroup() as group:
-            group.create_task(asyncio.sleep(60))
+            group.create_task(asyncio.sleep(60))  # until the soft timeout cancels it
 
     async def left_over():
         with pytest.raises(SoftTimeout):

@@ -51,7 +51,7 @@ async def arows_in_block(context, how):
 
 def wait_for(path):
     while not Path(path).exists():
-        time.sleep(0.02)
+        time.sleep(0.02)  # the test, in another process, creates the file
 
 
 @task(takes_context=True)
@@ -108,7 +108,7 @@ async def aoverdue(folder, then):
 async def aclean_up(folder):
     await amark("before")
     with suppress(asyncio.CancelledError):
-        await asyncio.sleep(600)
+        await asyncio.sleep(600)  # until the timeout cancels it
     await asyncio.to_thread(wait_for, Path(folder, "go"))
     await amark("cleaned up")
 
@@ -118,7 +118,7 @@ def query_with_psycopg():
     with psycopg.connect(**connection.get_connection_params(), autocommit=True) as own:
         try:
             while True:
-                own.execute("SELECT pg_sleep(0.1)")
+                own.execute("SELECT pg_sleep(0.1)")  # so that the soft timeout finds a statement in progress
         except SoftTimeout:
             own.execute("INSERT INTO app_effect (task, worker, at) VALUES ('saved', '', now())")
 
