@@ -16,7 +16,7 @@ from django_dhara.dependencies.links import NOT_COMPLETED
 from django_dhara.models import AWAITING
 
 #: The most links that one search reads, the nearest first.
-MOST_LINKS = 50_000
+MAX_LINKS = 50_000
 
 #: The links that hold up the row `node`.
 _UNMET = f"""LATERAL (
@@ -33,7 +33,7 @@ WITH RECURSIVE node(id) AS (
     UNION
     SELECT link.upstream_id FROM node CROSS JOIN {_UNMET}
 )
-SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNMET} LIMIT {MOST_LINKS}
+SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNMET} LIMIT {MAX_LINKS}
 """
 
 

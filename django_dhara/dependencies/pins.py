@@ -19,7 +19,7 @@ from django_dhara.database import sql
 #: The first half of the key of each pin.
 NAMESPACE = int.from_bytes(b"dhar")
 #: Single tasks are pinned if an enqueue has at most so many to pin, and the transaction so many commit callbacks.
-MOST_SINGLE = 12
+MAX_SINGLE = 12
 
 _OF_TASK, _OF_MINUTE = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
 #: The transaction that wrote a row. `xmin` has only the lower 32 bits of its id, so that id must be a recent one.
@@ -30,7 +30,7 @@ _IS_OWN = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statemen
     THEN pg_xact_status({_WRITER}) = 'in progress' END"""
 _PIN = f"""/* dhara:pin */
 SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key) FROM (
-    SELECT DISTINCT CASE WHEN count(*) OVER () <= %(most_single)s THEN {_OF_TASK} ELSE {_OF_MINUTE} END AS key
+    SELECT DISTINCT CASE WHEN count(*) OVER () <= %(max_single)s THEN {_OF_TASK} ELSE {_OF_MINUTE} END AS key
     FROM unnest(%(id)s::uuid[]) AS given(id)
     WHERE (SELECT {_IS_OWN} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
 """
@@ -44,6 +44,6 @@ IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
 def pin(database: str, ids: Sequence[str]) -> None:
     """Pin tasks until the end of the transaction. Check afterwards that they exist."""
     # Each enqueue registers a callback, and Django empties that list at the end of the transaction.
-    most_single = MOST_SINGLE if len(connections[database].run_on_commit) <= MOST_SINGLE else 0
+    max_single = MAX_SINGLE if len(connections[database].run_on_commit) <= MAX_SINGLE else 0
     if ids:
-        sql.on(database)(_PIN, {"id": sql.array(ids), "most_single": most_single})
+        sql.on(database)(_PIN, {"id": sql.array(ids), "max_single": max_single})
