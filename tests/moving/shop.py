@@ -61,10 +61,10 @@ class Process:
         assert self.child.wait(PATIENCE) == 0, self.log.read_text()
         return self.log.read_text()
 
-    def stop(self, how=signal.SIGTERM):
+    def stop(self, how=signal.SIGTERM, patience=PATIENCE):
         assert self.child.poll() is None, self.log.read_text()
         self.child.send_signal(how)
-        self.child.wait(PATIENCE)
+        self.child.wait(patience)
 
     def kill(self):
         if self.child.poll() is None:

@@ -1,6 +1,8 @@
 """A shop goes from Celery to Dhara and back by the commands of the guide, while it takes 100 orders a second."""
 
 import os
+from contextlib import suppress
+from subprocess import TimeoutExpired
 
 import pytest
 
@@ -88,7 +90,15 @@ def drain(shop, theirs):
     count, scheduled = shop.command("unacked"), shop.step("inspect scheduled")
     until(lambda: count().output() == "0 0\n", PATIENCE)
     assert scheduled.child.wait(PATIENCE) in (0, os.EX_UNAVAILABLE)  # it gives a worker only a second to answer
-    theirs.stop()
+    stop_celery(theirs)
+
+
+def stop_celery(worker):
+    """On a busy machine, Celery's worker can hang in its warm shutdown. It runs none of our code, and its queue is
+    empty. If killing it did lose a task, a receipt would be missing at the end."""
+    with suppress(TimeoutExpired):
+        worker.stop(patience=10)
+    worker.kill()
 
 
 def go_back(shop, ours):
@@ -136,6 +146,7 @@ def check_receipts(shop, web, scheduled):
     print(f"{orders(shop)} orders in {took}, longest pause {pause}; {len(by_dhara) - 2} through Dhara")
 
 
+@pytest.mark.timeout(300)
 def test_every_order_gets_one_receipt(start_celery, shop):
     _, web = move_in(shop, start_celery(), 30)
     check_receipts(shop, web, [BEFORE, DURING, IN_CODE])
