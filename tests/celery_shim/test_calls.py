@@ -208,3 +208,19 @@ def test_calls_work_in_async_functions(app, echo):
     steps = asyncio.run(view())
     run_all()
     assert steps.get() == 1
+
+
+def test_every_call_passes_through_send_task_of_the_app():
+    class Tenants(Celery):
+        def send_task(self, name, args=None, kwargs=None, **options):
+            return super().send_task(name, args, kwargs, **options | {"headers": {"tenant": "acme"}})
+
+    tenant = Tenants().task(bind=True)(lambda self: self.request.tenant)
+    results = [tenant.delay(), (tenant.si() | tenant.si()).delay()]
+    run_all()
+    assert [each.get() for each in results] == ["acme", "acme"]
+
+
+def test_a_task_class_knows_its_app(app, echo):
+    Celery("other")
+    assert type(echo).app is echo.app is type(echo)._get_app() is app

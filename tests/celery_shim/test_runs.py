@@ -139,3 +139,70 @@ def test_only_terminate_stops_a_running_task(app, terminate):
     app.task(bind=True)(lambda self: app.control.revoke(self.request.id, terminate=terminate)).delay()
     run_all()
     assert bool(Row.objects.get().cancel_requested_at) is terminate
+
+
+@pytest.mark.parametrize("items", [["a", "b", "c"], ["a", "a"]])
+def test_each_retry_without_an_exception_is_a_further_run(app, echo, either_backend, items):
+    sent = []
+
+    @app.task(bind=True)
+    def send(self, mails):
+        for mail in mails:
+            sent.append(mail) if self.request.retries else self.retry([[mail]], countdown=0, throw=False)
+        return len(mails)
+
+    result = (send.s(items) | echo.s()).delay()
+    run_all()
+    assert (sent, result.get()) == (items, 1)
+
+
+def test_a_function_that_catches_its_retry_and_asks_again_runs_once_more(app):
+    runs = []
+
+    @app.task(bind=True, max_retries=1)
+    def careless(self):
+        runs.append(self.request.retries)
+        try:
+            raise self.retry(countdown=0)
+        except Exception as error:
+            raise self.retry(exc=error, countdown=0) from error
+
+    careless.delay()
+    run_all()
+    assert runs == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "changes", "expected"),
+    [
+        ([1, 2], {}, {"kwargs": {"first": 7}}, [7, 2, [], None]),
+        ([1, 2, 3], {}, {"kwargs": {"second": 7, "label": "new"}}, [1, 7, [3], "new"]),
+        ([], {"first": 1, "second": 2, "label": "kept"}, {"args": [7]}, [7, 2, [], "kept"]),
+        ([1], {"second": 2, "label": "gone"}, {"args": [7, 8], "kwargs": {}}, [7, 8, [], None]),
+    ],
+)
+def test_the_arguments_of_a_retry_replace_the_old_ones_however_those_were_passed(app, args, kwargs, changes, expected):
+    @app.task(bind=True)
+    def change(self, first, second, *more, label=None):
+        return (first, second, more, label) if self.request.retries else self.retry(countdown=0, **changes)
+
+    result = change.apply_async(args, kwargs)
+    run_all()
+    assert result.get() == expected
+
+
+def test_a_function_can_end_its_automatic_retries(app):
+    @app.task(bind=True, autoretry_for=[Exception], max_retries=10, default_retry_delay=0)
+    def give_up(self):
+        raise OSError if self.request.retries < 2 else self.retry(exc=KeyError("last"), max_retries=0)
+
+    result = give_up.delay()
+    run_all()
+    assert (Attempt.objects.count(), type(result.result)) == (3, KeyError)
+
+
+def test_get_tells_its_callbacks(echo):
+    heard, result = [], echo.delay(7)
+    run_all()
+    assert result.get(callback=lambda *pair: heard.append(pair), on_message=heard.append) == 7
+    assert heard == [{"task_id": result.id, "status": "SUCCESS", "result": 7, "traceback": None}, (result.id, 7)]

@@ -33,6 +33,9 @@ class Context:
     dhara: context.Context | None = None
     #: Set by `retry()` and `replace()`, which take effect even if the function catches their exceptions.
     next_try: Retry | None = None
+    next_tries: list[Retry] | None = None
+    #: The last `max_retries` that the function has passed to `retry()`. It counts for `autoretry_for`, too.
+    own_max_retries: int | None = None
     replaced_by: Any = None
 
     def __init__(self, *values: Any, **named: Any) -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from inspect import ismethod
+from inspect import Parameter, ismethod, signature
 from typing import TYPE_CHECKING, Any
 
 from django_dhara.contrib.celery.exceptions import Ignore, Retry
@@ -12,6 +12,7 @@ from django_dhara.contrib.celery.utils.time import get_exponential_backoff_inter
 from django_dhara.errors import Cancel, ChildDied, Discard, Snooze
 
 if TYPE_CHECKING:
+    from django_dhara.contrib.celery._request import Context
     from django_dhara.contrib.celery.app.task import Task
 
 #: The largest `max_attempts`.
@@ -41,7 +42,10 @@ def retrying(task: Task) -> Callable[..., Any]:
         except tuple(task.autoretry_for) as error:
             if isinstance(error, (Retry, Ignore, Cancel, Discard, Snooze, *task.dont_autoretry_for)):
                 raise
-            raise task.retry(exc=error, **{**(task.retry_kwargs or {}), **_countdown(task)}) from error
+            options = {**(task.retry_kwargs or {}), **_countdown(task)}
+            if task.request.own_max_retries is not None:
+                options["max_retries"] = task.request.own_max_retries
+            raise task.retry(exc=error, **options) from error
 
     return run
 
@@ -58,9 +62,53 @@ def check_allowed(task: Task, error: BaseException | None, max_retries: int | No
     request = task.request
     if request.called_directly:
         raise error or Retry(f"{task.name} was called directly, so nothing retries it.")
+    if max_retries is None:
+        max_retries = task.max_retries
+    else:
+        request.own_max_retries = max_retries
     if max_retries is not None and request.retries >= max_retries:
         message = f"{task.name}[{request.id}] has used its {max_retries} retries."
         raise error or task.MaxRetriesExceededError(message, task_args=request.args, task_kwargs=request.kwargs)
+
+
+def arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
+    """The arguments of a retry. A new value replaces the old one, whether that was passed by position or by name."""
+    old_args, old_kwargs = task.request.args or (), task.request.kwargs or {}
+    if args is not None and kwargs is None:
+        replaced = _names(task)[: len(args)]
+        return args, {name: value for name, value in old_kwargs.items() if name not in replaced}
+    if args is None and kwargs is not None:
+        named = dict(kwargs)
+        merged = [named.pop(name, old) for name, old in zip(_names(task), old_args, strict=False)]
+        return [*merged, *old_args[len(merged) :]], named
+    return (old_args, old_kwargs) if args is None else (args, kwargs)
+
+
+def _names(task: Task) -> list[Any]:
+    """The name of each positional parameter, or None if it cannot be passed by name."""
+    try:
+        parameters = signature(task.run).parameters.values()
+    except (NameError, ValueError):  # a lazy annotation, a builtin
+        return []
+    by_name = Parameter.POSITIONAL_OR_KEYWORD
+    return [each.name if each.kind == by_name else None for each in parameters if each.kind <= by_name]
+
+
+def record(request: Context, retry: Retry) -> None:
+    """Remember a retry until the run ends.
+
+    A function that catches its own `Retry` with `except Exception` and retries again has asked for one retry, not two.
+    """
+    request.next_try, known = retry, request.next_tries
+    if known is None:
+        return
+    if known and known[-1].__traceback__ and _call_of(known[-1]) == _call_of(retry):
+        known.pop()
+    known.append(retry)
+
+
+def _call_of(retry: Retry) -> tuple[Any, Any]:
+    return retry.sig.args, retry.sig.kwargs
 
 
 def delayed(error: BaseException, seconds: float) -> BaseException:

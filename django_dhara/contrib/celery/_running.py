@@ -46,13 +46,13 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     _keep_times(context)
     request = request_of(context.task_result, context.metadata)
     request.args, request.kwargs = _arguments.decode(args, kwargs)
-    request.update(dhara=context, retries=request.retries + context.failures)
+    request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
     request.delivery_info["priority"] *= _options.priority_sign(task)
     state, value = _run(task, request)
     if request.replaced_by is not None:
         return hand_over(context, request.replaced_by)
-    if request.next_try is not None or state == states.RETRY:
-        return _retry(task, request, request.next_try or value, _arguments.decode(args, kwargs))
+    if request.next_tries or state == states.RETRY:
+        return _retry(task, request, request.next_tries or [value], _arguments.decode(args, kwargs))
     if state == states.SUCCESS:
         return _storable(value)
     if isinstance(value, Ignore):
@@ -89,21 +89,28 @@ def _storable(value: Any) -> Any:
         return value  # the worker stores what it can, with a warning
 
 
-def _retry(task: Task, request: Context, retry: Retry, received: tuple[Any, Any]) -> Any:
-    """Fail this attempt. If the row cannot be the next one, because the call or the budget differs, add another."""
-    context, call = request.dhara, retry.sig or task.signature(*received)
+def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[Any, Any]) -> Any:
+    """Fail this attempt. If the row cannot be the next one, because the calls or the budget differ, add other rows."""
+    context, last = request.dhara, retries[-1]
     assert context is not None
-    when = _options.moment(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
-    seconds = max(_options.length(when or 0, "countdown").total_seconds(), 0)
+    calls = [(each.sig or task.signature(*received), _seconds(each)) for each in retries]
+    call, seconds = calls[-1]
     is_same = (list(call.args), call.kwargs) == received and call.options.keys().isdisjoint(_sending.OPTIONS)
-    if is_same and seconds <= MAX_DELAY and not context.is_last_attempt:
-        raise _retries.delayed(retry.exc if isinstance(retry.exc, Exception) else retry, seconds)
+    if len(calls) == 1 and is_same and seconds <= MAX_DELAY and not context.is_last_attempt:
+        raise _retries.delayed(last.exc if isinstance(last.exc, Exception) else last, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit")}
-    options |= call.options | {"countdown": seconds, "retries": request.retries + 1}
-    options["dhara_place"] = _sending.Place(part_of=context, continues=request.id)
-    return _pointer(_sending.send(task, call.args, call.kwargs, options))
+    fixed = {"retries": request.retries + 1, "dhara_place": _sending.Place(part_of=context, continues=request.id)}
+    with _lookup.backend().atomic():
+        for call, seconds in calls:
+            added = _sending.send(task, call.args, call.kwargs, options | call.options | fixed | {"countdown": seconds})
+    return _pointer(added)
+
+
+def _seconds(retry: Retry) -> float:
+    when = _options.moment(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
+    return max(_options.length(when or 0, "countdown").total_seconds(), 0)
 
 
 def hand_over(context: RunContext, replacement: Signature) -> dict[str, Any]:

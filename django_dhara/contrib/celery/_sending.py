@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.contrib.celery import _arguments, _lookup, _native, _options, _state, _values, signals
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES, refuse
+from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.dependencies.after import After
@@ -82,7 +82,7 @@ def _check(task: Task, options: Mapping[str, Any]) -> None:
     refuse_links(options)
     for name in sorted(options.keys() - {*OPTIONS, *NEEDLESS, "retries"}):
         remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}.")
-        warnings.warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}", stacklevel=5)
+        warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
 
 
 def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
@@ -37,6 +37,9 @@ class _Status(NamedTuple):
     traceback: str | None = None
     #: The task that decides it.
     source: TaskResult | None = None
+
+
+Observer = Callable[[_Status], None]
 
 
 class _Missing(NamedTuple):
@@ -131,26 +134,40 @@ class AsyncResult:
     def failed(self) -> bool:
         return self.state == states.FAILURE
 
-    def get(
+    def get(  # noqa: PLR0917 - Celery's order
         self,
         timeout: float | None = None,
         propagate: bool = True,
         interval: float = POLL_SECONDS,
+        no_ack: bool = True,
+        follow_parents: bool = True,
+        callback: Callable[[str, Any], object] | None = None,
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
         disable_sync_subtasks: bool = True,
     ) -> Any:
         """Wait for the end of the task, and return its value or raise its exception.
+
+        Args:
+            callback: gets the id and the value.
+            on_message: gets a dict with `status` and `result` whenever these have changed, at most once in `interval`.
+            on_interval: is called once in each `interval`.
 
         Raises:
             TimeoutError: it has not ended within `timeout` seconds.
             ResultMissing: it has succeeded, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
-        status = self._final_status(inf if timeout is None else timeout, interval)
+        observe = self._observer(on_message, on_interval) if on_message or on_interval else None
+        status = self._final_status(inf if timeout is None else timeout, interval, observe)
         if isinstance(status.value, _Missing):
             raise status.value.error
         if propagate and status.state in states.PROPAGATE_STATES:
             raise status.value
-        return status.value if status.state in states.READY_STATES else None
+        value = status.value if status.state in states.READY_STATES else None
+        if callback:
+            callback(self.id, value)
+        return value
 
     wait = get
 
@@ -179,7 +196,9 @@ class AsyncResult:
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Private in Celery too, but the tests of projects patch it."""
-        status = self._status()
+        return self._meta(self._status())
+
+    def _meta(self, status: _Status) -> dict[str, Any]:
         return {"task_id": self.id, "status": status.state, "result": status.value, "traceback": status.traceback}
 
     @blocking
@@ -190,14 +209,33 @@ class AsyncResult:
         return _Status(states.PENDING)
 
     @blocking
-    def _final_status(self, timeout: float, interval: float) -> _Status:
+    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> _Status:
         end = monotonic() + timeout
-        while (status := self._status()).state not in states.READY_STATES:
+        while True:
+            status = self._status()
+            if observe:
+                observe(status)
+            if status.state in states.READY_STATES:
+                return status
             if (left := end - monotonic()) <= 0:
                 found = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
-            _wait(status.source, left, interval)
-        return status
+            _wait(status.source, min(left, interval) if observe else left, interval)
+
+    def _observer(
+        self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
+    ) -> Observer:
+        seen = repr((states.PENDING, None))
+
+        def observe(status: _Status) -> None:
+            nonlocal seen
+            before, seen = seen, repr((status.state, status.value))  # exceptions are never equal
+            if on_message and seen != before:
+                on_message(self._meta(status))
+            if on_interval and status.state not in states.READY_STATES:
+                on_interval()
+
+        return observe
 
 
 def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
@@ -271,7 +309,7 @@ class EagerResult(AsyncResult):
     def _status(self) -> _Status:
         return self._known
 
-    def _final_status(self, timeout: float, interval: float) -> _Status:
+    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> _Status:
         return self._known
 
 

@@ -171,8 +171,14 @@ class Celery:
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> result.AsyncResult:
-        """Enqueue a task by its name, even if tasks are eager. It waits for a worker that has the function."""
-        return _sending.send(_loading.task_named(name), args or (), kwargs or {}, options)
+        """Enqueue a task by its name, even if tasks are eager. It waits for a worker that has the function.
+
+        `Task.apply_async` calls it, too, so a subclass can add options or headers to all calls.
+        """
+        task = options.pop("task_type", None)
+        if task is None or task.name != name:
+            task = _loading.task_named(name)
+        return _sending.send(task, args or (), kwargs or {}, options)
 
     def add_periodic_task(
         self,

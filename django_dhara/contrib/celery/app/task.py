@@ -26,6 +26,16 @@ Args = Sequence[Any] | None
 Kwargs = Mapping[str, Any] | None
 
 
+class _AppProperty(property):
+    """The app of a task, which class methods can read, too."""
+
+    def __get__(self, task: Any, owner: Any = None) -> Celery:  # type: ignore[override]  # also on the class
+        return (owner if task is None else task)._app or _state.get_current_app()  # noqa: SLF001
+
+    def __set__(self, task: Task, app: Celery) -> None:
+        vars(task)["_app"] = app
+
+
 class Task:
     """A task with Celery's methods. One object serves all runs of a process. An option of None follows the app."""
 
@@ -86,17 +96,12 @@ class Task:
     def __name__(self) -> str:
         return str(type(self).__name__)
 
-    @property
-    def app(self) -> Celery:
-        return self._app or _state.get_current_app()
+    app = _AppProperty()
 
-    @app.setter
-    def app(self, app: Celery) -> None:
-        self._app = app
-
-    def _get_app(self) -> Celery:
+    @classmethod
+    def _get_app(cls) -> Celery:
         """Task classes of libraries call it."""
-        return self.app
+        return cls.app
 
     @property
     def native(self) -> tasks.Task:
@@ -147,7 +152,7 @@ class Task:
         """
         options |= {"task_id": task_id, "link": link, "link_error": link_error}
         if self.is_foreign or not self.app.conf.task_always_eager:
-            return _sending.send(self, args or (), kwargs or {}, options)
+            return self.app.send_task(self.name, args, kwargs, task_type=self, **options)
         return self.apply(*_sending.as_received(self, args or (), kwargs or {}, options), **options)
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
@@ -203,22 +208,21 @@ class Task:
         max_retries: int | None = None,
         **options: Any,
     ) -> Retry:
-        """End this run by raising `Retry`, and run again later.
+        """End this run by raising `Retry`, and run again later. With `throw=False`, each call adds one further run.
 
         Raises:
             BaseException: `exc`, if no retry is left or the task was called directly.
             MaxRetriesExceededError: no retry is left, and there is no `exc`.
         """
         request = self.request
-        _retries.check_allowed(self, exc, self.max_retries if max_retries is None else max_retries)
-        again = self.signature(
-            request.args if args is None else args, request.kwargs if kwargs is None else kwargs, options
-        )
+        _retries.check_allowed(self, exc, max_retries)
+        again = self.signature(*_retries.arguments(self, args, kwargs), options)
         when = eta or (self.default_retry_delay if countdown is None else countdown)
-        request.next_try = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=again)
+        retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=again)
+        _retries.record(request, retry)
         if throw:
-            raise request.next_try
-        return request.next_try
+            raise retry
+        return retry
 
     def replace(self, sig: Signature) -> Any:
         """End this run. Whoever waits for the task waits for `sig`, and gets its result."""
