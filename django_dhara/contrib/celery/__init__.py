@@ -9,6 +9,7 @@ Projects import this package while their settings load, so its import reads no s
 
 from django_dhara.contrib.celery import (
     _checks,
+    _imports,
     _loading,
     _relay,
     _state,
@@ -28,6 +29,7 @@ from django_dhara.contrib.celery.canvas import (
     chord,
     chunks,
     group,
+    maybe_signature,
     signature,
     subtask,
     xmap,
@@ -46,6 +48,7 @@ __all__ = [
     "current_task",
     "exceptions",
     "group",
+    "maybe_signature",
     "result",
     "schedules",
     "shared_task",
@@ -63,3 +66,4 @@ _state.app_class = Celery
 _loading.install()
 _relay.install()
 _checks.install()
+_imports.install()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from difflib import get_close_matches
+from functools import lru_cache
 from typing import Any, Never
 
+from django_dhara.contrib.celery._missing import NAMES
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 _REMEDIES = {
@@ -39,7 +42,8 @@ _REMEDIES = {
     "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",
 }
 REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
-GUIDE = "The guide 'From Celery' lists what there is."
+#: The same sentence in each message, so that users can search for it.
+UNSUPPORTED = "This part of Celery is not supported."
 
 
 def refuse(name: str) -> Never:
@@ -57,4 +61,24 @@ def refusing(name: str) -> Callable[..., Never]:
 
 def missing_attribute(thing: object, name: str) -> Any:
     """Use it as `__getattr__` of a class."""
-    raise AttributeError(f"{type(thing).__name__!r} object has no attribute {name!r}. {REMEDIES.get(name, GUIDE)}")
+    owners = [cls.__name__ for cls in type(thing).__mro__]
+    message = f"{owners[0]!r} object has no attribute {name!r}."
+    raise AttributeError(message + advice(name, remedy_for(name, owners), dir(thing)), name=name)
+
+
+def remedy_for(name: str, owners: Iterable[str]) -> str | None:
+    """What to use in place of a name of one of these classes or modules."""
+    return next((NAMES[owner][name] for owner in owners if name in NAMES.get(owner, ())), REMEDIES.get(name))
+
+
+def advice(name: str, remedy: str | None, known: Iterable[str]) -> str:
+    """The rest of a message about a missing name: its remedy, or else the known name that was probably meant."""
+    if remedy:
+        return f" {UNSUPPORTED} {remedy}"
+    return "" if name.startswith("_") else _did_you_mean(name, tuple(known))
+
+
+@lru_cache(maxsize=256)  # libraries call `hasattr` for each task that runs
+def _did_you_mean(name: str, known: tuple[str, ...]) -> str:
+    others = [each for each in known if each != name and not each.startswith("_")]
+    return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, others, n=1, cutoff=0.75))

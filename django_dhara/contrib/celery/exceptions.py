@@ -79,3 +79,43 @@ class Reject(TaskPredicate):
     def __init__(self, reason: object = None, requeue: bool = False) -> None:
         super().__init__(reason)
         self.reason, self.requeue = reason, requeue
+
+
+# Nothing here raises the classes below. Projects name them in `except` clauses and in filters for warnings.
+
+
+class AlreadyRegistered(TaskError): ...
+
+
+class IncompleteStream(TaskError): ...
+
+
+class InvalidTaskError(TaskError): ...
+
+
+class QueueNotFound(TaskError, KeyError): ...
+
+
+class SecurityError(CeleryError): ...
+
+
+class BackendError(CeleryError): ...
+
+
+class BackendGetMetaError(BackendError): ...
+
+
+class BackendStoreError(BackendError): ...
+
+
+class CeleryWarning(UserWarning): ...
+
+
+class CDeprecationWarning(DeprecationWarning): ...
+
+
+class CPendingDeprecationWarning(PendingDeprecationWarning): ...
+
+
+AlwaysEagerIgnored = DuplicateNodenameWarning = DuplicateTaskNameWarning = CeleryWarning
+FixupWarning = NotConfigured = SecurityWarning = CeleryWarning

@@ -16,3 +16,29 @@ EXCEPTION_STATES = PROPAGATE_STATES | {RETRY}
 READY_STATES = PROPAGATE_STATES | {SUCCESS}
 ALL_STATES = READY_STATES | {PENDING, RECEIVED, STARTED, RETRY}
 UNREADY_STATES = (ALL_STATES - READY_STATES) | {REJECTED}
+
+#: From the most final state to the least. None stands for the project's own states.
+PRECEDENCE = [SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETRY, PENDING]
+
+
+def precedence(state: str | None) -> int:
+    """The position of a state in `PRECEDENCE`."""
+    return PRECEDENCE.index(state if state in PRECEDENCE else None)
+
+
+class state(str):  # noqa: N801 - Celery's name
+    """A state that is greater than those which come before it: `state(SUCCESS) > STARTED`."""
+
+    __slots__ = ()
+
+    def __lt__(self, other: str) -> bool:
+        return precedence(other) < precedence(self)
+
+    def __gt__(self, other: str) -> bool:
+        return precedence(other) > precedence(self)
+
+    def __le__(self, other: str) -> bool:
+        return not self > other
+
+    def __ge__(self, other: str) -> bool:
+        return not self < other

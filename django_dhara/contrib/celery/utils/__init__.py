@@ -1,8 +1,16 @@
 """What projects import from `celery.utils`."""
 
+from functools import cached_property
 from uuid import uuid4
+
+from django_dhara.contrib.celery.utils.functional import chunks, noop
+
+__all__ = ["cached_property", "chunks", "gen_unique_id", "noop", "uuid"]
 
 
 def uuid() -> str:
     """A new value for `task_id`."""
     return str(uuid4())
+
+
+gen_unique_id = uuid

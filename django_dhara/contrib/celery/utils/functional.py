@@ -1,0 +1,28 @@
+"""What projects import from `celery.utils.functional`."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
+    """The items in lists of `n`. The last list may be shorter."""
+    rest = iter(it)
+    while part := list(islice(rest, n)):
+        yield part
+
+
+def is_list(obj: object) -> bool:
+    """True for any iterable except strings and mappings."""
+    return isinstance(obj, Iterable) and not isinstance(obj, (str, Mapping))
+
+
+def maybe_list(obj: Any) -> Any:
+    """Put a single value into a list. None stays None."""
+    return obj if obj is None or is_list(obj) else [obj]
+
+
+def noop(*args: Any, **kwargs: Any) -> None:
+    """Do nothing."""
