@@ -1,14 +1,22 @@
 """Entries of beat as schedules in code."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.db.models import F
 
 from django_dhara import registry, schedules
 from django_dhara.contrib.celery import Celery
-from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries, schedule
+from django_dhara.contrib.celery.schedules import (
+    crontab,
+    differences,
+    maybe_schedule,
+    recurrence_of,
+    running_entries,
+    schedule,
+)
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule
@@ -48,6 +56,51 @@ def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
 def test_times_without_a_translation_say_why(make, reason):
     with pytest.raises(ScheduleError, match=reason):
         recurrence_of(make())
+
+
+NOW = datetime(2026, 3, 2, 10, 20, tzinfo=UTC)  # a Monday
+
+
+@pytest.mark.parametrize(
+    ("times", "ago", "left", "answer"),
+    [
+        (crontab(30, nowfun=lambda: NOW), 60, 600, (False, 600)),
+        (crontab(15, nowfun=lambda: NOW), 600, -300, (True, 3300)),
+        (crontab(20, 10, "fri", 13, nowfun=lambda: NOW), 0, 11 * 86_400, (False, 11 * 86_400)),
+        (schedule(90, nowfun=lambda: NOW), 30, 60, (False, 60)),
+        (schedule(90, nowfun=lambda: NOW), 100, -10, (True, 90)),
+        (schedule(3600, relative=True, nowfun=lambda: NOW), 60, 2400, (False, 2400)),
+    ],
+)
+def test_a_schedule_tells_when_it_is_due(times, ago, left, answer):
+    last = NOW - timedelta(seconds=ago)
+    assert (times.remaining_estimate(last), times.is_due(last)) == (timedelta(seconds=left), answer)
+
+
+def test_a_crontab_is_due_in_the_zone_of_its_app_and_a_naive_time_is_in_utc():
+    times = crontab(0, 20, nowfun=lambda: NOW, app=Celery(timezone="Asia/Tokyo", set_as_current=False))
+    assert times.remaining_estimate(NOW.replace(tzinfo=None)) == timedelta(minutes=40)
+
+
+def test_seconds_become_a_schedule():
+    assert (maybe_schedule(90), maybe_schedule(crontab()), maybe_schedule(None)) == (schedule(90), crontab(), None)
+    assert (schedule(90).seconds, repr(schedule(90))) == (90, "<freq: 1.50 minutes>")
+
+
+def test_the_zone_of_nowfun_counts_and_celerys_other_zone_is_pointed_out():
+    app, tokyo = Celery(timezone="Europe/Paris", set_as_current=False), ZoneInfo("Asia/Tokyo")
+    times = crontab(0, 3, nowfun=lambda: datetime.now(tokyo))
+    assert recurrence_of(times, timezone=app.timezone).tz == "Asia/Tokyo"
+    [(problem, _)] = differences(times, app)
+    assert problem == "runs in the time zone Asia/Tokyo, as in Celery 5.6. Celery 5.7 runs it in Europe/Paris"
+    times.tz = tokyo
+    assert [*differences(times, app), *differences(crontab(0, 3), app)] == []
+
+
+def test_a_method_that_workers_do_not_call_is_pointed_out(app):
+    times = type("Holidays", (crontab,), {"remaining_estimate": lambda *_: timedelta()})(0, 3)
+    [(problem, _)] = differences(times, app)
+    assert (recurrence_of(times).line, problem) == ("0 3 * * *", "ignores the method remaining_estimate() of Holidays")
 
 
 def write():

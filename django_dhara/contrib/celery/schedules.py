@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from copy import copy
 from dataclasses import dataclass
-from datetime import timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby
-from typing import Any, Self, Unpack
+from typing import Any, NamedTuple, Self, Unpack
 
+from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._unmapped import REMEDIES, missing_attribute, refusing
+from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.recurrence import Options, Recurrence, cron, every
 
-__all__ = ["ParseException", "crontab", "recurrence_of", "running_entries", "schedule", "solar"]
+__all__ = [
+    "BaseSchedule",
+    "ParseException",
+    "crontab",
+    "maybe_schedule",
+    "recurrence_of",
+    "running_entries",
+    "schedstate",
+    "schedule",
+    "solar",
+]
 
 ParseException = ScheduleError
 solar = refusing("solar")
@@ -35,8 +48,73 @@ _NAMES = {
 _PART = re.compile(r"(?P<single>\w+)|(?:\*|(?P<first>\w+)-(?P<last>\w+))(?:/(?P<step>0*[1-9]\d*))?")
 
 
+class schedstate(NamedTuple):  # noqa: N801 - Celery's name
+    """The answer of `is_due()`."""
+
+    is_due: bool
+    #: Seconds until the next time.
+    next: float
+
+
+class BaseSchedule:
+    """Calculates times for the project's own code. Workers do not call these methods; see `recurrence_of`."""
+
+    #: Returns the current time.
+    nowfun: Any = None
+    _app: Any = None
+    _tz: tzinfo | None = None
+
+    __getattr__ = missing_attribute
+
+    def __init__(self, nowfun: Any = None, app: Any = None) -> None:
+        self.nowfun, self._app = nowfun, app
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_app": None}  # an app cannot be pickled
+
+    @property
+    def app(self) -> Any:
+        return self._app or _state.get_current_app()
+
+    @app.setter
+    def app(self, app: Any) -> None:
+        self._app = app
+
+    @property
+    def tz(self) -> tzinfo:
+        found: tzinfo = self._tz or self.app.timezone
+        return found
+
+    @tz.setter
+    def tz(self, tz: tzinfo) -> None:
+        self._tz = tz
+
+    def now(self) -> datetime:
+        now: datetime = (self.nowfun or self.app.now)()
+        return now
+
+    def maybe_make_aware(self, dt: datetime, naive_as_utc: bool = True) -> datetime:
+        return maybe_make_aware(dt, self.tz, naive_as_utc)
+
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        """From now until the first time after `last_run_at`. It is negative if that time has passed."""
+        then, now = self._after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
+        return then.astimezone(UTC) - now.astimezone(UTC)
+
+    def is_due(self, last_run_at: datetime) -> schedstate:
+        """Whether a time has come since `last_run_at`, and how many seconds are left until the next one."""
+        left = self.remaining_estimate(last_run_at).total_seconds()
+        if left > 0:
+            return schedstate(False, left)
+        now = self.maybe_make_aware(self.now())
+        return schedstate(True, self._after(now).timestamp() - now.timestamp())
+
+    def _after(self, moment: datetime) -> datetime:
+        raise NotImplementedError(f"{type(self).__name__} has no times. Inherit from crontab or schedule.")
+
+
 @dataclass(init=False, repr=False, unsafe_hash=True)
-class crontab:  # noqa: N801 - Celery's name
+class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     """The times that fit all five fields. A field that is left out fits always, so `crontab(hour=4)` has 60 a day.
 
     Raises:
@@ -49,8 +127,6 @@ class crontab:  # noqa: N801 - Celery's name
     month_of_year: frozenset[int]
     day_of_week: frozenset[int]
 
-    __getattr__ = missing_attribute
-
     def __init__(
         self,
         minute: Field = "*",
@@ -62,13 +138,14 @@ class crontab:  # noqa: N801 - Celery's name
         nowfun: Any = None,
         app: Any = None,
     ) -> None:
-        #: Returns the time in the zone that the fields are meant in.
-        self.nowfun = nowfun
+        self.nowfun, self._app = nowfun, app
         for name, given in zip(_FIELDS, (minute, hour, day_of_month, month_of_year, day_of_week), strict=True):
             setattr(self, name, _read(name, given))
 
     @classmethod
-    def from_string(cls, line: str) -> Self:
+    def from_string(cls, line: str = "", *, crontab: str = "") -> Self:
+        """Read a cron line. Celery calls the parameter `crontab`."""
+        line = line or crontab
         if len(line.split()) != len(_FIELDS):
             raise ScheduleError(f"crontab: {line!r} must have five fields: {', '.join(_FIELDS)}.")
         return cls(**dict(zip(_FIELDS, line.split(), strict=True)))
@@ -76,12 +153,58 @@ class crontab:  # noqa: N801 - Celery's name
     def __repr__(self) -> str:
         return f"<crontab: {' '.join(_written(name, getattr(self, name)) for name in _FIELDS)}>"
 
+    def _after(self, moment: datetime) -> datetime:
+        """Both kinds of day must fit, which cron cannot say. So skip the days whose weekday does not fit."""
+        times = cron(" ".join(_written(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz)
+        while slot := times.after(moment.astimezone(UTC)):
+            local = slot.astimezone(self.tz)
+            if local.isoweekday() % 7 in self.day_of_week:
+                return local
+            moment = max(slot, local.replace(hour=23, minute=59))
+        raise ScheduleError(f"{self!r} has no time after {moment}.")
 
-class schedule:  # noqa: N801 - Celery's name
-    """Times at equal distances. They are always aligned to the clock, as with `relative=True`."""
 
-    def __init__(self, run_every: float | timedelta, relative: bool = False) -> None:
+class schedule(BaseSchedule):  # noqa: N801 - Celery's name
+    """Times at equal distances. Workers always align them to the clock; `is_due()` counts from the last run."""
+
+    #: For `is_due()`: round down to a whole day, hour or minute, whichever is the largest that fits into the interval.
+    relative = False
+
+    def __init__(
+        self, run_every: float | timedelta, relative: bool = False, nowfun: Any = None, app: Any = None
+    ) -> None:
         self.run_every = run_every if isinstance(run_every, timedelta) else timedelta(seconds=run_every)
+        self.relative, self.nowfun, self._app = relative, nowfun, app
+
+    def __repr__(self) -> str:
+        return f"<freq: {self.human_seconds}>"
+
+    def __eq__(self, other: object) -> bool:
+        return self.run_every == getattr(other, "run_every", other)
+
+    def __hash__(self) -> int:
+        return hash(self.run_every)
+
+    @property
+    def seconds(self) -> float:
+        return max(self.run_every.total_seconds(), 0)
+
+    @property
+    def human_seconds(self) -> str:
+        return humanize_seconds(self.seconds)
+
+    def _after(self, moment: datetime) -> datetime:
+        if self.relative and self.run_every.days > 0:
+            return (moment + self.run_every).replace(hour=0, minute=0, second=0, microsecond=0)
+        end = (moment.astimezone(UTC) + self.run_every).astimezone(moment.tzinfo)
+        if self.relative and self.seconds >= 60:
+            return end.replace(minute=0 if self.seconds >= 3600 else end.minute, second=0, microsecond=0)
+        return end
+
+
+def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
+    """Turn seconds or a timedelta into a `schedule`, and leave any other value as it is."""
+    return schedule(s, relative, app=app) if isinstance(maybe_timedelta(s), timedelta) else s
 
 
 def _read(name: str, given: Field) -> frozenset[int]:
@@ -129,17 +252,43 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
     """
     options.setdefault("overlap", "allow")
     kind = type(schedule)
-    if hasattr(kind, "is_due") and kind.is_due.__module__.split(".")[0] not in ("celery", "django_celery_beat"):
+    if _overrides(schedule, "is_due"):
         raise ScheduleError(f"{kind.__name__} has its own is_due(): use an interval, and let the task decide.")
     if all(hasattr(schedule, name) for name in _FIELDS):
-        now = schedule.nowfun() if getattr(schedule, "nowfun", None) else None
-        return cron(_line(schedule), tz=getattr(now, "tzinfo", None) or timezone, **options)
+        return cron(_line(schedule), tz=_zone_of(schedule) or timezone, **options)
     interval = getattr(schedule, "run_every", schedule)
     if isinstance(interval, timedelta):
         return every(interval, **options)
     if isinstance(interval, (int, float)):
         return every(seconds=interval, **options)
     raise ScheduleError(f"{schedule!r} is no crontab, timedelta or number. {REMEDIES.get(kind.__name__, '')}".strip())
+
+
+def differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
+    """For the system checks: why an entry of this app runs at other times than in Celery, each with a remedy.
+
+    The zone of `nowfun` counts up to Celery 5.6, and the attribute `tz` since 5.7. Workers follow 5.6.
+    """
+    if _overrides(schedule, "remaining_estimate"):
+        problem = f"ignores the method remaining_estimate() of {type(schedule).__name__}"
+        yield problem, "Use an interval, and let the task decide."
+    if isinstance(schedule, crontab):
+        bound = copy(schedule)
+        vars(bound)["_app"] = app  # beat gives each schedule its app
+        if (used := str(_zone_of(schedule) or app.timezone)) != str(bound.tz):
+            yield (
+                f"runs in the time zone {used}, as in Celery 5.6. Celery 5.7 runs it in {bound.tz}",
+                "Give the crontab a nowfun and an attribute tz with the same zone, or neither of them.",
+            )
+
+
+def _overrides(schedule: object, method: str) -> bool:
+    module = getattr(getattr(type(schedule), method, None), "__module__", __name__)
+    return module != __name__ and module.split(".")[0] not in ("celery", "django_celery_beat")
+
+
+def _zone_of(times: Any) -> tzinfo | None:
+    return getattr(times.nowfun(), "tzinfo", None) if getattr(times, "nowfun", None) else None
 
 
 def _line(times: Any) -> str:
@@ -173,7 +322,6 @@ def _written(name: str, given: Iterable[int]) -> str:
 def running_entries() -> set[str]:
     """The names of the entries of `beat_schedule` that workers run as schedules in code. They need no import."""
     from django_dhara import registry
-    from django_dhara.contrib.celery._state import declared
 
     registry.discover()
-    return {each.name for schedules in declared.schedules.values() for each in schedules}
+    return {each.name for schedules in _state.declared.schedules.values() for each in schedules}
