@@ -2,23 +2,48 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable, Iterable
+from datetime import timedelta
+from fnmatch import translate
+from types import SimpleNamespace
 from typing import Any
 
+from django.db.models import Q
+from django.db.models.functions import Now
+
 from django_dhara import registry
-from django_dhara.contrib.celery import _arguments, _lookup
+from django_dhara.access import redaction
+from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery.app.settings import EFFECTIVE
 from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.contrib.celery.utils.functional import maybe_list
+from django_dhara.states import EXPIRED, State
 
 #: An answer by the name of each worker; None if there is no worker.
 Answers = dict[str, Any] | None
-#: The longest list of `scheduled()`.
+#: The longest list of `scheduled()` and of `revoked()`.
 MOST_SCHEDULED = 10_000
+#: How far `revoked()` looks back. Celery's workers remember an id for as long.
+REVOKED_PERIOD = timedelta(hours=3)
+#: In place of a value that may be a secret.
+HIDDEN = "********"
+#: `conf()` shows the values of these settings only. A URL may have a password, and so may the arguments of an entry.
+_SHOWN_SETTINGS = EFFECTIVE.keys() - {"beat_schedule", "broker_url", "task_routes"}
 
 
 class Inspect:
-    """Questions about the workers with a recent heartbeat: all, or those named in `destination`."""
+    """Questions about the workers with a recent heartbeat.
+
+    Args:
+        destination: the names of the workers. Default: all.
+        limit: the most workers that answer.
+        callback: is called with the answer of each worker.
+        pattern: only workers whose name matches. It is a glob, or with `matcher="pcre"` a regular expression.
+    """
 
     __getattr__ = missing_attribute
 
@@ -28,38 +53,78 @@ class Inspect:
         timeout: float = 1,
         limit: int | None = None,
         app: Any = None,
+        *,
+        callback: Callable[[dict[str, Any]], object] | None = None,
+        connection: Any = None,
+        pattern: str | None = None,
+        matcher: str | None = None,
     ) -> None:
-        self._names, self._limit = [destination] if isinstance(destination, str) else destination, limit
+        if matcher not in (None, "glob", "pcre"):
+            raise ValueError(f"matcher must be 'glob' or 'pcre', not {matcher!r}.")
+        self.destination, self.timeout, self.limit, self.callback = destination, timeout, limit, callback
+        self.pattern, self.matcher, self.app = pattern, matcher, app or _state.current_app
 
-    def ping(self) -> Answers:
+    def ping(self, destination: str | Iterable[str] | None = None) -> Answers:
+        self.destination = destination or self.destination
         return self._ask(lambda worker: {"ok": "pong"})
 
     def stats(self) -> Answers:
         return self._ask(_stats)
 
-    def registered(self) -> Answers:
-        """The tasks that this process knows."""
-        return self._ask(lambda worker: list(registry.paths()))
+    def report(self) -> Answers:
+        return self._ask(lambda worker: {"ok": _report(worker)})
+
+    def conf(self, with_defaults: bool = False) -> Answers:
+        """The settings as this process reads them. The values of those that may hold a secret are hidden."""
+        conf = self.app.conf
+        names = sorted(conf if with_defaults else conf.given())
+        shown = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
+        return self._ask(lambda worker: shown | {"worker_concurrency": worker.concurrency})
+
+    def registered(self, *taskinfoitems: str) -> Answers:
+        """The tasks that this process knows, each with those of the named attributes that it has."""
+        return self._ask(lambda worker: [_with_attributes(name, taskinfoitems) for name in registry.paths()])
+
+    registered_tasks = registered
 
     def active_queues(self) -> Answers:
         return self._ask(_queues)
 
-    def active(self) -> Answers:
-        return self._ask(lambda worker: [_described(row, worker) for row in _lookup.rows().owned_by(worker.id)])
+    def active(self, safe: bool | None = None) -> Answers:
+        """The running tasks. With `safe`, their arguments are text, redacted as in the admin."""
+        return self._ask(lambda worker: [_described(row, worker, safe) for row in _lookup.rows().owned_by(worker.id)])
 
-    def reserved(self) -> Answers:
+    def reserved(self, safe: bool | None = None) -> Answers:
         """No task: those that a worker has claimed are `active`, and the others are in their queue."""
         return self._ask(lambda worker: [])
 
-    @blocking
-    def scheduled(self) -> Answers:
+    def scheduled(self, safe: bool | None = None) -> Answers:
         """The tasks that wait for their time. They belong to no worker, so the first one lists them all."""
-        workers = self._workers()
-        return {worker.name: _scheduled(worker) if worker is workers[0] else [] for worker in workers} or None
+        return self._ask(lambda worker: _scheduled(worker, safe) if worker.is_first else [])
+
+    def query_task(self, *ids: Any) -> Answers:
+        """Those of these tasks that are `active` or `scheduled`, by id. The ids can also be given as one list."""
+        wanted = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
+        return self._ask_about(lambda: _row_ids(wanted), _queried)
+
+    def revoked(self) -> Answers:
+        """The ids of the tasks that were revoked or have expired lately, the newest first. Each worker lists all."""
+        return self._ask_about(_revoked, lambda worker, ids: ids)
+
+    def _ask(self, question: Callable[[Any], Any]) -> Answers:
+        return self._ask_about(lambda: None, lambda worker, facts: question(worker))
 
     @blocking
-    def _ask(self, question: Callable[[Any], Any]) -> Answers:
-        return {worker.name: question(worker) for worker in self._workers()} or None
+    def _ask_about(self, read: Callable[[], Any], question: Callable[[Any, Any], Any]) -> Answers:
+        """`read` queries once what the answers of all workers need."""
+        if not (workers := self._workers()):
+            return None
+        facts = read()
+        answers = {worker.name: question(worker, facts) for worker in workers}
+        if self.callback:
+            for name, answer in answers.items():
+                self.callback({name: answer})
+        return answers
 
     def _workers(self) -> list[Any]:
         if not _lookup.has_rows():
@@ -68,7 +133,12 @@ class Inspect:
 
         backend, alive = _lookup.backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
         found = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=alive)
-        return list((found.filter(name__in=self._names) if self._names else found).order_by("name")[: self._limit])
+        found = found.filter(name__in=maybe_list(self.destination)) if self.destination else found
+        pattern = self.pattern if self.matcher == "pcre" else translate(self.pattern or "*")
+        workers = [worker for worker in found.order_by("name") if re.match(pattern or "", worker.name)][: self.limit]
+        for worker in workers:
+            worker.is_first = worker is workers[0]
+        return workers
 
 
 def _stats(worker: Any) -> dict[str, Any]:
@@ -76,31 +146,86 @@ def _stats(worker: Any) -> dict[str, Any]:
     return {"pid": worker.pid, "uptime": uptime, "pool": {"max-concurrency": worker.concurrency}}
 
 
+def _report(worker: Any) -> str:
+    queues = ", ".join(queue["name"] for queue in _queues(worker))
+    return (
+        f"software -> django_dhara:{worker.version}\n"
+        f"worker -> host:{worker.host} pid:{worker.pid} concurrency:{worker.concurrency} queues:{queues}\n"
+    )
+
+
+def _with_attributes(name: str, attributes: Iterable[str]) -> str:
+    task = _state.declared.tasks.get(name) or SimpleNamespace(name=name)
+    values = {each: getattr(task, each, None) for each in attributes if not each.startswith("_")}
+    shown = " ".join(f"{each}={value}" for each, value in values.items() if value is not None)
+    return f"{name} [{shown}]" if shown else name
+
+
 def _queues(worker: Any) -> list[dict[str, str]]:
-    names = {*(worker.queues or registry.queues(worker.backend))} - {*worker.exclude_queues}
+    """The queue "default" is also listed under Celery's name, since health checks look for those of the settings."""
+    conf = _state.get_current_app().conf
+    configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
+    known = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
+    names = {*(worker.queues or known)} - {*worker.exclude_queues}
+    names |= configured & {"celery"} if "default" in names else set()
     return [{"name": name, "routing_key": name} for name in sorted(names)]
 
 
-def _scheduled(worker: Any) -> list[dict[str, Any]]:
+def _scheduled(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
     rows = _lookup.rows().scheduled().filter(backend=worker.backend)
     found = [*rows.trusted()[:MOST_SCHEDULED], *rows.suspects()[:MOST_SCHEDULED]][:MOST_SCHEDULED]  # each has an index
     return [
-        {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _described(row, worker)} for row in found
+        {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _described(row, worker, safe)}
+        for row in found
     ]
 
 
-def _described(row: Any, worker: Any) -> dict[str, Any]:
-    args, kwargs = _arguments.decode(row.payload["args"], row.payload["kwargs"])
+def _row_ids(ids: Iterable[str]) -> dict[str, str]:
+    """The ids of the rows that stand for these tasks, each with the id that was asked for."""
+    found = {id_: result for id_ in ids if (result := _lookup.find(id_))}
+    return {str(each.id): id_ for id_, result in found.items() for each in _lookup.successors(result)}
+
+
+def _queried(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
+    rows = _lookup.rows().filter(id__in=list(ids))
+    found = {"active": rows.owned_by(worker.id), "scheduled": rows.scheduled() if worker.is_first else ()}
+    return {ids[str(row.id)]: [state, _described(row, worker)] for state in found for row in found[state]}
+
+
+def _revoked() -> list[str]:
+    """A task that is still running after `revoke(terminate=True)` counts, too."""
+    rows = _lookup.rows().filter(backend=_lookup.backend().alias).only("id", "metadata")
+    stopping = rows.running().filter(cancel_requested_at__isnull=False)
+    ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
+    ended = ended.filter(Q(reason__isnull=True) | Q(reason=EXPIRED))
+    return list(dict.fromkeys(map(_id_of, [*stopping, *ended[:MOST_SCHEDULED]])))[:MOST_SCHEDULED]
+
+
+def _id_of(row: Any) -> str:
+    return str((row.metadata or {}).get("celery", {}).get("id", row.id))
+
+
+def _described(row: Any, worker: Any, safe: bool | None = False) -> dict[str, Any]:
+    args, kwargs = _redacted(row) if safe else _arguments.decode(row.payload["args"], row.payload["kwargs"])
+    is_running, task = row.state == State.RUNNING, _state.declared.tasks.get(row.function)
+    priority = row.priority * (_options.priority_sign(task) if task else 1)
     return {
-        "id": (row.metadata or {}).get("celery", {}).get("id", str(row.id)),
+        "id": _id_of(row),
         "name": row.function,
         "type": row.function,
         "args": args,
         "kwargs": kwargs,
         "hostname": worker.name,
         "time_start": row.attempted_at and row.attempted_at.timestamp(),
-        "delivery_info": {"routing_key": row.queue},
+        "acknowledged": is_running,
+        "delivery_info": {"exchange": "", "routing_key": row.queue, "priority": priority, "redelivered": row.lost > 0},
+        "worker_pid": worker.pid if is_running else None,
     }
+
+
+def _redacted(row: Any) -> tuple[str, str]:
+    payload = json.loads(redaction.shown(row.function, json.dumps(row.payload)).text or "{}")
+    return repr(payload.get("args", HIDDEN)), repr(payload.get("kwargs", HIDDEN))
 
 
 class Control:
@@ -114,13 +239,18 @@ class Control:
     def __init__(self, app: Any = None) -> None:
         self.app = app
 
-    def revoke(self, task_id: Any, **options: Any) -> None:
+    def revoke(
+        self, task_id: Any, destination: Any = None, terminate: bool = False, signal: Any = None, **options: Any
+    ) -> None:
         """Cancel a task, or a list of them; see `AsyncResult.revoke`."""
         for each in task_id if isinstance(task_id, Iterable) and not isinstance(task_id, str) else [task_id]:
-            AsyncResult(each).revoke(**options)
+            AsyncResult(each).revoke(terminate=terminate, **options)
 
-    def terminate(self, task_id: Any, **options: Any) -> None:
+    def terminate(self, task_id: Any, destination: Any = None, signal: Any = None, **options: Any) -> None:
         self.revoke(task_id, terminate=True, **options)
 
-    def ping(self, destination: Iterable[str] | None = None, **options: Any) -> list[dict[str, Any]]:
-        return [{name: answer} for name, answer in (self.inspect(destination, **options).ping() or {}).items()]
+    def ping(
+        self, destination: Iterable[str] | None = None, timeout: float = 1, **options: Any
+    ) -> list[dict[str, Any]]:
+        answers = self.inspect(destination, timeout, **options).ping() or {}
+        return [{name: answer} for name, answer in answers.items()]
