@@ -46,7 +46,9 @@ def test_an_app_and_its_tasks_can_be_made_before_the_settings_under_either_name(
 def test_tasks_that_stay_with_celery_are_named(app, monkeypatch):
     theirs = SimpleNamespace(main="default", tasks=["celery.chord", "library.send"])
     monkeypatch.setitem(sys.modules, "celery", SimpleNamespace(current_app=theirs))
-    assert [(each.id, each.msg.split(": ")[1]) for each in check_celery()] == [("dhara.W109", "library.send.")]
+    [message] = check_celery()
+    assert (message.id, message.msg.split(": ")[1]) == ("dhara.W109", "library.send.")
+    assert "adopt_shared_tasks()" in message.hint
     with pytest.raises(ImproperlyConfigured, match="imported already"):
         stand_in_for_celery()
 

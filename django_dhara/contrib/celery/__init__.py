@@ -19,7 +19,7 @@ from django_dhara.contrib.celery import (
     signals,
     states,
 )
-from django_dhara.contrib.celery._stand_in import stand_in_for_celery
+from django_dhara.contrib.celery._stand_in import adopt_shared_tasks, stand_in_for_celery
 from django_dhara.contrib.celery._state import current_app, current_task
 from django_dhara.contrib.celery.app import Celery, shared_task
 from django_dhara.contrib.celery.app.task import Task
@@ -41,6 +41,7 @@ __all__ = [
     "Celery",
     "Signature",
     "Task",
+    "adopt_shared_tasks",
     "chain",
     "chord",
     "chunks",

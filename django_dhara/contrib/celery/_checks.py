@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
@@ -10,10 +9,11 @@ from typing import Any
 from django.core.checks import CheckMessage, Error, Warning, register
 
 from django_dhara import registry
-from django_dhara.contrib.celery import _loading, _lookup, _sending, _state, signals
+from django_dhara.contrib.celery import _loading, _lookup, _relay, _sending, _state, signals
+from django_dhara.contrib.celery._libraries import check_libraries
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
-from django_dhara.contrib.celery.app.settings import EFFECTIVE
+from django_dhara.contrib.celery.app.settings import EFFECTIVE, OF_LIBRARIES
 from django_dhara.contrib.celery.app.task import Task
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
@@ -48,7 +48,7 @@ def check_celery(**named: Any) -> list[CheckMessage]:
         ),
         *_check_extensions(),
         *_check_names(),
-        *_check_left_behind(),
+        *check_libraries(),
     ]
 
 
@@ -73,7 +73,8 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     needless = []
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)
-        if value is None or (name in EFFECTIVE and (name != "task_serializer" or value == "json")):
+        is_effective = name in EFFECTIVE and (name != "task_serializer" or value == "json")
+        if value is None or is_effective or name.lower().startswith(OF_LIBRARIES):
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
         if hint := remedy or (name != "task_queues" and _similar(name, EFFECTIVE)):
@@ -105,7 +106,7 @@ def _check_entry(name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
 def _check_extensions() -> Iterator[CheckMessage]:
     unsent = [each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES]
     unused = [(signal.name, receiver) for signal in unsent for receiver in signal.receivers.values()]
-    unused += [("steps", step) for app in _state.apps() for steps in app.steps.values() for step in steps]
+    unused += [("steps", step) for step in _relay.boot_steps() if not _relay.is_run(step)]
     for name, code in unused:
         message = f"{getattr(code, '__qualname__', code)} is never called: workers have no {name}."
         yield Warning(message, hint=REMEDIES[name], id="dhara.W107")
@@ -115,16 +116,3 @@ def _check_names() -> Iterator[CheckMessage]:
     for path, name in _state.declared.shadowed.items():
         message = f"{path} never runs: another function is the task {name!r}."
         yield Warning(message, hint="Give each task a name of its own.", id="dhara.W108")
-
-
-def _check_left_behind() -> Iterator[CheckMessage]:
-    """Tasks of Celery's own `shared_task` go to its default broker once the project has no app of Celery."""
-    theirs = getattr(sys.modules.get("celery"), "current_app", _state.current_app)
-    if theirs is _state.current_app or theirs.main != "default":
-        return
-    if names := sorted(name for name in theirs.tasks if not name.startswith("celery.")):
-        yield Warning(
-            f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
-            hint="Change their imports. For those of libraries, set celery.shared_task to ours where the app is made.",
-            id="dhara.W109",
-        )

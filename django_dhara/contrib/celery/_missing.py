@@ -45,7 +45,10 @@ def _by_name(groups: dict[str, str]) -> dict[str, str]:
 MODULES = _by_name(
     {
         "app.amqp contrib.migrate messaging utils.quorum_queues": _BROKER,
-        "app.backends backends": _BACKEND,
+        "app.backends backends.arangodb backends.asynchronous backends.azureblockblob backends.cache "
+        "backends.cassandra backends.consul backends.cosmosdbsql backends.couchbase backends.couchdb "
+        "backends.database backends.dynamodb backends.elasticsearch backends.filesystem backends.gcs "
+        "backends.mongodb backends.redis backends.rpc backends.s3": _BACKEND,
         "app.trace apps concurrency platforms worker.autoscale worker.components worker.consumer worker.control "
         "worker.heartbeat worker.loops worker.pidbox worker.state worker.strategy worker.worker": _WORKER,
         "beat": _BEAT,
@@ -88,12 +91,15 @@ _NAMES = {
     },
     "celery._state celery.app": {
         "default_app get_current_worker_task pop_current_task push_current_task set_default_app": _CURRENT,
-        "app_or_default disable_trace enable_trace": _CURRENT,
+        "disable_trace enable_trace": _CURRENT,
         "connect_on_app_finalize": "Use app.on_after_finalize.connect.",
         "bugreport": _REPORT,
         "AppPickler": "Import the app where it is needed, or use current_app.",
     },
     "celery.app.control": {"flatten_reply": "Use app.control.inspect(), whose answers are dicts by worker."},
+    "celery.backends.base": {
+        "Backend BaseBackend BaseDictBackend BaseKeyValueStoreBackend KeyValueStoreBackend": _BACKEND,
+    },
     "celery.bootsteps celery.worker": {"Blueprint WorkController": _WORKER},
     "celery.canvas": {"StampingVisitor": _STAMPS},
     "celery.exceptions": {

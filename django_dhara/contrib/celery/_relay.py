@@ -1,13 +1,14 @@
-"""Sends Celery's signals of workers, and `task_revoked`, when django_dhara sends its own."""
+"""Does what Celery's worker does at its start and end, and sends `task_revoked`, on the signals of django_dhara."""
 
 from __future__ import annotations
 
 import os
+import sys
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django_dhara import signals as ours
-from django_dhara.contrib.celery import _lookup, _running, _state, signals
+from django_dhara.contrib.celery import _loading, _lookup, _running, _state, bootsteps, signals
 from django_dhara.states import EXPIRED
 
 if TYPE_CHECKING:
@@ -30,8 +31,21 @@ def _started(worker: str, processes: int = 0, **named: Any) -> None:
     signals.celeryd_after_setup.send(worker, instance=instance, conf=instance.app.conf)
     if not processes:
         _process_started()
+    _report_to_sentry()
     signals.beat_init.send(instance)
     signals.worker_ready.send(instance)
+
+
+def _report_to_sentry() -> None:
+    """Sentry's SDK watches Celery's workers without being asked, so no project has a line to change for that.
+
+    Releases of the SDK that are too old for our integration make an event of the log record about a DEAD task.
+    """
+    version = getattr(sys.modules.get("sentry_sdk"), "VERSION", "0.0")
+    if _loading.is_used() and tuple(map(int, version.split(".")[:2])) >= (2, 20):
+        from django_dhara.contrib.sentry import listener  # it imports the SDK
+
+        listener.install()
 
 
 def _stopping(worker: str, **named: Any) -> None:
@@ -49,7 +63,19 @@ def _instance(worker: str) -> SimpleNamespace:
 
 
 def _process_started(**named: Any) -> None:
+    for step in filter(is_run, boot_steps()):
+        step(None)
     signals.worker_process_init.send(None)
+
+
+def boot_steps() -> list[Any]:
+    return [step for app in _state.apps() for steps in app.steps.values() for step in steps]
+
+
+def is_run(step: Any) -> bool:
+    """Workers run no boot step but that of django-structlog, which only connects receivers when it is created."""
+    is_ours = isinstance(step, type) and issubclass(step, bootsteps.Step)
+    return is_ours and step.__module__ == "django_structlog.celery.steps"
 
 
 def _process_stopping(**named: Any) -> None:

@@ -4,5 +4,8 @@
 class Step:
     """Workers do not run its subclasses. A system check names those in `app.steps`, and what to use instead."""
 
+    def __init__(self, parent: object = None, **options: object) -> None:
+        pass
+
 
 StartStopStep = ConsumerStep = Step

@@ -19,9 +19,17 @@ class Signal:
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
-        self, receiver: Receiver | None = None, sender: Any = None, weak: bool = True, dispatch_uid: Any = None
+        self,
+        receiver: Receiver | None = None,
+        sender: Any = None,
+        weak: bool = True,
+        dispatch_uid: Any = None,
+        retry: bool = False,
     ) -> Any:
-        """Call `receiver` for this sender, or for all, until `disconnect`. The reference is never weak."""
+        """Call `receiver` for this sender, or for all, until `disconnect`.
+
+        The reference is never weak, and a receiver that raises is not called again, whatever `retry` says.
+        """
         if receiver is None:
             return partial(self.connect, sender=sender, dispatch_uid=dispatch_uid)
         self.receivers.setdefault((dispatch_uid or receiver, sender), receiver)

@@ -1,5 +1,5 @@
 """The app and its tasks."""
 
-from django_dhara.contrib.celery.app.application import Celery, shared_task
+from django_dhara.contrib.celery.app.application import Celery, app_or_default, shared_task
 
-__all__ = ["Celery", "shared_task"]
+__all__ = ["Celery", "app_or_default", "shared_task"]

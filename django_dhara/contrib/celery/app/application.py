@@ -16,7 +16,7 @@ from typing import Any
 
 from django.apps import apps
 
-from django_dhara.contrib.celery import _loading, _retries, _sending, _state, canvas, result
+from django_dhara.contrib.celery import _loading, _locks, _retries, _sending, _state, canvas, result
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
 from django_dhara.contrib.celery.app.settings import Settings
@@ -159,6 +159,7 @@ class Celery:
         made.name = made.name or self.gen_task_name(made.__name__, made.__module__)
         if made.autoretry_for and "run" not in vars(made):
             vars(made)["run"] = _retries.retrying(made)
+        _locks.guard(made)
         self.tasks[made.name] = made
         made.on_bound(self)
         return made
@@ -200,6 +201,10 @@ class Celery:
         return name
 
 
+def app_or_default(app: Celery | None = None) -> Celery:
+    return _state.get_current_app() if app is None else app
+
+
 def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     """Like `Celery.task`, for whichever app is current when the task is used."""
     if function is None:
@@ -221,7 +226,8 @@ def _decorate(
     if not (isinstance(base, type) and issubclass(base, AnyTask)):
         raise TypeError(
             f"The base of {name} must inherit from django_dhara.contrib.celery.Task, and {base!r} does not. "
-            "Change its import, or if it takes a lock, replace it by dhara={'limits': Limit(1, per=...)}."
+            "Change its import. If it belongs to a library, such as celery-once, call stand_in_for_celery() at the top "
+            "of the project's __init__.py, or replace its lock by dhara={'limits': Limit(1, per=...)}."
         )
     run = function if bind else staticmethod(function)
     described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}

@@ -167,7 +167,8 @@ def _queues(worker: Any) -> list[dict[str, str]]:
     configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
     known = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
     names = {*(worker.queues or known)} - {*worker.exclude_queues}
-    names |= configured & {"celery"} if "default" in names else set()
+    if "default" in names and "celery" in configured:
+        names.add("celery")
     return [{"name": name, "routing_key": name} for name in sorted(names)]
 
 

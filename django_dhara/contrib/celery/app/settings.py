@@ -32,6 +32,8 @@ _OLD = {name: old for name, (_, old) in EFFECTIVE.items()}
 _RENAMED = {old: name for name, old in _OLD.items()}
 #: Celery's other settings begin like this. They read as None unless they are set.
 _FAMILIES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
+#: The settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery begin like this.
+OF_LIBRARIES = ("email_", "once", "singleton_", "task_tenant_")
 _MISSING = object()
 
 
@@ -46,6 +48,7 @@ class Settings(MutableMapping[str, Any]):
     def __init__(self) -> None:
         defaults = {name: default for name, (default, _) in EFFECTIVE.items()}
         defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects add to these
+        defaults |= {"task_protocol": 2}  # libraries ask whether a call has headers
         vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
 
     def read_from(self, source: Any, namespace: str | None) -> None:
@@ -82,7 +85,8 @@ class Settings(MutableMapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        value = self.get(name, None if name.startswith(_FAMILIES) else _MISSING)
+        is_celerys = name.startswith(_FAMILIES) and not name.startswith(OF_LIBRARIES)
+        value = self.get(name, None if is_celerys else _MISSING)
         if value is _MISSING:
             raise AttributeError(f"There is no setting {name!r}.")
         return value

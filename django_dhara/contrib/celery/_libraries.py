@@ -1,0 +1,171 @@
+"""System checks of libraries that were written for Celery. They import none of them, and Celery neither."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from importlib.util import find_spec
+from typing import Any
+from weakref import ReferenceType
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, Warning
+from django.urls import get_resolver
+
+from django_dhara.contrib.celery import _loading, _state, signals
+from django_dhara.contrib.celery.app import Celery
+
+_STAND_IN = "Call stand_in_for_celery() at the top of the project's __init__.py"
+_PING = "health_check.contrib.celery.Ping"
+
+
+def check_libraries() -> Iterator[CheckMessage]:
+    if _real_celery() is not None:
+        yield from _check_tasks_left_behind()
+        yield from _check_receivers_left_behind()
+    if sys.modules.get("celery") is not sys.modules[__package__]:
+        yield from _check_readers_of_celery()
+    yield from _check_results()
+    yield from _check_sentry()
+    if apps.is_installed("django_tenants"):
+        yield from _check_tenants()
+
+
+def _real_celery() -> Any:
+    found = sys.modules.get("celery")
+    return None if found is sys.modules[__package__] else found
+
+
+def _check_tasks_left_behind() -> Iterator[CheckMessage]:
+    """Tasks of Celery's own `shared_task` go to its default broker once the project has no app of Celery."""
+    theirs = _real_celery().current_app
+    if theirs.main != "default":
+        return
+    if names := sorted(name for name in theirs.tasks if not name.startswith("celery.")):
+        yield Warning(
+            f"These tasks still belong to Celery, which has no app: {', '.join(names)}.",
+            hint=(
+                "Change their imports. For those of libraries, call adopt_shared_tasks() of "
+                "django_dhara.contrib.celery at the top of the project's __init__.py, before they are imported. "
+                "It replaces an assignment to celery.shared_task, which Celery can undo."
+            ),
+            id="dhara.W109",
+        )
+
+
+def _check_receivers_left_behind() -> Iterator[CheckMessage]:
+    by_package: dict[str, list[str]] = {}
+    for name, signal in vars(sys.modules.get("celery.signals", object)).items():
+        heard = list(_receivers(getattr(signals, name, None)))
+        for receiver in (each for each in _receivers(signal) if each not in heard):
+            module = getattr(receiver, "__module__", None) or type(receiver).__module__
+            path = f"{module}.{getattr(receiver, '__qualname__', type(receiver).__name__)}"
+            by_package.setdefault(module.partition(".")[0], []).append(f"{path} ({name})")
+    by_package.pop("celery", None)
+    for package, paths in sorted(by_package.items()):
+        yield Warning(
+            f"These receivers of {package} are connected to Celery's own signals, which django_dhara does not send: "
+            f"{', '.join(sorted(paths))}.",
+            hint=(
+                "In your own code, import the signals from django_dhara.contrib.celery.signals. "
+                f"For a library, connect its receivers to those signals too. Or: {_STAND_IN}."
+            ),
+            id="dhara.W111",
+        )
+
+
+def _receivers(signal: object) -> Iterator[Any]:
+    """The receivers of one of Celery's signals, or of one of ours."""
+    entries = getattr(signal, "receivers", None) or ()
+    for _, entry in entries.items() if isinstance(entries, Mapping) else entries:
+        receiver = entry() if isinstance(entry, ReferenceType) else entry
+        if receiver is not None:
+            yield receiver
+
+
+def _check_readers_of_celery() -> Iterator[CheckMessage]:
+    if apps.is_installed("celery_progress") or "celery_progress.views" in sys.modules:
+        yield Warning(
+            "The views of celery-progress read Celery's result backend, which has no task of django_dhara.",
+            hint=f"{_STAND_IN}.",
+            id="dhara.W112",
+        )
+    has_urls = apps.is_installed("health_check") and getattr(settings, "ROOT_URLCONF", None)
+    if has_urls and any(map(_pings_celery, _health_checks(get_resolver().url_patterns))):
+        yield Warning(
+            "The Ping of django-health-check asks Celery's broker, where no worker of django_dhara answers.",
+            hint=f"Give it your app: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN}.",
+            id="dhara.W112",
+        )
+
+
+def _health_checks(patterns: Iterable[Any]) -> Iterator[Any]:
+    for pattern in patterns:
+        yield from _health_checks(getattr(pattern, "url_patterns", ()))
+        view = getattr(pattern.callback, "view_class", object)
+        if any(each.__module__ == "health_check.views" for each in view.__mro__):
+            checks = pattern.callback.view_initkwargs.get("checks", getattr(view, "checks", ()))
+            yield from checks if isinstance(checks, (list, tuple)) else ()
+
+
+def _pings_celery(entry: Any) -> bool:
+    check, options = entry if isinstance(entry, (list, tuple)) else (entry, {})
+    path = f"{check.__module__}.{check.__name__}" if isinstance(check, type) else check
+    app = options.get("app")
+    return path == _PING and not (isinstance(app, Celery) or app is _state.current_app)
+
+
+def _check_results() -> Iterator[CheckMessage]:
+    if apps.is_installed("django_celery_results"):
+        yield Warning(
+            "The tables and the admin of django-celery-results get no results of django_dhara.",
+            hint=(
+                "Read results with AsyncResult, django_dhara.models.Task or the admin of django_dhara. "
+                "Remove the app once you no longer need its old rows."
+            ),
+            id="dhara.W113",
+        )
+
+
+def _check_sentry() -> Iterator[CheckMessage]:
+    for receiver in signals.worker_process_init.receivers.values():
+        names = getattr(getattr(receiver, "__code__", None), "co_names", ())
+        if {"sentry_sdk", "init"} <= {*names} and receiver not in signals.celeryd_init.receivers.values():
+            yield Warning(
+                f"{receiver.__qualname__} sets up Sentry in worker_process_init. With --processes, errors of tasks "
+                "are reported by the worker itself, which does not get that signal.",
+                hint="Call sentry_sdk.init() in the settings, or also in a receiver of celeryd_init.",
+                id="dhara.W114",
+            )
+
+
+def _check_tenants() -> Iterator[CheckMessage]:
+    if "django_dhara" in getattr(settings, "TENANT_APPS", ()):
+        yield Warning(
+            "django_dhara is in TENANT_APPS, so tasks of tenants go to tables that no worker reads.",
+            hint="List it in SHARED_APPS only, and drop its tables from the schemas of the tenants.",
+            id="dhara.W115",
+        )
+    if "tenant_schemas_celery" not in sys.modules and find_spec("tenant_schemas_celery") is None:
+        return
+    if names := sorted(name for name, task in _state.declared.tasks.items() if not hasattr(task, "tenant_databases")):
+        yield Warning(
+            f"These tasks run in the public schema, whichever tenant calls them: {', '.join(names)}.",
+            hint=(
+                f"{_STAND_IN}, and create the CeleryApp of tenant-schemas-celery before any task is imported. "
+                "A class given as base= must inherit from TenantTask."
+            ),
+            id="dhara.W115",
+        )
+    for app, name, entry in _loading.entries():
+        is_per_tenant = "TenantAware" in str(app.conf.beat_scheduler)
+        if is_per_tenant or (isinstance(entry, Mapping) and "tenant_schemas" in entry):
+            yield Warning(
+                f"The entry {name!r} of beat_schedule runs once, in the public schema, and not for each tenant.",
+                hint=(
+                    "Schedule a task that calls delay() in the schema_context() of each tenant. "
+                    "Then remove beat_scheduler and tenant_schemas."
+                ),
+                id="dhara.W115",
+            )

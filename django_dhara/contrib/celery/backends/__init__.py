@@ -1,0 +1,1 @@
+"""There is no result backend: a result is in the row of its task."""

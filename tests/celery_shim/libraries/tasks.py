@@ -1,0 +1,60 @@
+import structlog
+from celery import shared_task
+from celery_once import QueueOnce
+from celery_progress.backend import ProgressRecorder
+from celery_singleton import Singleton
+from django.db import connection
+from django_guid import get_guid
+from tenant_schemas_celery.task import TenantTask
+
+
+class Once(QueueOnce, TenantTask):
+    pass
+
+
+class Single(Singleton, TenantTask):
+    pass
+
+
+@shared_task(base=Once)
+def once(number):
+    return number
+
+
+@shared_task(base=Single)
+def single(number):
+    return number
+
+
+@shared_task
+def schema(*before):
+    return [*before, connection.cursor().execute("SELECT current_schema()").fetchone()[0]]
+
+
+@shared_task(bind=True)
+def schema_of_retry(self, first):
+    if first:
+        raise self.retry([False], countdown=0)
+    return schema()
+
+
+@shared_task(bind=True)
+def schema_of_replacement(self):
+    return self.replace(schema.s())
+
+
+@shared_task
+def request_id():
+    return [structlog.contextvars.get_contextvars().get("request_id"), get_guid()]
+
+
+@shared_task(bind=True)
+def halfway(self):
+    ProgressRecorder(self).set_progress(1, 2)
+    connection.cursor().execute("SELECT pg_advisory_xact_lock(1)")
+    return "done"
+
+
+@shared_task
+def fail(*before):
+    raise ValueError("no stock")

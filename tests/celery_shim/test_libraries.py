@@ -1,0 +1,149 @@
+"""Checks and small adapters for libraries, with stand-ins. `test_libraries_peers` has the real ones."""
+
+import sys
+import weakref
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import sentry_sdk
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.urls import include, path
+from django.views import View
+
+from django_dhara.contrib import celery as ours
+from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, bootsteps, shared_task, signals
+from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery.app import app_or_default
+from django_dhara.contrib.celery.app.control import _queues
+
+PING = "health_check.contrib.celery.Ping"
+
+
+@pytest.fixture
+def installed(monkeypatch):
+    names, is_installed = set(), apps.is_installed
+    monkeypatch.setattr(apps, "is_installed", lambda name: name in names or is_installed(name))
+    return names
+
+
+@pytest.fixture
+def celery(monkeypatch):
+    """Celery is imported beside this package."""
+    theirs = SimpleNamespace(current_app=SimpleNamespace(main="default", tasks=[]), signals=SimpleNamespace())
+    monkeypatch.setitem(sys.modules, "celery", theirs)
+    monkeypatch.setitem(sys.modules, "celery.signals", theirs.signals)
+    return theirs
+
+
+def found():
+    return [each.id.removeprefix("dhara.") for each in check_celery()]
+
+
+def receiver(**named):
+    pass
+
+
+def test_any_receiver_on_celerys_own_signals_is_named_until_it_is_on_ours_too(app, celery):
+    internal = mock.Mock(__module__="celery.fixups.django")
+    entries = [(1, weakref.ref(receiver)), (2, internal), (3, weakref.ref(lambda: "collected"))]
+    celery.signals.task_prerun = SimpleNamespace(receivers=entries)
+    celery.signals.Signal = SimpleNamespace(receivers=None)  # the class
+    [message] = check_celery()
+    assert message.id == "dhara.W111"
+    assert message.msg.endswith(f": {__name__}.receiver (task_prerun).")
+    signals.task_prerun.connect(receiver, retry=True)
+    assert found() == []
+
+
+def test_shared_task_is_adopted_where_celerys_lazy_package_reads_it_too(celery, monkeypatch):
+    monkeypatch.setitem(sys.modules, "celery.app", SimpleNamespace(shared_task=None))
+    adopt_shared_tasks()
+    assert celery.shared_task is sys.modules["celery.app"].shared_task is shared_task
+
+
+def test_shared_task_cannot_be_adopted_without_celery(monkeypatch):
+    monkeypatch.delitem(sys.modules, "celery", raising=False)
+    monkeypatch.setattr(_stand_in, "find_spec", lambda name: None)
+    with pytest.raises(ImproperlyConfigured, match="Call stand_in_for_celery"):
+        adopt_shared_tasks()
+
+
+def test_libraries_that_read_celerys_results_are_named(app, installed, monkeypatch):
+    installed.update(["celery_progress", "django_celery_results"])
+    assert found() == ["W112", "W113"]
+    monkeypatch.setitem(sys.modules, "celery", ours)
+    assert found() == ["W113"]
+
+
+def test_a_health_check_is_named_until_it_gets_our_app(app, installed, settings):
+    def route(*checks):
+        view = type("HealthCheckView", (View,), {"__module__": "health_check.views", "checks": ()})
+        patterns = [path("", include([path("health", view.as_view(checks=checks))]))]
+        settings.ROOT_URLCONF = type("Urls", (), {"urlpatterns": patterns})
+
+    installed.add("health_check")
+    route("health_check.Cache", PING)
+    assert found() == ["W112"]
+    route("health_check.Cache", (PING, {"app": app}))
+    assert found() == []
+
+
+def test_a_worker_lists_the_queues_under_the_names_of_the_settings(app):
+    def listed(*queues):
+        worker = SimpleNamespace(queues=queues, exclude_queues=["slow"], backend="none")
+        return [each["name"] for each in _queues(worker)]
+
+    app.conf.task_queues = [SimpleNamespace(name="mail"), SimpleNamespace(name="slow")]
+    assert app_or_default() is app
+    assert (listed(), listed("mail")) == (["celery", "default", "mail"], ["mail"])
+
+
+def test_tasks_and_entries_that_would_miss_their_tenant_are_named(app, echo, installed, settings, monkeypatch):
+    installed.add("django_tenants")
+    monkeypatch.setitem(sys.modules, "tenant_schemas_celery", SimpleNamespace())
+    app.task(name="aware", tenant_databases=None)(lambda: None)
+    app.conf.beat_schedule = {"nightly": {"task": "aware", "schedule": 60, "tenant_schemas": ["acme"]}}
+    settings.TENANT_APPS = ["django_dhara"]
+    tables, tasks, entry = check_celery()
+    assert {tables.id, tasks.id, entry.id} == {"dhara.W115"}
+    assert ("SHARED_APPS" in tables.hint, tasks.msg.endswith(": echo."), "'nightly'" in entry.msg) == (True,) * 3
+
+
+def test_the_settings_of_libraries_are_not_called_unread_and_have_no_default(app, settings):
+    settings.CELERY_EMAIL_BACKEND = settings.CELERY_ONCE = settings.CELERY_SINGLETON_LOCK_EXPIRY = "set"
+    assert found() == []
+    assert not hasattr(app.conf, "task_tenant_databases")
+    assert app.conf.task_protocol == 2
+
+
+def test_the_boot_step_of_django_structlog_runs(app):
+    started = mock.Mock(return_value=None)
+    attributes = {"__module__": "django_structlog.celery.steps", "__init__": started}
+    app.steps["worker"].add(type("InitStep", (bootsteps.Step,), attributes))
+    assert found() == []
+    app.steps["worker"].add(type("CelerysOwn", (), attributes))
+    assert found() == ["W107"]
+    _relay._process_started()
+    started.assert_called_once()
+
+
+@pytest.mark.parametrize(("version", "reports"), [("3.1.0", True), ("2.20.0", True), ("2.9.0", False)])
+def test_a_worker_reports_to_sentry_if_the_project_has_imported_it(app, version, reports):
+    with (
+        mock.patch("sentry_sdk.VERSION", version),
+        mock.patch("django_dhara.contrib.sentry.listener.install") as install,
+    ):
+        _relay._started("one")
+    assert install.called == reports
+
+
+def test_sentry_that_is_set_up_in_children_only_is_named(app):
+    @signals.worker_process_init.connect
+    def set_up(**named):
+        sentry_sdk.init()
+
+    assert found() == ["W114"]
+    signals.celeryd_init.connect(set_up)
+    assert found() == []

@@ -1,0 +1,192 @@
+"""The locks of celery-once and celery-singleton, with stand-ins. `test_libraries_peers` has the real ones."""
+
+from types import SimpleNamespace
+
+import pytest
+from django.db import OperationalError, connection, transaction
+from django.db.models.functions import Now
+
+from django_dhara import signals
+from django_dhara.contrib.celery import Task, chain, states, uuid
+from django_dhara.contrib.celery._locks import UNCOMMITTED_SECONDS
+from django_dhara.contrib.celery.exceptions import Ignore
+from django_dhara.contrib.celery.result import EagerResult
+from django_dhara.models import Task as Row
+from django_dhara.testing import run_all
+
+pytestmark = pytest.mark.usefixtures("commits")
+
+
+class Locks(dict):
+    def __init__(self):
+        self.expiries = {}
+        self.redis = SimpleNamespace(expire=self.expiries.__setitem__, persist=self.expiries.pop)
+
+    def unlock(self, key):
+        self.pop(key, None)
+
+    clear_lock = unlock
+
+
+class QueueOnce(Task):
+    __module__ = "celery_once.tasks"
+
+    def get_key(self, args, kwargs):
+        return str(kwargs.get("key", list(args)))
+
+    def apply_async(self, args=None, kwargs=None, **options):
+        if (key := self.get_key(args, kwargs or {})) in self.once_backend:
+            return EagerResult(None, None, states.REJECTED)
+        self.once_backend[key] = "token"
+        return super().apply_async(args, kwargs, **options)
+
+    def after_return(self, status, retval, task_id, args, kwargs, einfo):
+        self.once_backend.clear_lock(self.get_key(args, kwargs))
+
+
+class Singleton(Task):
+    __module__ = "celery_singleton.singleton"
+    lock_expiry, singleton_config = None, SimpleNamespace(lock_expiry=None)
+
+    def generate_lock(self, name, args, kwargs):
+        return str(kwargs.get("key", list(args)))
+
+    def apply_async(self, args=None, kwargs=None, **options):
+        id_ = uuid()
+        holder = self.singleton_backend.setdefault(self.generate_lock(self.name, args, kwargs or {}), id_)
+        return super().apply_async(args, kwargs, id_, **options) if holder == id_ else self.AsyncResult(holder)
+
+    def on_success(self, retval, task_id, args, kwargs):
+        self.singleton_backend.unlock(self.generate_lock(self.name, args, kwargs))
+
+
+@pytest.fixture
+def locks(monkeypatch):
+    monkeypatch.setattr(signals.task_dead, "receivers", [*signals.task_dead.receivers])
+    return Locks()
+
+
+@pytest.fixture
+def single(app, locks):
+    return app.task(name="single", base=Singleton, singleton_backend=locks)(lambda *args, key=None: args)
+
+
+@pytest.fixture
+def once(app, locks):
+    return app.task(name="once", base=QueueOnce, once_backend=locks)(lambda *args, key=None: args)
+
+
+@pytest.fixture(params=["once", "single"])
+def locking(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_a_committed_call_keeps_its_lock_until_it_has_run(locking, locks):
+    with transaction.atomic():
+        locking.delay(1)
+    locking.delay(1)
+    assert (list(locks), locks.expiries, len(run_all())) == (["[1]"], {}, 1)
+    assert not locks
+
+
+def test_a_rollback_frees_only_the_locks_that_it_has_taken(locking, locks):
+    locking.delay(1)
+    with transaction.atomic():
+        locking.delay(2)
+        with transaction.atomic():
+            locking.delay(1), locking.delay(2), locking.delay(3)
+            transaction.set_rollback(True)
+        assert list(locks) == ["[1]", "[2]"]
+        transaction.set_rollback(True)
+    assert list(locks) == ["[1]"]
+
+
+def test_a_savepoint_that_is_rolled_back_by_hand_frees_the_lock_at_the_commit(locking, locks):
+    with transaction.atomic():
+        savepoint = connection.savepoint()
+        locking.delay(1)
+        transaction.savepoint_rollback(savepoint)
+    assert not locks
+
+
+def test_a_connection_that_is_closed_frees_the_lock(locking, locks):
+    with transaction.atomic():
+        locking.delay(1)
+        connection.close()
+    assert not locks
+
+
+def test_a_connection_that_dies_frees_the_locks(locking, locks, other_session):
+    with pytest.raises(OperationalError), transaction.atomic():
+        locking.delay(1)
+        other_session.cursor().execute(
+            "SELECT pg_terminate_backend(%s, 60000)", [connection.connection.info.backend_pid]
+        )
+    assert not locks
+
+
+def test_a_chain_whose_later_enqueue_fails_frees_the_lock(locking, locks, echo):
+    with pytest.raises(TypeError, match="is a set"):
+        chain(locking.si(1), echo.si({1})).delay()
+    assert not locks
+
+
+def test_an_enqueue_that_fails_frees_the_lock_of_celery_once(once, locks):
+    with pytest.raises(TypeError, match="is a set"):
+        once.delay({1})
+    assert not locks
+
+
+def test_the_steps_of_a_canceled_chain_free_their_locks(locking, locks, app):
+    @app.task(name="stop")
+    def stop():
+        raise Ignore
+
+    chain(stop.si(), locking.si(1)).delay()
+    assert list(locks) == ["[1]"]
+    run_all()
+    assert not locks
+
+
+def test_a_call_that_has_expired_frees_its_lock(locking, locks):
+    result = locking.apply_async([1], expires=-1)
+    run_all()
+    assert (result.state, locks) == ("REVOKED", {})
+
+
+def test_a_step_whose_key_depends_on_an_earlier_result_takes_no_lock(locking, locks, echo):
+    with pytest.warns(UserWarning, match="runs without its lock"):
+        results = [chain(echo.si(number), locking.s()).delay() for number in (1, 2)]
+    chain(echo.si(3), locking.s(key="known")).delay()
+    assert list(locks) == ["known"]
+    run_all()
+    assert [each.get() for each in results] == [[1], [2]]
+
+
+def test_a_singleton_without_expiry_has_one_until_the_commit(single, locks):
+    with transaction.atomic():
+        single.delay(1)
+        assert locks.expiries == {"[1]": UNCOMMITTED_SECONDS}
+    single.lock_expiry = 5
+    with transaction.atomic():
+        single.delay(2)
+        assert locks.expiries == {}
+
+
+def test_a_singleton_takes_over_the_lock_of_a_task_that_has_ended_but_not_of_an_unknown_one(single, locks):
+    ended = single.delay(1)
+    Row.objects.update(state="CANCELED", finished_at=Now())  # no signal is sent
+    locks["[2]"] = "celery's"
+    assert single.delay(1) != ended
+    assert single.delay(2) == "celery's"
+
+
+def test_a_dead_singleton_frees_its_lock_but_a_dead_task_leaves_celery_once_to_its_hook(single, once, locks):
+    def fail(*args):
+        raise OSError
+
+    single.run = once.run = fail
+    once.after_return = lambda *args: locks.update({"[2]": "of a later call"})
+    single.delay(1), once.delay(2)
+    run_all()
+    assert locks == {"[2]": "of a later call"}
