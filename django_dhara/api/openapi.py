@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from django.conf import settings
@@ -79,7 +80,7 @@ def document(prefix: str) -> dict[str, Any]:
     Args:
         prefix: the address of the API, such as `/dhara/api/v1/`.
     """
-    described: dict[str, Any] = json.loads(json.dumps(dict(api.get_openapi_schema(path_prefix=prefix))))
+    described: dict[str, Any] = json.loads(_generated(prefix))
     session = _SECURITY["session"] | {"name": settings.SESSION_COOKIE_NAME}
     described["components"]["securitySchemes"] = _SECURITY | {"session": session}
     for name in _QUERIES:
@@ -89,6 +90,12 @@ def document(prefix: str) -> dict[str, Any]:
             _complete(method, operation)
     described["paths"] = dict(sorted(described["paths"].items(), key=lambda item: _TAGS.index(_tag(item[1]))))
     return described
+
+
+@lru_cache(maxsize=16)
+def _generated(prefix: str) -> str:
+    """What django-ninja makes of the endpoints, as JSON. That takes half a second, and endpoints do not change."""
+    return json.dumps(dict(api.get_openapi_schema(path_prefix=prefix)))
 
 
 def _tag(methods: dict[str, Any]) -> str:

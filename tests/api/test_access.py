@@ -17,6 +17,7 @@ from django.views.debug import ExceptionReporter
 
 from django_dhara import every, pause, schedules, search
 from django_dhara.access import tokens
+from django_dhara.api import service
 from django_dhara.api.openapi import document, operations
 from django_dhara.models import Override, Token
 from django_dhara.operate import bulk
@@ -111,6 +112,12 @@ def test_every_address_is_in_the_table():
     assert str(nothing.pattern) == ""
     assert described | {"openapi", "docs"} == set(CALLS)
     assert names <= set(CALLS)
+
+
+def test_the_description_is_generated_once_and_each_caller_gets_a_copy(monkeypatch):
+    document(f"{BASE}/")["paths"].clear()
+    monkeypatch.setattr(service.api, "get_openapi_schema", lambda **named: pytest.fail("it is generated again"))
+    assert document(f"{BASE}/")["paths"]
 
 
 @pytest.mark.parametrize("name", CALLS)
