@@ -28,9 +28,12 @@ LONG_FILES = (
     "tests/doctor/test_server.py",
     "tests/localdb/test_crashes.py",
     "tests/localdb/test_surroundings.py",
+    "tests/test_admin.py",
     "tests/test_admin_fleet.py",
+    "tests/test_admin_onetask.py",
     "tests/test_admin_overview.py",
     "tests/test_admin_schedules.py",
+    "tests/test_admin_tasks.py",
     "tests/test_interleavings.py",
 )
 

@@ -75,17 +75,17 @@ def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize("key", [*stats.RANGES, "", "1 year"])
-def test_every_range_has_its_charts_and_a_wrong_one_is_the_hour(client, afternoon, key):
-    response = client.get(OVERVIEW, {"range": key})
-    body = response.content.decode()
-    assert body.count('role="img"') == 3
-    chosen = key if key in stats.RANGES else "1h"
-    [current] = re.findall(r'href="\?range=(\w+)" aria-current', body)
-    assert current == chosen
-    steps = stats.RANGES[chosen].seconds // stats.RANGES[chosen].step + 1
-    assert len(re.findall(r'class="dhara-hit"', body)) == 3 * steps
-    assert not re.search(r"<script>|\son\w+=|\sstyle=", body)
+def test_every_range_has_its_charts_and_a_wrong_one_is_the_hour(client, afternoon):
+    for key in (*stats.RANGES, "", "1 year"):
+        response = client.get(OVERVIEW, {"range": key})
+        body = response.content.decode()
+        assert body.count('role="img"') == 3
+        chosen = key if key in stats.RANGES else "1h"
+        [current] = re.findall(r'href="\?range=(\w+)" aria-current', body)
+        assert current == chosen
+        steps = stats.RANGES[chosen].seconds // stats.RANGES[chosen].step + 1
+        assert len(re.findall(r'class="dhara-hit"', body)) == 3 * steps
+        assert not re.search(r"<script>|\son\w+=|\sstyle=", body)
 
 
 def test_an_empty_database_needs_nobody_and_draws_its_charts(client):

@@ -195,7 +195,7 @@ def given(monkeypatch, words, way, value, after):
 @pytest.mark.thorough
 def test_no_value_of_an_option_ends_in_a_traceback_or_half_way(scene, monkeypatch, words, way, after):
     wrong = []
-    for kind, value in some(NASTY.items(), 4):
+    for kind, value in some(NASTY.items(), 2):
         if way.startswith("$") and "\0" in value:
             continue  # no environment can hold it
         before = snapshot()

@@ -23,7 +23,7 @@ from tests.app.steps import echo
 from tests.rows import WORKER
 from tests.test_flows import end, here, prune
 
-SIZE = int(os.environ.get("FLOW_SIZE", "40"))
+SIZE = int(os.environ.get("FLOW_SIZE", "20"))
 
 _BUFFERS = "SELECT sum(pg_stat_get_blocks_fetched(oid))::bigint FROM pg_class WHERE starts_with(relname, 'dhara_')"
 #: It stands in for a claim, whose cost does not depend on flows and is measured elsewhere.

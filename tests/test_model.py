@@ -405,8 +405,8 @@ def test_the_queue_does_what_the_model_does(stories):
 
 _IS_DUE = '"dhara_task"."run_at" <= (STATEMENT_TIMESTAMP())'
 
-#: Bugs that only some hundred stories find.
-RARE = {"a key is free too early", "a run that was told to stop tries again"}
+#: These bugs show in CI that the model notices faults at all. The others are for releases.
+IN_CI = {"a lost run does not count", "a lease is by the clock of a worker that is slow"}
 #: What many stories would find, had the SQL of workers this bug.
 BUGS = {
     "a settle is guarded by the state alone": [
@@ -435,7 +435,7 @@ BUGS = {
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=pytest.mark.slow if bug in RARE else ()) for bug in BUGS])
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=() if bug in IN_CI else pytest.mark.slow) for bug in BUGS])
 def test_a_planted_bug_is_noticed(stories, bug):
     with pytest.raises((AssertionError, psycopg.IntegrityError, ExceptionGroup)) as raised:
         stories(times(20_000), BUGS[bug], phases=[Phase.generate], report_multiple_bugs=False)

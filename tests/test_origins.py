@@ -59,6 +59,7 @@ PACKAGE = Path(django_dhara.__file__).parent
 HOUR = timedelta(hours=1)
 LATER = datetime.now(UTC) + timedelta(days=30)
 REAL, MANUAL = "django_dhara.backend.DharaBackend", "django_dhara.testing.ManualBackend"
+THOROUGH = pytest.mark.thorough
 
 
 class Tenant(Hook):
@@ -414,8 +415,9 @@ def as_row(entry):
     return SimpleNamespace(**claim | own | {"metadata": json.loads(entry.claim.metadata or "null")})
 
 
+#: `pytest` tries every option with a plain enqueue, and every origin with one option. CI tries all pairs.
 CASES = [
-    (origin, option)
+    pytest.param(origin, option, marks=() if origin == "enqueue" or option == "using priority" else THOROUGH)
     for origin in ORIGINS
     for option in OPTIONS
     if EXCEPTIONS.get(origin, {}).get(option, takes_effect) is not None

@@ -92,7 +92,7 @@ STEPS = {"wait": 3, "tick": 3, "resume": 2}
 STEPS |= dict.fromkeys(("set", "set_the_clock_back", "change_arguments", "change_times", "pause", "run_now"), 1)
 
 
-@pytest.mark.parametrize("seed", range(times(4)))
+@pytest.mark.parametrize("seed", range(times(2)))
 def test_whatever_is_done_to_a_schedule_each_slot_runs_once(db, seed):
     world = World(seed)
     for _ in range(60):

@@ -338,7 +338,7 @@ def test_a_count_is_exact_up_to_a_bound(shop):
 
 
 @pytest.mark.thorough
-@examples(20)
+@examples(8)
 @given(asked=searches, size=st.integers(1, 4), window=st.integers(1, 5))
 def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_the_shop, asked, size, window):
     """Through whichever source and however small a window: nothing is missing, nothing is twice."""

@@ -12,6 +12,7 @@ from tests.app.models import Effect
 from tests.rows import a_task
 
 
+@pytest.mark.thorough
 def test_a_suspect_follows_the_other_at_once(transactional_db):
     for number in range(5):
         a_task(lost=1, function="tests.app.tasks.count", payload={"args": [f"task {number}"], "kwargs": {}})

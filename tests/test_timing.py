@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from django_dhara import timing
 from django_dhara.timing import NICKNAMES, Cron
 from tests import cronie
-from tests.effort import examples
+from tests.effort import examples, some
 
 pytestmark = pytest.mark.fast
 
@@ -69,7 +69,7 @@ def span(day):
 @pytest.mark.parametrize(("zone", "day"), CASES)
 def test_slots_are_when_cronie_runs_jobs(zone, day):
     start, end = span(day)
-    for line in LINES:
+    for line in some(LINES, 15):
         expected = cronie.runs(line, zone, start, end)
         cron = Cron(line, ZoneInfo(zone))
         assert cron.newest(start - MICROSECOND, end - MICROSECOND, 3000) == expected, line

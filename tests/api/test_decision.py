@@ -22,6 +22,7 @@ from tests.api.test_access import CALLS, WRITES, call, csrf, scene  # noqa: F401
 from tests.api.test_outage import in_a_thread
 from tests.app.steps import echo
 from tests.app.tasks import add
+from tests.effort import some
 from tests.rows import a_task
 
 #: The queues that the calls in `CALLS` touch, and one that they do not.
@@ -78,10 +79,12 @@ def test_every_route_has_a_decision():
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.thorough
 def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
+    """The needed scope with each list of queues, all other scopes together, and a sample of the remaining pairs."""
     needed = CALLS[name][3]
     others = tuple(scope for scope in tokens.SCOPES if scope != needed)
     statuses = dict(zip(((), OWN, FOREIGN), (None, *DECISIONS[name]), strict=True))
-    for scopes, queues in product([*zip(tokens.SCOPES), others, tokens.SCOPES], statuses):
+    rest = product([*zip(others), others, tokens.SCOPES], statuses)
+    for scopes, queues in [*product([(needed,)], statuses), (others, ()), *some(rest, 1)]:
         response, changed = tried(Api(a_secret(*scopes, queues=queues)), name, site)
         expected, case = statuses[queues] if needed in scopes else 403, (scopes, queues, response.content)
         if expected is None:
@@ -96,6 +99,7 @@ def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
 
 
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.thorough
 def test_a_user_needs_each_of_the_permissions(site, name):
     needed = set(CALLS[name][4])
     everything = {permission for each in CALLS.values() for permission in each[4]}

@@ -80,7 +80,7 @@ def path_of(name):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", CALLS)
-@fuzzed
+@examples(4)
 @given(
     data=raw,
     query=queries,

@@ -47,6 +47,7 @@ def requests_of(name, text, ids):
 
 
 @pytest.mark.parametrize("name", ROUTES)
+@pytest.mark.thorough
 def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
     for text in TEXTS:
         for path, sent in requests_of(name, text, scene):
@@ -59,6 +60,7 @@ def test_no_text_in_any_parameter_or_field_is_a_server_error(api, scene, name):
 
 @pytest.mark.parametrize("model", [Event, Schedule, Queue, Limit])
 @pytest.mark.parametrize("key", ["default:a%00b", "a%00b:name", "a%2500b:name", "1%00", "1@a%00b"])
+@pytest.mark.thorough
 def test_nul_in_an_address_of_the_admin_finds_nothing(db, model, key):
     client, page = a_client(superuser=True), admin.site.get_model_admin(model)
     routes = [str(each.pattern) for each in page.get_urls() if isinstance(each, URLPattern)]

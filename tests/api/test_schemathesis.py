@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -14,9 +15,8 @@ from tests.api.conftest import BASE, a_secret
 from tests.effort import times
 from tests.rows import a_task
 
-pytestmark = pytest.mark.thorough
-
-pytest.importorskip("schemathesis")
+# It runs as a program. `importorskip` would import it in each process of pytest.
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(not find_spec("schemathesis"), reason="needs schemathesis")]
 
 SECONDS = times(5)
 #: `positive_data_acceptance` is left out: a queue name with a comma, or a function that does not exist, has the right
@@ -45,7 +45,9 @@ def described(address, secret):
 
 
 @pytest.mark.timeout(SECONDS + 240)
-@pytest.mark.parametrize("scopes", [tokens.SCOPES, ("read",)], ids=["all scopes", "read only"])
+@pytest.mark.parametrize(
+    "scopes", [tokens.SCOPES, pytest.param(("read",), marks=pytest.mark.slow)], ids=["all scopes", "read only"]
+)
 def test_schemathesis_finds_nothing(live_server, tmp_path, settings, scopes):
     settings.DHARA = {"API_FAILURES_PER_MINUTE": 0}
     for state in ("PENDING", "RUNNING", "COMPLETED", "DEAD", "CANCELED"):
