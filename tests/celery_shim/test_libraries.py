@@ -2,6 +2,7 @@
 
 import sys
 import weakref
+from importlib.util import module_from_spec
 from types import SimpleNamespace
 from unittest import mock
 
@@ -75,6 +76,21 @@ def test_libraries_that_read_celerys_results_are_named(app, installed, monkeypat
     assert found() == ["W112", "W113"]
     monkeypatch.setitem(sys.modules, "celery", ours)
     assert found() == ["W113"]
+
+
+def test_django_celery_beat_is_named(app, installed):
+    installed.add("django_celery_beat")
+    assert found() == ["W116"]
+
+
+def test_the_stand_in_refuses_an_instrumentation_of_celery_with_a_remedy(tmp_path, monkeypatch):
+    name, refusals = "opentelemetry.instrumentation.celery", _stand_in._Refusals()
+    (tmp_path / "celery.py").touch()
+    assert refusals.find_spec(name, []) is None
+    module = module_from_spec(refusals.find_spec(name, [str(tmp_path)]))
+    monkeypatch.setitem(sys.modules, "opentelemetry.instrumentation", SimpleNamespace())
+    with pytest.raises(ImportError, match=r"add 'django_dhara\.contrib\.otel'"):
+        refusals.exec_module(module)
 
 
 def test_a_health_check_is_named_until_it_gets_our_app(app, installed, settings):

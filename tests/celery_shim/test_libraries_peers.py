@@ -97,7 +97,7 @@ def test_libraries_work_with_the_stand_in(shop, redis_url):
     scenes = "tenants(), locks(), lock_of_a_dead_process(), progress(), logging_context(), health()"
     explicit = "try: import sentry_sdk.integrations.celery\nexcept Exception as error: print(error)"
     said = shop.python("new", f"from shop.scenes import *\n{scenes}\n{explicit}").output()
-    assert "Remove it and its import" in said
+    assert "Remove CeleryIntegration" in said
     assert expect_mails_and_error(worker) == []
 
 

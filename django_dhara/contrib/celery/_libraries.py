@@ -26,7 +26,7 @@ def check_libraries() -> Iterator[CheckMessage]:
         yield from _check_receivers_left_behind()
     if sys.modules.get("celery") is not sys.modules[__package__]:
         yield from _check_readers_of_celery()
-    yield from _check_results()
+    yield from _check_unused_tables()
     yield from _check_sentry()
     if apps.is_installed("django_tenants"):
         yield from _check_tenants()
@@ -116,7 +116,16 @@ def _pings_celery(entry: Any) -> bool:
     return path == _PING and not (isinstance(app, Celery) or app is _state.current_app)
 
 
-def _check_results() -> Iterator[CheckMessage]:
+def _check_unused_tables() -> Iterator[CheckMessage]:
+    if apps.is_installed("django_celery_beat"):
+        yield Warning(
+            "Workers of django_dhara do not run the periodic tasks of django-celery-beat.",
+            hint=(
+                "Move its rows with `manage.py dhara_import celery-beat`, and create new ones with "
+                "django_dhara.schedules.set(). Remove the app once you no longer need the way back."
+            ),
+            id="dhara.W116",
+        )
     if apps.is_installed("django_celery_results"):
         yield Warning(
             "The tables and the admin of django-celery-results get no results of django_dhara.",

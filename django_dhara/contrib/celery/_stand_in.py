@@ -4,7 +4,7 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from pkgutil import walk_packages
 from types import ModuleType
@@ -12,6 +12,16 @@ from types import ModuleType
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.contrib.celery.app import shared_task
+
+#: Modules that patch Celery's internals, and what to do without them.
+_INSTRUMENTS = {
+    "opentelemetry.instrumentation.celery": (
+        "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
+    ),
+    "sentry_sdk.integrations.celery": (
+        "Remove CeleryIntegration and its import: workers report the errors of tasks to Sentry without it."
+    ),
+}
 
 
 def stand_in_for_celery() -> None:
@@ -27,8 +37,8 @@ def stand_in_for_celery() -> None:
         )
     for module in walk_packages(package.__path__, f"{__package__}."):
         sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)
-    if _SENTRY not in sys.meta_path:
-        sys.meta_path.insert(0, _SENTRY)
+    if _refusals not in sys.meta_path:
+        sys.meta_path.insert(0, _refusals)
 
 
 def adopt_shared_tasks() -> None:
@@ -44,18 +54,18 @@ def adopt_shared_tasks() -> None:
         vars(import_module(name))["shared_task"] = shared_task
 
 
-class _SentryIntegration(MetaPathFinder, Loader):
-    """Sentry's integration needs Celery's internals. Its own error would say that Celery is not installed."""
+class _Refusals(MetaPathFinder, Loader):
+    """Refuses the modules in `_INSTRUMENTS`. Their own errors would name no remedy that a project can apply."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name == "sentry_sdk.integrations.celery" else None
+        is_refused = name in _INSTRUMENTS and PathFinder.find_spec(name, path) is not None
+        return ModuleSpec(name, self) if is_refused else None
 
     def exec_module(self, module: ModuleType) -> None:
-        # `sentry_sdk.init()` tries this import too, and goes on only after this class of error.
-        raise sys.modules["sentry_sdk.integrations"].DidNotEnable(
-            "CeleryIntegration does not work after stand_in_for_celery(). Remove it and its import: "
-            "workers of django_dhara report the errors of tasks to Sentry without it."
-        )
+        name = module.__name__
+        # `sentry_sdk.init()` tries its import too, and goes on only after an error of its own class.
+        error = getattr(sys.modules[name.rpartition(".")[0]], "DidNotEnable", ImportError)
+        raise error(f"{name} does not work after stand_in_for_celery(). {_INSTRUMENTS[name]}")
 
 
-_SENTRY = _SentryIntegration()
+_refusals = _Refusals()
