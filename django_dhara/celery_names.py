@@ -10,6 +10,9 @@ from typing import Never, ParamSpec, TypeVar
 P = ParamSpec("P")
 R = TypeVar("R")
 
+#: The tasks that the Celery layer brings along. Their arguments contain those of other tasks.
+BUILT_IN_TASKS = ("celery.errback", "celery.map", "celery.starmap")
+
 _CONTEXT = "Use @task(takes_context=True): the function's first parameter, context, has {}."
 
 #: By the class on which somebody looks for them.

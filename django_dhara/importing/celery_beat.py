@@ -102,9 +102,10 @@ def _call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Transl
     if task is None:
         queue = options.get("queue")
         return replace(found, task=found.task.using(queue_name="default" if queue == "celery" else queue))
-    metadata = _sending.metadata(options, lasts=options.get("expire_seconds") or options.get("expires"))
+    encoded, lasts = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
+    metadata = _sending.metadata_of_slots(options, _arguments.order_of(task, *encoded), lasts=lasts)
     native = found.task.using(**_options.of_call(task, args, kwargs, options), metadata=metadata)
-    return Translation(native, *_arguments.encode(task, args, kwargs), found.notes)
+    return Translation(native, *encoded, found.notes)
 
 
 def _once(row: Any, found: Translation, when: datetime) -> Translation:

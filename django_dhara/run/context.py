@@ -136,6 +136,7 @@ class Context(TaskContext):
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
         """
         text = payload.encode_value(value, "progress", max_bytes=self._run.options.max_result_bytes)
+        self._run.last_progress = text
         self._run.reporter.progress(self._run, text)
         soft_timeout.raise_if_due()
 

@@ -150,6 +150,8 @@ class Run:
     #: The checkpoint before the function's first `save_checkpoint()`, and the value of its last, stored or not.
     resumed_at: str | None = None
     last_saved: str | None = None
+    #: The value of its last `progress()`, as JSON text.
+    last_progress: str | None = None
 
     @property
     def key(self) -> tuple[UUID, int]:

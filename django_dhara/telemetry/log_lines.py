@@ -264,6 +264,18 @@ CELERY_RECEIVER_FAILED = _of_tasks("celery.receiver_failed", ERROR, "The receive
 CELERY_HOOK_FAILED = _of_tasks("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
 CELERY_EAGER_FAILED = _of_tasks("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
 CELERY_LEFT_OUT = _of_tasks("celery.left_out", ERROR, "Left out of Celery's tasks and schedules: %(reason)s")
+CELERY_STARTED_UNTRACKED = _of_tasks(
+    "celery.started_untracked",
+    WARNING,
+    "The state of a running task was read. It is STARTED here, but PENDING in Celery without track_started. If your "
+    "code handles STARTED, set CELERY_TASK_TRACK_STARTED = True.",
+)
+CELERY_LIMITS_ON_THREADS = _of_workers(
+    "celery.limits_on_threads",
+    WARNING,
+    "Celery tasks with a time limit: %(count)d, such as %(function)s. On threads, a soft limit waits for sleep() or a "
+    "socket, and a hard limit cannot kill the function. Start the worker with --processes to stop them as Celery does.",
+)
 TRACER_FAILED = _of_workers("tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span")
 RECEIVERS_SLOW = _of_workers(
     "receivers.slow",

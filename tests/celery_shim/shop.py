@@ -29,7 +29,7 @@ def say(signal, **named):
     print(f"heard {signal.name}.", flush=True)
 
 
-@app.task(name="total")
+@app.task(name="total", time_limit=60)
 def total(numbers):
     assert prepared == [os.getpid()]
     return sum(numbers)

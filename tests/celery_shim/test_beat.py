@@ -8,7 +8,7 @@ import pytest
 from django.db.models import F
 
 from django_dhara import registry, schedules
-from django_dhara.contrib.celery import Celery
+from django_dhara.contrib.celery import Celery, _loading
 from django_dhara.contrib.celery.schedules import (
     crontab,
     differences,
@@ -130,6 +130,28 @@ def test_the_task_of_an_entry_expires(app, echo, db):
     Row.objects.filter(id=late.id).update(enqueued_at=F("enqueued_at") - timedelta(seconds=601))
     run_all()
     assert (late.state, punctual.state) == ("REVOKED", "SUCCESS")
+
+
+def test_a_retry_of_an_entry_expires_and_its_dicts_keep_their_order(app, db):
+    @app.task(name="slow", bind=True)
+    def slow(self, columns):
+        seen.append(list(columns))
+        Row.objects.update(
+            enqueued_at=F("enqueued_at") - timedelta(seconds=601), started_at=F("started_at") - timedelta(seconds=601)
+        )
+        self.retry(countdown=0)
+
+    seen = []
+    app.add_periodic_task(60, slow.s({"zebra": 1, "b": 2}), name="often", expires=600)
+    write()
+    result = app.AsyncResult(schedules.run_now("slow often"))
+    run_all()
+    assert (seen, result.state) == ([["zebra", "b"]], "REVOKED")
+
+
+def test_an_entry_cannot_have_links(app, echo):
+    app.add_periodic_task(60, echo.s(), link=echo.s())
+    assert "cannot have link: schedule a task that makes the call" in _loading.load()[0]
 
 
 def test_djangos_time_zone_counts_only_for_an_app_that_reads_djangos_settings(app, settings):

@@ -12,7 +12,7 @@ import pytest
 from django.db import transaction
 
 from django_dhara import Unique, registry
-from django_dhara.contrib.celery import Celery, Task, chunks, current_task, group, shared_task, signals
+from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
 from django_dhara.contrib.celery.exceptions import EncodeError, NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.models import Task as Row
@@ -174,11 +174,6 @@ def test_a_name_that_this_project_lacks_waits_for_a_worker_that_has_it(app, add)
 @pytest.mark.parametrize(
     ("use", "remedy"),
     [
-        (lambda task: task.apply_async(link=task.s()), "Use a chain"),
-        (lambda task: (task.s() | task.s()).apply(link_error=task.s()), "on_failure"),
-        (lambda task: task.s().on_error(task.s()), "on_failure"),
-        (lambda task: task.chunks([], 2), "Use group"),
-        (lambda task: chunks(task, [], 2), "Use group"),
         (lambda task: task.app.control.broadcast("x"), "a queue of its own"),
         (lambda task: task.app.control.rate_limit("echo", "1/s"), "Rate"),
         (lambda task: task.update_state(state="FAILURE"), "raise an exception"),

@@ -1,5 +1,6 @@
 """Chains, groups and chords as tasks that wait for each other."""
 
+import json
 from datetime import timedelta
 from decimal import Decimal
 from unittest import mock
@@ -8,9 +9,9 @@ import pytest
 from django.db import transaction
 
 from django_dhara import Unique, revive
-from django_dhara.contrib.celery import Task, chain, chord, group, signature
+from django_dhara.contrib.celery import Signature, Task, chain, chord, group, signature
 from django_dhara.contrib.celery.exceptions import NotSupported
-from django_dhara.contrib.celery.result import AsyncResult, EagerResult
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, result_from_tuple
 from django_dhara.models import Task as Row
 from django_dhara.testing import run_all
 
@@ -24,6 +25,19 @@ SHAPES = {
     "diamond": (lambda add, echo: echo.s(1) | group(add.s(1), add.s(2)) | echo.s(), [2, 3]),
     "empty chord": (lambda add, echo: echo.s(1) | chord([], echo.s()), []),
     "empty group": (lambda add, echo: group([]), []),
+    "empty group between tasks": (lambda add, echo: echo.s(1) | group() | echo.s(), []),
+    "empty group after a chain": (lambda add, echo: echo.s(1) | echo.s() | group() | echo.s(), 1),
+    "empty group in chain()": (lambda add, echo: chain(echo.s(1), group(), echo.s()), 1),
+    "empty group at the end": (lambda add, echo: echo.s(1) | group(), 1),
+    "empty group before arguments": (lambda add, echo: chain(group(), add.s(1)).clone([5]), 6),
+    "empty chain in a header": (lambda add, echo: chord([chain(), echo.s(1), chain()], echo.s()), [1]),
+    "immutable group": (lambda add, echo: echo.s(1) | group(echo.s(), echo.s(2)).set(immutable=True), [None, 2]),
+    "immutable chord": (lambda add, echo: echo.s(1) | chord([echo.s()], echo.s()).set(immutable=True), [None]),
+    "immutable body": (lambda add, echo: chord([echo.s(1)], (echo.s() | echo.s()).set(immutable=True)), None),
+    "chain as a body": (lambda add, echo: chord([echo.s(1)], add.s([2]) | add.s([3])), [1, 2, 3]),
+    "map": (lambda add, echo: echo.s(0) | echo.map(range(3)) | add.s([9]), [0, 1, 2, 9]),
+    "starmap": (lambda add, echo: add.starmap(zip("ab", "cd", strict=True)), ["ac", "bd"]),
+    "chunks": (lambda add, echo: add.chunks(((n, n) for n in range(5)), 2) | echo.s(), [[0, 2], [4, 6], [8]]),
 }
 
 
@@ -119,3 +133,189 @@ def test_a_result_that_could_not_be_stored_is_an_error_for_whoever_reads_it(app,
     for read in (taker.parent.get, lambda: taker.parent.result, taker.get):
         with pytest.raises(Exception, match=r"could not be stored.*set"):
             read()
+
+
+def test_a_group_of_one_in_a_chain_stays_a_list_and_warns(echo):
+    with pytest.warns(UserWarning, match=r"has one member.*chord\(\[\.\.\.\], body\)") as caught:
+        result = (echo.s(1) | group(echo.s()) | echo.s()).delay()
+    quiet = [(group(echo.s(1)) | echo.s()).delay(), (echo.s(1) | group(echo.s()) | echo.si([1])).delay()]
+    run_all()
+    assert [each.get() for each in (result, *quiet)] == [[1]] * 3
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_a_group_of_one_chain_that_ends_in_a_group_returns_that_group(add):
+    result = group(add.s(1, 2) | group(add.s(1), add.s(2))).delay()
+    run_all()
+    assert result.get() == [4, 5]
+
+
+def test_the_options_of_a_chain_reach_only_its_first_step_or_chord(echo):
+    options = {"queue": "far", "priority": 3, "time_limit": 7, "headers": {"a": 1}}
+    (echo.s() | echo.s()).apply_async(**options)
+    chain(group(echo.s(), echo.s()), echo.s(), echo.s()).apply_async(**options)
+    rows = Row.objects.order_by("id").values_list("queue", "priority", "timeout", "metadata__celery__headers")
+    given, plain = ("far", 3, 7, {"a": 1}), ("default", 0, None, None)
+    assert list(rows) == [given, plain, given, given, given, plain]
+
+
+def test_a_later_step_warns_that_its_expiry_counts_from_the_enqueue(echo):
+    with pytest.warns(UserWarning, match="counts from now"):
+        (echo.s() | echo.s().set(expires=60)).delay()
+
+
+def test_each_step_knows_its_root_parent_and_group(app, either_backend):
+    @app.task(bind=True)
+    def ids(self):
+        return [self.request.get(name) for name in ("id", "root_id", "parent_id", "group", "group_index")]
+
+    last = (ids.si() | group(ids.si(), ids.si() | ids.si()) | ids.si()).delay()
+    run_all()
+    members, root = last.parent, last.parent.parent
+    assert root.get() == [root.id, root.id, None, None, None]
+    assert members.get() == [
+        [members[0].id, root.id, root.id, members.id, 0],
+        [members[1].id, root.id, members[1].parent.id, members.id, 1],
+    ]
+    assert last.get() == [last.id, root.id, members[1].id, None, None]
+
+
+def test_a_replacement_takes_over_the_id(app):
+    @app.task(bind=True)
+    def again(self, times):
+        return self.replace(again.s(times - 1)) if times else (self.request.id, self.request.replaced_task_nesting)
+
+    result = again.delay(2)
+    run_all()
+    assert result.get() == [result.id, 2]
+
+
+def test_an_empty_chain_cannot_replace_a_task(app):
+    result = app.task(bind=True)(lambda self: self.replace(chain())).delay()
+    run_all()
+    assert "Cannot replace with an empty chain" in str(result.result)
+
+
+def test_a_frozen_chain_has_an_id_and_parents_unless_a_step_is_unique(app, echo):
+    unique = app.task(name="unique", dhara={"unique": Unique()})(lambda: 2)
+    plain, with_unique = echo.s(1) | echo.s(), unique.s() | echo.s()
+    results = plain.freeze(), with_unique.freeze()
+    assert (plain.id, plain.delay().as_tuple()) == (results[0].id, results[0].as_tuple())
+    with_unique.delay()
+    run_all()
+    assert (results[0].parent.get(), results[1].parent, results[1].get()) == (1, None, 2)
+
+
+STOPS = {
+    "None": lambda request: setattr(request, "chain", None),
+    "empty list": lambda request: setattr(request, "chain", []),
+    "clear": lambda request: request.chain and request.chain.clear(),
+}
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("way", ["directly", "after a retry in a new row", "in a replacement"])
+def test_a_task_can_stop_its_chain(app, echo, either_backend, stop, way):
+    @app.task(bind=True)
+    def decide(self, way):
+        if way != "directly":
+            return self.retry(["directly"], countdown=0) if "retry" in way else self.replace(decide.s("directly"))
+        remaining = len(self.request.chain)
+        STOPS[stop](self.request)
+        return remaining
+
+    callback = echo.s()
+    called = callback.freeze()
+    result = (decide.s(way).set(link=callback) | group(echo.si(1), echo.s()) | echo.si(2)).delay()
+    run_all()
+    assert (result.parent.parent.get(), called.get()) == (2, 2)
+    assert [each.state for each in (*result.parent, result)] == ["REVOKED"] * 3
+
+
+def test_a_member_of_a_header_has_no_chain_to_stop(app, echo):
+    stop = app.task(bind=True)(lambda self: (self.request.chain, setattr(self.request, "chain", None)))
+    result = (group(stop.s(), stop.s()) | echo.s() | echo.s()).delay()
+    run_all()
+    assert result.get() == [[None, None]] * 2
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda chain, step: chain.pop(), lambda chain, step: chain.append(step), lambda chain, step: chain[0]["args"]],
+)
+def test_the_steps_of_a_running_chain_cannot_be_edited(app, echo, change):
+    edit = app.task(bind=True)(lambda self: change(self.request.chain, echo.s()) and None)
+    result = (edit.s() | echo.s() | echo.s()).delay()
+    run_all()
+    with pytest.raises(NotSupported, match=r"use self\.replace\(\)"):
+        result.get()
+
+
+def in_celerys_form(name, *args, options=(), **kwargs):
+    kind = name.removeprefix("celery.") if name in ("celery.chain", "celery.group", "celery.chord") else None
+    return {"task": name, "args": args, "kwargs": kwargs, "options": dict(options), "subtask_type": kind}
+
+
+def test_the_dicts_that_celery_writes_are_read(add, echo):
+    frozen = {"task_id": "one", "reply_to": "x", "group_id": "g", "group_index": 0, "chord": in_celerys_form("echo")}
+    chunks = in_celerys_form("celery.chunks", task=in_celerys_form("add"), it=[[1, 1], [2, 2]], n=1)
+    header = in_celerys_form("celery.group", tasks=[in_celerys_form("echo", 1, options=frozen), chunks])
+    body = in_celerys_form("celery.chain", tasks=[in_celerys_form("echo"), in_celerys_form("add", [7])])
+    flow = Signature.from_dict(in_celerys_form("celery.chord", header=header, body=body, kwargs={}))
+    assert (type(flow), len(flow.tasks), type(flow.body)) == (chord, 3, chain)
+    result = flow.delay()
+    run_all()
+    assert (result.get(), AsyncResult("one").get()) == ([1, [2], [4], 7], 1)
+
+
+def test_a_chord_that_the_previous_release_has_stored_is_read(add, echo):
+    def stored(name, *tasks):
+        return {"task": name, "args": [], "kwargs": {}, "options": {}, "immutable": False, "tasks": list(tasks)}
+
+    result = signature(stored("celery.chord", stored("celery.group", echo.s(1)), add.s([2]), add.s([3]))).delay()
+    run_all()
+    assert result.get() == [1, 2, 3]
+
+
+def test_a_result_survives_json_and_can_be_returned(app, add, echo):
+    start = app.task(name="start")(lambda: (echo.s(1) | group(add.s(1), add.s(2))).delay())
+    outer = start.delay()
+    run_all()
+    inner = result_from_tuple(json.loads(json.dumps(outer.get())))
+    assert (type(inner), inner.get(), inner.parent.get()) == (GroupResult, [2, 3], 1)
+
+
+def test_children_are_the_calls_that_a_task_has_led_to(app, add, echo, either_backend):
+    @app.task
+    def start():
+        (echo.s(1) | add.s(1)).delay()
+        group(echo.s(3), echo.s(4)).delay()
+        return 0
+
+    result = start.delay()
+    assert result.children is None
+    run_all()
+    assert [value for _, value in result.collect()] == [0, 1, [3, 4], 2, 3, 4]
+
+
+def test_a_map_goes_to_the_queue_of_its_task(app, add):
+    app.conf.task_routes = {"add": "sums"}
+    add.starmap([(1, 2)]).delay()
+    add.chunks([(1, 2)], 1).apply_async(queue="other")
+    assert list(Row.objects.order_by("id").values_list("function", "queue")) == [
+        ("celery.starmap", "sums"),
+        ("celery.starmap", "other"),
+    ]
+
+
+@pytest.mark.parametrize("size", [0, -1, 1.5, "2"])
+def test_a_chunk_needs_a_size(add, size):
+    with pytest.raises(ValueError, match=f"at least 1, not {size!r}"):
+        add.chunks([(1, 2)], size)
+
+
+def test_the_small_methods_of_signatures(app, add):
+    app.conf.task_always_eager = True
+    assert ~add.s(1, 2).replace(args=(3, 4)) == (group(add.s(1), add.s(2)) | add.s([]))(2).get()[1] + 3 == 7
+    skewed = group(add.s() for _ in range(4)).skew(start=1, stop=5, step=2)
+    assert ([each.options["countdown"] for each in skewed.tasks], len(skewed)) == ([1, 3, 5, 5], 4)

@@ -79,7 +79,7 @@ def test_code_that_looks_for_a_name_finds_none():
     assert "StampingVisitor" not in dict(inspect.getmembers(canvas))
     assert inspect.unwrap(canvas) is canvas
     assert "class Signature" in pydoc.render_doc(canvas, renderer=pydoc.plaintext)
-    assert [file.name for file in iter_modules_and_files((canvas,), frozenset())] == ["canvas.py"]
+    assert [file.name for file in iter_modules_and_files((canvas,), frozenset())] == ["__init__.py"]
 
 
 def test_a_missing_name_can_be_patched_in():

@@ -1,16 +1,21 @@
 """Retries, hooks and results of tasks that have rows."""
 
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from json import JSONDecodeError
+from unittest import mock
 
 import pytest
+from django.core.exceptions import ValidationError
 from django.db import transaction
 
+from django_dhara import Limit, Rate, revive
 from django_dhara.contrib.celery import Task, exceptions, signals
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import NotCommitted
 from django_dhara.models import Attempt
 from django_dhara.models import Task as Row
+from django_dhara.telemetry import log_lines
 from django_dhara.testing import run_all, run_one
 
 pytestmark = pytest.mark.django_db
@@ -206,3 +211,139 @@ def test_get_tells_its_callbacks(echo):
     run_all()
     assert result.get(callback=lambda *pair: heard.append(pair), on_message=heard.append) == 7
     assert heard == [{"task_id": result.id, "status": "SUCCESS", "result": 7, "traceback": None}, (result.id, 7)]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("k"),
+        ValueError(),
+        ValueError(""),
+        ValueError(" padded "),
+        OSError(2, "No such file"),
+        LookupError("a", 1, {"zebra": 1, "b": datetime(2030, 1, 1)}),
+        ValidationError({"name": ["required"]}),
+    ],
+    ids=repr,
+)
+def test_an_exception_keeps_its_arguments(app, error, either_backend):
+    result = app.task(raising(error)).delay()
+    run_all()
+    assert (type(result.result), repr(result.result.args)) == (type(error), repr(error.args))
+
+
+def test_the_arguments_of_an_earlier_exception_are_not_used_for_a_later_one(app):
+    @app.task(bind=True, autoretry_for=[ValueError], max_retries=1, default_retry_delay=0)
+    def twice(self):
+        raise ValueError("second") if self.request.retries else ValueError(1, {2})
+
+    result = twice.delay()
+    run_one()
+    assert result.result.args == (1, "{2}")
+    run_all()
+    assert result.result.args == ("second",)
+
+
+@pytest.mark.parametrize("changes", [{}, {"queue": "other"}], ids=["same row", "new row"])
+@pytest.mark.parametrize(("countdown", "state"), [(10, "SUCCESS"), (200, "REVOKED")])
+def test_a_retry_expires_with_its_call(app, changes, countdown, state, travel):
+    task = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=countdown, **changes))
+    result = task.apply_async(expires=100)
+    run_all()
+    travel(countdown)
+    run_all()
+    assert result.state == state
+
+
+@pytest.fixture
+def travel():
+    def travel(seconds):
+        for row in Row.objects.filter(finished_at=None):
+            row.run_at -= timedelta(seconds=seconds)
+            row.expires_at = row.expires_at and row.expires_at - timedelta(seconds=seconds)
+            row.save()
+
+    return travel
+
+
+def test_a_revived_task_and_a_row_of_the_previous_release_do_not_expire(app, travel):
+    task = app.task(bind=True)(lambda self: self.request.retries or self.retry(countdown=200))
+    revived, old = task.apply_async(expires=100), task.native.using(expires=100).enqueue()
+    run_all()
+    travel(200)
+    run_all()
+    assert (revived.state, AsyncResult(old.id).state) == ("REVOKED", "SUCCESS")
+    revive(revived.native)
+    run_all(include_scheduled=True)
+    assert revived.get() == 1
+
+
+def test_a_rejected_task_knows_that_it_was_delivered_before(app, echo):
+    @app.task(bind=True, acks_late=True)
+    def picky(self, seen=()):
+        deliveries.append(self.request.delivery_info["redelivered"])
+        if not deliveries[-1]:
+            raise exceptions.Reject(requeue=True)
+
+    deliveries = []
+    picky.delay()
+    run_all(include_scheduled=True)
+    (echo.s() | picky.s().set(countdown=5)).delay()
+    run_all(include_scheduled=True)
+    assert deliveries == [False, True] * 2
+
+
+def test_a_state_of_its_own_outlasts_ignore(app, either_backend):
+    @app.task(bind=True)
+    def hand_off(self):
+        self.update_state(state="WAITING", meta={"zebra": 1, "b": 2})
+        raise exceptions.Ignore
+
+    result = hand_off.delay()
+    run_all()
+    assert (result.state, list(result.info), result.ready()) == ("WAITING", ["zebra", "b"], False)
+    with pytest.raises(exceptions.TaskRevokedError, match="Ignore"):
+        result.get()
+
+
+def test_the_request_has_the_times_and_properties_of_the_call(app):
+    names = ("eta", "expires", "time_limit", "soft_time_limit", "correlation_id", "ignore_result")
+    look = app.task(bind=True, soft_time_limit=5)(lambda self: [*map(self.request.get, names), self.request.properties])
+    eta, expires = datetime(2020, 1, 1, tzinfo=UTC), datetime(2090, 1, 1, tzinfo=UTC)
+    plain, timed = look.delay(), look.apply_async(eta=eta, expires=expires, time_limit=9, app_id="shop")
+    run_all()
+    assert plain.get() == [None, None, None, 5, plain.id, False, {"correlation_id": plain.id, "priority": 0}]
+    assert (timed.get()[:4], timed.get()[-1]["app_id"]) == ([eta.isoformat(), expires.isoformat(), 9, 5], "shop")
+
+
+def test_reading_an_ignored_result_warns(echo):
+    result = echo.apply_async([7], ignore_result=True)
+    run_all()
+    with pytest.warns(UserWarning, match="returns None at once in Celery"):
+        assert (result.ignored, result.get()) == (True, 7)
+
+
+@pytest.mark.parametrize("is_tracked", [False, True])
+def test_reading_the_state_of_a_running_task_warns_without_track_started(app, is_tracked):
+    def look():
+        return running.ready(), warned.call_count, running.state
+
+    app.conf.task_track_started = is_tracked
+    running = app.task(look).delay()
+    with mock.patch.object(log_lines, "CELERY_STARTED_UNTRACKED") as line:
+        warned = line.log_throttled
+        run_all()
+    assert (running.get(), warned.called) == ([False, 0, "STARTED"], not is_tracked)
+
+
+@pytest.mark.parametrize(
+    ("limit", "number", "seconds"), [("10/m", 10, 60), ("3/h", 3, 3600), (5, 5, 1), ("0.5/s", 1, 2), (" 7 / s", 7, 1)]
+)
+def test_a_rate_limit_is_a_rate_beside_the_tasks_own_limits(app, limit, number, seconds):
+    own, rate = app.task(rate_limit=limit, dhara={"limits": Limit(2)})(lambda: None).native.limits
+    assert (type(own), type(rate), rate.number, rate.seconds) == (Limit, Rate, number, seconds)
+
+
+def test_a_task_can_opt_out_of_the_default_rate_limit(app, add, echo):
+    app.conf.task_default_rate_limit, echo.rate_limit = "1/m", 0
+    assert (len(add.native.limits), len(echo.native.limits)) == (1, 0)

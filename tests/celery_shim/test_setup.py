@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara import registry
+from django_dhara import Rate, registry
 from django_dhara.contrib.celery import Celery, Task, bootsteps, signals, stand_in_for_celery
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.schedules import crontab, running_entries
@@ -100,7 +100,11 @@ def test_a_wrong_entry_costs_no_other(app, add):
         (lambda app: app.task(time_limit=-1)(lambda: 1), "E102", "timeout must be"),
         (lambda app: app.add_periodic_task(0.1, app.signature("echo")), "E102", "between a second"),
         (lambda app: app.task(max_retry=1)(lambda: 1), "W101", "Did you mean 'max_retries'"),
-        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W102", "Rate("),
+        (lambda app: app.task(rate_limit="1/d")(lambda: 1), "W102", "like '10/s', '10/m' or '10/h', not '1/d'"),
+        (lambda app: app.task(rate_limit=5, dhara={"limits": Rate(1)})(lambda: 1), "W102", "has a Rate"),
+        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W130", "all workers together"),
+        (lambda app: app.conf.update(task_default_rate_limit="9/m"), "W130", "echo (9/m)"),
+        (lambda app: app.task(soft_time_limit=2, time_limit=1)(lambda: 1), "W131", "Lower soft_time_limit"),
         (lambda app: app.add_periodic_task(5, app.signature("echo"), qeue="a"), "W102", "'queue'"),
         (lambda app: app.conf.update(task_serializer="pickle"), "W103", "Pass the id"),
         (lambda app: app.conf.update(always_eager=True), "W103", "task_always_eager"),

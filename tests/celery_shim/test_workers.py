@@ -41,6 +41,7 @@ def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags)
 
     worker.stop()
     assert control.inspect().ping() is None
+    assert ("Start the worker with --processes" in worker.log) == (not flags)
     heard = sorted(re.findall(r"heard worker_(\w+)\.", worker.log))
     assert heard == ["process_init", "process_shutdown", "ready", "shutdown", "shutting_down"]
 

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from inspect import Parameter, Signature, signature
 from typing import TYPE_CHECKING, Any
 
-from django_dhara.contrib.celery import _lookup, _values
+from django_dhara.contrib.celery import _facts, _lookup, _order, _values
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
+    from django_dhara.results import TaskResult
 
 #: Django takes the name `context` for its own parameter, so the function's is stored under another.
 _STORED, _RECEIVED = {"context": "context__"}, {"context__": "context"}
@@ -40,5 +41,20 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
     return _values.encode(args, f"{task.name}: args"), named
 
 
-def decode(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    return _lookup.decode(list(args)), {_RECEIVED.get(key, key): _lookup.decode(each) for key, each in kwargs.items()}
+def order_of(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
+    """The note of `_order` for encoded arguments. It goes backwards, so that results before them do not shift it."""
+    if len(kwargs) > 1 and not any(each.kind == each.VAR_KEYWORD for each in accepted(task).parameters.values()):
+        kwargs = _order.as_stored(kwargs)  # the function cannot see the order of its named arguments
+    return _order.note_of([kwargs, *reversed(args)])
+
+
+def decode(
+    args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
+) -> tuple[list[Any], dict[str, Any]]:
+    """The arguments that a function gets, from those in a row with this metadata."""
+    named, *backwards = _order.restored([dict(kwargs), *reversed(args)], (metadata or {}).get(_facts.ORDER))
+    return _lookup.decode(backwards[::-1]), {_RECEIVED.get(key, key): _lookup.decode(x) for key, x in named.items()}
+
+
+def of_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:
+    return decode(result.args, result.kwargs, _facts.metadata_of(result))

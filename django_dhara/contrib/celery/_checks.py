@@ -9,7 +9,7 @@ from typing import Any
 from django.core.checks import CheckMessage, Error, Warning, register
 
 from django_dhara import registry
-from django_dhara.contrib.celery import _loading, _lookup, _relay, _sending, _state, signals
+from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _sending, _state, signals
 from django_dhara.contrib.celery._libraries import check_libraries
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
@@ -17,7 +17,7 @@ from django_dhara.contrib.celery.app.settings import EFFECTIVE, OF_LIBRARIES
 from django_dhara.contrib.celery.app.task import Task
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
-_UNMAPPED_OPTIONS = ("rate_limit", "serializer", "pydantic", "exchange", "routing_key", "Request")
+_UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
 _ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.NEEDLESS, "expire_seconds"}
 
 
@@ -64,6 +64,30 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
     for name in _UNMAPPED_OPTIONS:
         if getattr(task, name, None) not in (None, False, "json"):
             yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=REMEDIES[name], id="dhara.W102")
+    yield from _check_rate(task)
+    soft, hard = _options.setting(task, "soft_time_limit"), _options.setting(task, "time_limit")
+    if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
+        message = f"The soft_time_limit of {task.name} ({soft}) is above its time_limit ({hard}). Celery refuses that."
+        yield Warning(message, hint="Lower soft_time_limit. Until then, both end at time_limit.", id="dhara.W131")
+
+
+def _check_rate(task: Task) -> Iterator[CheckMessage]:
+    limit = _options.rate_limit(task)
+    try:
+        rate = _options.rate_of(str(limit or 0))
+    except ValueError as error:
+        yield Warning(f"The option 'rate_limit' of {task.name} has no effect.", hint=str(error), id="dhara.W102")
+        return
+    if rate and _options.has_own_rate(task):
+        message = f"The option 'rate_limit' of {task.name} has no effect, because its option 'dhara' has a Rate."
+        yield Warning(message, hint="Remove rate_limit.", id="dhara.W102")
+    elif rate:
+        yield Warning(
+            f"The rate_limit of {task.name} ({limit}) counts over all workers together, not for each worker.",
+            hint="Multiply it by your number of Celery workers if you need the same total. "
+            "Then add 'dhara.W130' to SILENCED_SYSTEM_CHECKS.",
+            id="dhara.W130",
+        )
 
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:

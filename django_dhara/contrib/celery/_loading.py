@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.signals import setting_changed
 
 from django_dhara import registry
+from django_dhara.celery_names import BUILT_IN_TASKS
 from django_dhara.contrib.celery import _arguments, _native, _options, _sending, _state
 from django_dhara.contrib.celery.schedules import recurrence_of
 from django_dhara.errors import ScheduleError, UnknownFunction
@@ -45,6 +46,8 @@ def is_used() -> bool:
 
 def task_named(name: str) -> Task:
     """The task with this name, or a foreign one that can only be enqueued."""
+    if name in BUILT_IN_TASKS:
+        return _state.get_current_app().built_in_task(name)
     if name not in _state.declared.tasks:
         with suppress(UnknownFunction):
             registry.resolve(name)
@@ -66,6 +69,9 @@ def load() -> list[str]:
     for task in list(declared.tasks.values()):
         with _noting(problems, f"The task {task.name}"):
             _native.task_of(task)
+    for name in BUILT_IN_TASKS if declared.tasks else ():
+        with _noting(problems, f"The task {name}"):
+            _native.task_of(task_named(name))
     declared.loaded = changes
     return problems
 
@@ -91,17 +97,19 @@ def _recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
     task, options = _state.declared.tasks[entry["task"]], _options.without_none(entry.get("options") or {})
     given = entry.get("args") or (), entry.get("kwargs") or {}
     args, kwargs = _arguments.encode(task, *given)
-    using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": _metadata(task, options)})
+    metadata = _metadata(task, options, _arguments.order_of(task, args, kwargs))
+    using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": metadata})
     times = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # A mistake must cost this entry only, not its task or the other schedules.
     definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
     return replace(times, args=args, kwargs=kwargs, using=using)
 
 
-def _metadata(task: Task, options: Mapping[str, Any]) -> dict[str, Any] | None:
-    _sending.refuse_links(options)
+def _metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
+    if links := [name for name in ("link", "link_error") if options.get(name)]:
+        raise ScheduleError(f"it cannot have {links[0]}: schedule a task that makes the call with that option.")
     if fixed := options.keys() & {"eta", "task_id"}:
         raise ScheduleError(f"each of its tasks has its own {min(fixed)}: leave that option out.")
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
     lasts, pause = _options.length(expires or 0, "expires"), _options.length(options.get("countdown", 0), "countdown")
-    return _sending.metadata(options, lasts=lasts.total_seconds(), pause=pause.total_seconds())
+    return _sending.metadata_of_slots(options, order, lasts=lasts.total_seconds(), pause=pause.total_seconds())

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
 
 from django_dhara import registry
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
-from django_dhara.contrib.celery import _state, _values
-from django_dhara.dependencies import links
+from django_dhara.contrib.celery import _notes, _order, _state, _values
 from django_dhara.encoding import payload
+from django_dhara.operate import operations
 from django_dhara.states import QUEUED, State
 
 if TYPE_CHECKING:
@@ -50,7 +53,7 @@ def rows() -> TaskQuerySet:
     return Task.objects.get_queryset().using(backend().settings.database)
 
 
-def _memory() -> Any:
+def memory() -> Any:
     in_memory: Any = backend()
     return in_memory.memory
 
@@ -79,9 +82,18 @@ def free(task_id: object) -> None:
             entry.claim.idempotency_key = None
 
 
+def cancel(ids: Collection[Any]) -> None:
+    if has_rows():
+        operations.cancel(ids, backend=backend().alias)
+        return
+    for entry in map(memory().find, ids):
+        if entry.state in QUEUED:
+            entry.state, entry.finished_at = State.CANCELED, timezone.now()
+
+
 def _holders(task_id: object) -> Any:
     if not has_rows():
-        return [entry for entry in _memory().entries if entry.claim.idempotency_key == key_of(task_id)]
+        return [entry for entry in memory().entries if entry.claim.idempotency_key == key_of(task_id)]
     functions = list(registry.paths())  # the index of the keys begins with the function
     return rows().filter(function__in=functions, idempotency_key=key_of(task_id)).only("id")
 
@@ -102,34 +114,22 @@ def decode(stored: Any) -> Any:
 
 
 def _value_of(id_: str) -> Any:
-    stored = backend().get_result(id_).return_value
+    stored = stored_value(backend().get_result(id_))
     while _values.kind_of(stored) == _values.REPLACED and isinstance(stored[_values.VALUE], str):
-        stored = backend().get_result(stored[_values.VALUE]).return_value
+        stored = stored_value(backend().get_result(stored[_values.VALUE]))
     return decode(stored)
+
+
+def stored_value(result: TaskResult) -> Any:
+    """The encoded result of a task, in the order in which its function has returned it."""
+    return _order.restored(result.return_value, _notes.of(result).get("order"))
+
+
+def expiry_of(task: UUID) -> datetime | None:
+    """When a task expires. One that was revived or copied does not, whatever its call has said."""
+    found: datetime | None = (rows().only("expires_at").get(id=task) if has_rows() else memory().find(task)).expires_at
+    return found
 
 
 def for_each(nested: Any, convert: Callable[[Any], Any]) -> Any:
     return [for_each(each, convert) for each in nested] if isinstance(nested, list) else convert(nested)
-
-
-def dead_upstream(result: TaskResult) -> TaskResult | None:
-    """A DEAD task that holds this one, directly or through others."""
-    ids: set[Any] = {result.id} if result.state == State.HELD else set()
-    while ids:
-        ids, dead = _upstream_rows(ids) if has_rows() else _upstream_entries(ids)
-        if dead:
-            return backend().get_result(str(dead))
-    return None
-
-
-def _upstream_rows(owners: set[Any]) -> tuple[set[Any], Any]:
-    from django_dhara.models import Link
-
-    unmet = Link.objects.using(rows().db).filter(status__in=(links.OPEN, links.DEAD), owner_id__in=owners)
-    ids = unmet.values_list("upstream_id", flat=True)
-    return set(ids), min(rows().filter(id__in=ids, state=State.DEAD).values_list("id", flat=True), default=None)
-
-
-def _upstream_entries(owners: set[Any]) -> tuple[set[Any], Any]:
-    found = [each for entry in map(_memory().find, owners) for each in (*entry.after, *entry.parts)]
-    return {each.id for each in found}, next((each.id for each in found if each.state == State.DEAD), None)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
+from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
@@ -16,11 +18,13 @@ from django_dhara.contrib.celery import _lookup, _retries, _state
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
+    from django_dhara.limits import Rate
 
 #: Between a soft limit and the hard one, if there is no other.
 GRACE_SECONDS = 60
 #: An `expires` that is over.
 _PAST = datetime(2000, 1, 1, tzinfo=UTC)
+_RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
 
 def of_task(task: Task) -> dict[str, Any]:
@@ -35,6 +39,7 @@ def of_task(task: Task) -> dict[str, Any]:
         **_placement(task, defaults | _route(task, None) | _own(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
+        **_limits(task),
     }
 
 
@@ -67,8 +72,13 @@ def moment(given: Any) -> Any:
     when = datetime.fromisoformat(given) if isinstance(given, str) else given
     if not isinstance(when, datetime):
         return when
-    aware = when if when.tzinfo else when.replace(tzinfo=UTC)
-    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
+    zoned = when if when.tzinfo else when.replace(tzinfo=UTC)
+    return zoned if settings.USE_TZ else timezone.make_naive(zoned, timezone.get_default_timezone())
+
+
+def aware(when: datetime) -> datetime:
+    """The reverse of `moment`: a time from Django, with its zone."""
+    return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
 
 
 def setting(task: Task, name: str) -> Any:
@@ -80,6 +90,54 @@ def setting(task: Task, name: str) -> Any:
 
 def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
+
+
+def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in names}
+
+
+def listed(given: Any) -> list[Any]:
+    """The value of an option such as `link`, which may be one thing or several."""
+    return [] if given is None else list(given) if isinstance(given, (list, tuple)) else [given]
+
+
+def rate_limit(task: Task) -> Any:
+    return task.app.conf.task_default_rate_limit if task.rate_limit is None else task.rate_limit
+
+
+@cache
+def rate_of(limit: str) -> Rate | None:
+    """Translate a `rate_limit` such as "10/m". Zero is no limit.
+
+    Raises:
+        ValueError: Celery would not understand it.
+    """
+    from django_dhara.limits import Rate  # its import reads the settings
+
+    text, _, unit = limit.partition("/")
+    try:
+        number, seconds = float(text), _RATE_UNITS[unit.strip() or "s"]
+        if number.is_integer():
+            return Rate(int(number), seconds=seconds) if number else None
+        return Rate(1, seconds=seconds / number)
+    except (KeyError, ValueError):
+        raise ValueError(f"rate_limit must be like '10/s', '10/m' or '10/h', not {limit!r}.") from None
+
+
+def _limits(task: Task) -> dict[str, Any]:
+    """A rate among the options of Dhara wins. A system check reports a `rate_limit` that is not valid."""
+    rate = None
+    with suppress(ValueError):
+        rate = rate_of(str(rate_limit(task) or 0))
+    return {"limits": [*_own_limits(task), rate]} if rate and not has_own_rate(task) else {}
+
+
+def has_own_rate(task: Task) -> bool:
+    return any(getattr(each, "seconds", None) for each in _own_limits(task))
+
+
+def _own_limits(task: Task) -> list[Any]:
+    return listed((task.dhara or {}).get("limits"))
 
 
 def priority_sign(task: Task) -> int:

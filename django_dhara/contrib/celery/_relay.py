@@ -8,8 +8,9 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from django_dhara import signals as ours
-from django_dhara.contrib.celery import _loading, _lookup, _running, _state, bootsteps, signals
+from django_dhara.contrib.celery import _facts, _loading, _lookup, _options, _state, _status, bootsteps, signals
 from django_dhara.states import EXPIRED
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
@@ -30,10 +31,18 @@ def _started(worker: str, processes: int = 0, **named: Any) -> None:
     signals.worker_init.send(instance)
     signals.celeryd_after_setup.send(worker, instance=instance, conf=instance.app.conf)
     if not processes:
+        _warn_of_time_limits()
         _process_started()
     _report_to_sentry()
     signals.beat_init.send(instance)
     signals.worker_ready.send(instance)
+
+
+def _warn_of_time_limits() -> None:
+    """Celery's default pool has processes, in which a time limit stops the function wherever it is."""
+    tasks, options = _state.declared.tasks.values(), ("time_limit", "soft_time_limit")
+    if names := sorted({task.name for task in tasks if any(_options.setting(task, each) for each in options)}):
+        log_lines.CELERY_LIMITS_ON_THREADS.log(function=names[0], count=len(names))
 
 
 def _report_to_sentry() -> None:
@@ -87,8 +96,8 @@ def _canceled(task_result: TaskResult, **named: Any) -> None:
     if task is None:
         return
     stored = _lookup.backend().get_result(task_result.id)  # the result of a run lacks the metadata
-    if stored.reason != _running.IGNORED:
-        request = _running.request_of(stored, getattr(stored.task, "metadata", None) or {})
+    if stored.reason != _status.IGNORED:
+        request = _facts.request_of(stored, _facts.metadata_of(stored))
         expired = stored.reason == EXPIRED
         terminated = stored.started_at is not None and not expired
         signals.task_revoked.send(task, request=request, terminated=terminated, signum=None, expired=expired)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from traceback import format_exception
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Never
+
+from django_dhara.contrib.celery.exceptions import NotSupported
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.exceptions import Retry
@@ -24,10 +26,26 @@ class Context:
     parent_id: str | None = None
     root_id: str | None = None
     timelimit: Any = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    #: In ISO format.
+    eta: str | None = None
+    expires: str | None = None
+    group: str | None = None
+    group_index: int | None = None
+    correlation_id: str | None = None
+    properties: Any = None
+    replaced_task_nesting = 0
+    ignore_result = False
     is_eager = False
     called_directly = True
+    #: The tasks that wait for this one. If the function sets a list to None or empties it, they are canceled.
+    chain: Any = None
+    callbacks: Any = None
+    errbacks: Any = None
+    reply_to = shadow = taskset = None
     # Parts of Celery's message that a row does not have.
-    callbacks = chain = chord = correlation_id = errbacks = eta = expires = group = origin = properties = None
+    chord = origin = None
 
     #: The context of django_dhara, in a worker.
     dhara: context.Context | None = None
@@ -49,6 +67,24 @@ class Context:
 
     def get(self, name: str, default: Any = None) -> Any:
         return getattr(self, name, default)
+
+
+class Follower:
+    """Stands for a task in `request.chain`, `callbacks` or `errbacks`. That task is a row already, not a signature."""
+
+    def __init__(self, attribute: str) -> None:
+        self.attribute = attribute
+
+    def __repr__(self) -> str:
+        return "<waiting task>"
+
+    def refuse(self, *args: Any) -> Never:
+        raise NotSupported(
+            f"request.{self.attribute} can be counted, emptied or set to None, but its tasks cannot be read or "
+            "changed: they are enqueued already. To decide what runs next, use self.replace()."
+        )
+
+    __getitem__ = __setitem__ = get = refuse
 
 
 class ExceptionInfo:

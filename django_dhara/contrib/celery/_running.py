@@ -3,58 +3,127 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from socket import gethostname
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.utils import timezone
 
 from django_dhara.contrib.celery import (
     _arguments,
+    _facts,
+    _graph,
+    _links,
     _lookup,
+    _notes,
     _options,
+    _order,
     _retries,
     _sending,
     _state,
+    _status,
     _values,
     signals,
     states,
 )
-from django_dhara.contrib.celery._request import Context, ExceptionInfo
+from django_dhara.contrib.celery._facts import request_of
+from django_dhara.contrib.celery._request import Context, ExceptionInfo, Follower
+from django_dhara.contrib.celery._status import IGNORED
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
-from django_dhara.contrib.celery.result import EagerResult, enqueued_by
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
+from django_dhara.dependencies import inputs
+from django_dhara.encoding import payload
 from django_dhara.errors import Cancel, PayloadError, Snooze
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.compat import TaskResult
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.run.context import Context as RunContext
-
-#: The reason of a task that is CANCELED by its function.
-IGNORED = "The function raised Ignore."
 
 # --------------------------------------------------------------------------------------------------------- in a worker
 
 
 def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a claimed task. Returns or raises what makes the worker settle it as Celery would."""
-    _keep_times(context)
-    request = request_of(context.task_result, context.metadata)
-    request.args, request.kwargs = _arguments.decode(args, kwargs)
-    request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
-    request.delivery_info["priority"] *= _options.priority_sign(task)
+    metadata = context.metadata
+    request = _request_in_worker(task, context, metadata)
+    _keep_times(request, context, metadata)
+    args, kwargs = _with_ordered_inputs(context, args, kwargs)
+    request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
     state, value = _run(task, request)
+    _drop_followers(request, context, metadata.get(_facts.FLOW, {}))
+    try:
+        return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
+    except Exception as error:
+        if not isinstance(error, (Cancel, Snooze)) and (note := _status.note_on(error)):
+            _notes.leave(context, **note)
+        raise
+
+
+def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
+    request, claim = request_of(context.task_result, metadata), _notes.run_of(context).claim
+    request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
+    request.ignore_result = request.ignore_result or _sending.is_ignored(task, {})
+    if context.failures:
+        request.eta = _options.aware(claim.run_at).astimezone(UTC).isoformat()
+    pauses = int(request.get("pause") is not None and context.checkpoint is not None)
+    request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or claim.snoozed > pauses)
+    request.delivery_info["priority"] *= _options.priority_sign(task)
+    request.properties["priority"] = request.delivery_info["priority"]
+    return request
+
+
+def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
+    """Keep the times that the row does not: the countdown of a later step, and the expiry of a slot or a retry."""
+    facts, result = metadata.get(_facts.REQUEST, {}), context.task_result
+    if "pause" in facts and context.checkpoint is None:
+        context.save_checkpoint("paused")
+        raise Snooze(facts["pause"])
+    is_retry = context.failures and metadata.get(_facts.FLOW, {}).get("retries_expire")
+    due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
+    if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
+        raise Cancel(EXPIRED)
+    if request.expires and context.lease > 1:  # the claim checks only the first start
+        expiry = _lookup.expiry_of(UUID(result.id))
+        if expiry is None:
+            request.expires = None
+        elif result.last_attempted_at and result.last_attempted_at >= expiry:
+            raise Cancel(EXPIRED)
+
+
+def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """The stored arguments. The results of earlier steps are read again if their notes could change them."""
+    run = _notes.run_of(context)
+    if run.inputs != "values" or not (args and _order.can_differ(args[0])):
+        return args, kwargs
+    read = _lookup.backend().read_inputs(run.claim.id)
+    values = {id_: each and SimpleNamespace(return_value=_lookup.stored_value(each)) for id_, each in read.items()}
+    return inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
+
+
+def _drop_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
+    """Cancel the tasks that the function has removed from its request, as in `self.request.chain = None`."""
+    for name in _facts.FOLLOWERS:
+        now = request.get(name) or ()
+        if now and not (len(now) == flow.get(name) and all(isinstance(each, Follower) for each in now)):
+            Follower(name).refuse()
+    if dropped := [name for name in _facts.FOLLOWERS if flow.get(name) and not request.get(name)]:
+        _lookup.cancel(list(_graph.followers(context.task_result.id, request.id, dropped)))
+
+
+def _outcome(task: Task, request: Context, state: str, value: Any, received: Callable[[], tuple[Any, Any]]) -> Any:
     if request.replaced_by is not None:
-        return hand_over(context, request.replaced_by)
+        return hand_over(request, request.replaced_by)
     if request.next_tries or state == states.RETRY:
-        return _retry(task, request, request.next_tries or [value], _arguments.decode(args, kwargs))
+        return _retry(task, request, request.next_tries or [value], received())
     if state == states.SUCCESS:
-        return _storable(value)
+        return _storable(request, value)
     if isinstance(value, Ignore):
         raise Cancel(IGNORED)
     if isinstance(value, Reject) and value.requeue and _options.setting(task, "acks_late"):
@@ -62,31 +131,14 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     raise value
 
 
-def _keep_times(context: RunContext) -> None:
-    """Keep the times that no enqueue could set: the countdown of a later step, and the expiry of a slot."""
-    facts = context.metadata.get("celery", {})
-    if "pause" in facts and context.checkpoint is None:
-        context.save_checkpoint("paused")
-        raise Snooze(facts["pause"])
-    due, started = context.task_result.enqueued_at, context.task_result.started_at
-    if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
-        raise Cancel(EXPIRED)
-
-
-def request_of(result: TaskResult, metadata: Mapping[str, Any]) -> Context:
-    facts = _values.decode(metadata.get("celery", {}))
-    headers = {name: value for name, value in facts.get("headers", {}).items() if not hasattr(Context, name)}
-    id_, task = facts.get("id", result.id), result.task
-    request = Context(headers, id=id_, root_id=id_, task=task.module_path, args=result.args, kwargs=result.kwargs)
-    request.update(facts, delivery_info={"exchange": "", "routing_key": task.queue_name, "priority": task.priority})
-    return request
-
-
-def _storable(value: Any) -> Any:
+def _storable(request: Context, value: Any) -> Any:
     try:
-        return _values.encode(value, "result")
+        stored = _values.encode(value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result")
     except PayloadError:
         return value  # the worker stores what it can, with a warning
+    if request.dhara is not None and (order := _order.note_of(stored)):
+        _notes.leave(request.dhara, order=order)
+    return stored
 
 
 def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[Any, Any]) -> Any:
@@ -100,11 +152,13 @@ def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[A
         raise _retries.delayed(last.exc if isinstance(last.exc, Exception) else last, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
-    options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit")}
-    fixed = {"retries": request.retries + 1, "dhara_place": _sending.Place(part_of=context, continues=request.id)}
+    options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
+    options |= {name: value for name, value in request.properties.items() if name != "priority"}
+    place = _continuing(request)
     with _lookup.backend().atomic():
         for call, seconds in calls:
-            added = _sending.send(task, call.args, call.kwargs, options | call.options | fixed | {"countdown": seconds})
+            own = call.options | {"countdown": seconds, "retries": request.retries + 1, "dhara_place": place}
+            added = _links.send(task, call.args, call.kwargs, options | own)
     return _pointer(added)
 
 
@@ -113,9 +167,21 @@ def _seconds(retry: Retry) -> float:
     return max(_options.length(when or 0, "countdown").total_seconds(), 0)
 
 
-def hand_over(context: RunContext, replacement: Signature) -> dict[str, Any]:
+def hand_over(request: Context, replacement: Signature) -> dict[str, Any]:
     """Enqueue calls as parts of a run. Returns the result of that run, which points to theirs."""
-    return _pointer(enqueue_whole(replacement, _sending.Place(part_of=context)))
+    facts = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
+    return _pointer(enqueue_whole(replacement, _continuing(request, **facts)))
+
+
+def _continuing(request: Context, **facts: Any) -> _sending.Place:
+    """The place of a call that takes over from this run."""
+    kept = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
+    return _sending.Place(
+        part_of=request.dhara,
+        continues=request.id,
+        followers={name: len(request.get(name) or ()) for name in _facts.FOLLOWERS},
+        facts={name: request.get(name) for name in kept} | facts,
+    )
 
 
 def _pointer(result: object) -> dict[str, Any]:
@@ -130,15 +196,20 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
     id_, retries, throw = options.get("task_id") or uuid(), options.get("retries") or 0, options.get("throw")
     delivery = {"is_eager": True, **{name: options.get(name) for name in ("exchange", "routing_key", "priority")}}
     facts = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestors()}
+    facts |= {name: options[name] for name in ("parent_id", "root_id") if options.get(name)}
     while True:
         request = Context(facts, args=args, kwargs=kwargs, retries=retries)
         request.update(headers=options.get("headers"), delivery_info=delivery)
+        request.callbacks, request.errbacks = (_options.listed(options.get(x)) or None for x in ("link", "link_error"))
         state, value = _run(task, request, propagates=task.app.conf.task_eager_propagates if throw is None else throw)
         if not (isinstance(value, Retry) and value.sig):
             break
         args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1
+    if state == states.SUCCESS:
+        _links.after_eager_success(request, value)
     if state != states.FAILURE:
         return EagerResult(id_, value, state, name=task.name)
+    _links.after_eager_failure(request, value)
     log_lines.CELERY_EAGER_FAILED.log(function=task.name, task_id=id_, exc_info=value)
     return EagerResult(id_, value, state, ExceptionInfo(value).traceback, task.name)
 
@@ -148,8 +219,8 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
 
 def _run(task: Task, request: Context, *, propagates: bool = False) -> tuple[str, Any]:
     """Returns Celery's state, and what the function has returned or raised."""
-    limits = [request.get(name, getattr(task, name)) for name in ("time_limit", "soft_time_limit")]
-    request.update(called_directly=False, hostname=gethostname(), timelimit=limits)
+    limits = {name: request.get(name) or _options.setting(task, name) for name in ("time_limit", "soft_time_limit")}
+    request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
     named = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
     token = _state.calls.set((*_state.calls.get(), (task, request)))
     state = value = None

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from django_dhara.contrib.celery import _arguments, _lookup, _native, _options, _state, _values, signals
+from django_dhara.contrib.celery import _arguments, _facts, _lookup, _native, _options, _state, signals
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._unmapped import REMEDIES, refuse
+from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery._warnings import warn
-from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.contrib.celery.result import AsyncResult, GroupResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.dependencies.after import After
+from django_dhara.dependencies.after import After, When, after_of
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
 from django_dhara.tasks import Task as NativeTask
@@ -25,6 +28,10 @@ if TYPE_CHECKING:
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
 #: Those about the way to a broker, or about what is always stored.
 NEEDLESS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
+#: Those that only the request shows. Celery's own code sets most of them, also in the dicts of its signatures.
+_FACTS = ("headers", "retries", "time_limit", "soft_time_limit", "parent_id", "root_id", "group_index", "shadow")
+_PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
+_KNOWN = {*OPTIONS, *NEEDLESS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link", "link_error", "route_name"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,16 +43,61 @@ class Place:
     inputs: tuple[Any, ...] = ()
     #: The run that it replaces.
     part_of: Context | None = None
-    #: The id of the task that it retries.
+    #: The id of the task that it retries or replaces, which it takes over.
     continues: str | None = None
+    when: When | None = None
+    #: The attribute of its parent's request that lists it, and how many tasks its own attributes list.
+    role: str | None = None
+    followers: Mapping[str, int] = field(default_factory=dict)
+    #: Attributes of its request, such as `parent_id`.
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    #: If it is the body of a chord: the tasks of the header, whose failures its errbacks hear of.
+    header: tuple[After, ...] = ()
+
+    @property
+    def is_binding(self) -> bool:
+        """Whether the call would run too early, or with other arguments, if it lost its place."""
+        return bool(self.after or self.inputs or self.part_of)
+
+    def following(self, result: Any, role: str) -> Place:
+        """The place after the step that was enqueued at this one, and has returned `result`."""
+        before = enqueued_by(result)
+        after, parent, facts = after_of(before) if before else self.after, before, dict(self.facts)
+        while parent and isinstance(parent, list):
+            parent = parent[-1]
+        if parent:
+            root_id = _facts.metadata_of(parent).get(_facts.REQUEST, {}).get("root_id")
+            facts |= {"parent_id": _facts.id_of(parent), "root_id": root_id or _facts.id_of(parent)}
+        header = result.header if isinstance(result, GroupResult) else ()
+        return replace(
+            self, after=after, inputs=(before,), role=role if parent else self.role, facts=facts, header=header
+        )
+
+
+_offer: ContextVar[tuple[str, Place] | None] = ContextVar("dhara_celery_offer", default=None)
+
+
+@contextmanager
+def offered(name: str, place: Place) -> Iterator[None]:
+    """Give a place that is not binding to a call of this task, without an option that its `apply_async` may refuse."""
+    token = _offer.set((name, place))
+    try:
+        yield
+    finally:
+        _offer.reset(token)
+
+
+def place_of(task: Task, options: Mapping[str, Any]) -> Place:
+    name, place = _offer.get() or ("", Place())
+    found: Place = options.get("dhara_place") or (place if name == task.name else Place())
+    return found
 
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call with Celery's options."""
-    options = _options.without_none(given)
-    place = options.pop("dhara_place", Place())
-    _check(task, options)
+    """Enqueue a call with Celery's options. Its links are only counted here; see `_links`."""
+    place, options = place_of(task, given), _options.without_none(_options.without(given, "dhara_place"))
+    _check(task, options, place)
     message = _announce(task, args, kwargs, options, place)
     call = _call(task, args, kwargs, options, place)
     if "task_id" in options:
@@ -53,9 +105,14 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapp
     [enqueued] = _lookup.backend().enqueue_many([call]) if place.part_of is None else place.part_of.add(call)
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in given
+    result.ignored = not result.is_placed and is_ignored(task, options)
     message["headers"]["id"] = result.id
     signals.after_task_publish.send(task.name, **message)
     return result
+
+
+def is_ignored(task: Task, options: Mapping[str, Any]) -> bool:
+    return bool(options.get("ignore_result", task.ignore_result or task.app.conf.task_ignore_result))
 
 
 def as_received(
@@ -71,18 +128,16 @@ def as_received(
     return _arguments.decode(*_arguments.encode(task, tuple(args), kwargs))
 
 
-def refuse_links(options: Mapping[str, Any]) -> None:
-    for name in ("link", "link_error"):
-        if options.get(name):
-            refuse(name)
-
-
-def _check(task: Task, options: Mapping[str, Any]) -> None:
+def _check(task: Task, options: Mapping[str, Any], place: Place) -> None:
     """Celery takes any option, so an unknown one must not stop a call that has always worked."""
-    refuse_links(options)
-    for name in sorted(options.keys() - {*OPTIONS, *NEEDLESS, "retries"}):
-        remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}.")
+    for name in sorted(options.keys() - _KNOWN):
+        remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
+    if place.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
+        warn(
+            f"{task.name} waits for another task. Its `expires` counts from now, but in Celery from the end of that "
+            "task. Pass a datetime as `expires` to say when it is too late."
+        )
 
 
 def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> dict[str, Any]:
@@ -102,25 +157,52 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Pl
     stored, named = _arguments.encode(task, args, kwargs)
     # The countdown of a later step begins when the steps before it have ended.
     pause = _options.length(options.pop("countdown", 0), "countdown").total_seconds() if place.after else 0
-    chosen = str(options["task_id"]) if "task_id" in options else None
+    chosen, times = str(options["task_id"]) if "task_id" in options else None, _options.times(task, options)
+    facts = {
+        **ancestors(),
+        **place.facts,
+        **_facts_of(options),
+        "id": chosen or place.continues,
+        "pause": max(pause, 0),
+    }
+    facts |= {"eta": _as_text(times["run_after"]), "expires": _as_text(times["expires"])}
     native = _native.using(
         task,
         **_options.of_call(task, args, kwargs, options),
-        **_options.times(task, options),
+        **times,
         after=place.after,
+        when=place.when,
         idempotency_key=chosen and _lookup.key_of(chosen),
-        metadata=metadata(options, id=chosen or place.continues, pause=max(pause, 0), **ancestors()),
+        metadata=_facts.metadata(facts, _flow(options, place), _arguments.order_of(task, stored, named)),
     )
-    if place.continues and isinstance(native, NativeTask):
-        native = replace(native, unique=None)  # the run that it retries would be its like
+    if place.continues and options.get("retries") and isinstance(native, NativeTask):
+        native = replace(native, unique=None)  # it would be a duplicate of the run that it retries
     return Call(native, (*place.inputs, *stored), named)
 
 
-def metadata(options: Mapping[str, Any], **facts: Any) -> dict[str, Any] | None:
-    """The metadata of a row: what its request needs, and no column has."""
-    facts |= {name: options.get(name) for name in ("headers", "retries", "time_limit", "soft_time_limit")}
-    kept = {name: _values.encode(value, name) for name, value in facts.items() if value}
-    return {"celery": kept} if kept else None
+def metadata_of_slots(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
+    """The metadata for the tasks of an entry of beat, which expire `lasts` seconds after their slot."""
+    facts = _facts_of(options) | {"lasts": lasts, "pause": pause}
+    return _facts.metadata(facts, {"retries_expire": bool(lasts)}, order)
+
+
+def _facts_of(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that become attributes of the request."""
+    facts = {name: options.get(name) for name in (*_FACTS, "ignore_result")} | {"group": options.get("group_id")}
+    properties = {name: options[name] for name in _PROPERTIES if name in options}
+    return _options.without_none(facts) | {"properties": properties}
+
+
+def _flow(options: Mapping[str, Any], place: Place) -> dict[str, Any]:
+    flow = {"role": place.role, **place.followers}
+    for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
+        flow[name] = place.followers.get(name, 0) + len(_options.listed(options.get(option)))
+    return flow
+
+
+def _as_text(time: object) -> str | None:
+    time = datetime.now(UTC) + time if isinstance(time, timedelta) else time
+    return _options.aware(time).astimezone(UTC).isoformat() if isinstance(time, datetime) else None
 
 
 def ancestors() -> dict[str, Any]:

@@ -41,6 +41,8 @@ class Declared:
     apps: list[Celery] = field(default_factory=list)
     current: Celery | None = None
     tasks: Tasks = field(default_factory=Tasks)
+    #: The tasks of this package itself, once they are needed.
+    built_in: dict[str, Task] = field(default_factory=dict)
     #: Further names that the project has put into `tasks`, each with the task's own.
     aliases: dict[str, str] = field(default_factory=dict)
     #: The paths of functions whose name another function had taken, with that name.

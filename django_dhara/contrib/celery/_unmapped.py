@@ -11,10 +11,8 @@ from django_dhara.contrib.celery._missing import NAMES
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 _REMEDIES = {
-    "link then": "Use a chain: first.s() | second.s().",
-    "link_error on_error": "Use on_failure of a task class, or a task with @django_dhara.on(task.native, 'dead').",
-    "chunks map starmap xmap xstarmap": "Use group(task.s(part) for part in parts).",
-    "rate_limit default_rate_limit": "Give the task dhara={'limits': Rate(10, seconds=60)}, for all workers together.",
+    "then": "Use a chain: first.s() | second.s().",
+    "rate_limit": "Give the task rate_limit='10/m'. You can change its Rate in the admin while workers run.",
     "serializer": "Arguments are JSON, times, Decimals, UUIDs and bytes. Pass the id of any other object.",
     "pydantic": "Pass model.model_dump(), and validate it in the function.",
     "annotations": "Give these options to the decorator, or to a task class.",

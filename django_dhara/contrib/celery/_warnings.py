@@ -18,3 +18,10 @@ def warn(message: str) -> None:
             warnings.warn(message, stacklevel=level)
             return
         frame = frame.f_back
+
+
+def is_called_by_project() -> bool:
+    """Whether the function that asks was called from outside this package."""
+    frame = currentframe()
+    caller = frame and frame.f_back and frame.f_back.f_back
+    return caller is not None and not caller.f_code.co_filename.startswith(_PACKAGE)

@@ -38,7 +38,7 @@ class NotRegistered(TaskError, KeyError):
 
 
 class ChordError(TaskError):
-    """For `except` clauses: a chord raises the exception of its failed member."""
+    """What the errback of a chord's body gets if the header has failed. `get()` raises the member's own exception."""
 
 
 class MaxRetriesExceededError(TaskError):

@@ -2,50 +2,37 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from math import inf
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-from django_dhara.compat import TaskError as StoredError
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.contrib.celery import _arguments, _lookup, states
+from django_dhara.contrib.celery import _arguments, _facts, _graph, _lookup, _state, states
 from django_dhara.contrib.celery._blocking import blocking
+from django_dhara.contrib.celery._status import Missing, Status, revoked, status_of
 from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
-from django_dhara.contrib.celery.exceptions import NotSupported, TaskError, TaskRevokedError
+from django_dhara.contrib.celery._warnings import is_called_by_project, warn
+from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.operate import operations
 from django_dhara.states import QUEUED, State
+from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
+    from django_dhara.dependencies.after import After
     from django_dhara.results import TaskResult
 
-__all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result"]
+__all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result", "result_from_tuple"]
 
 #: A task may always wait for another one.
 allow_join_result = nullcontext
 #: How often `get()` looks for what wakes nobody: the failure of an earlier step, and a task that does not exist yet.
 POLL_SECONDS = 0.5
 
-
-class _Status(NamedTuple):
-    state: str
-    value: Any = None
-    traceback: str | None = None
-    #: The task that decides it.
-    source: TaskResult | None = None
-
-
-Observer = Callable[[_Status], None]
-
-
-class _Missing(NamedTuple):
-    """The value of a success whose result could not be stored. Only a read of it is an error, not one of the state."""
-
-    error: ResultMissing
+Observer = Callable[[Status], None]
 
 
 class AsyncResult:
@@ -56,6 +43,8 @@ class AsyncResult:
     enqueued: TaskResult | None = None
     #: That enqueue knew its place in a flow.
     is_placed = False
+    #: The call had `ignore_result`. Its result is stored all the same.
+    ignored = False
 
     __getattr__ = missing_attribute
 
@@ -89,13 +78,16 @@ class AsyncResult:
 
     @property
     def state(self) -> str:
-        return str(self._get_task_meta()["status"])
+        state = str(self._get_task_meta()["status"])
+        if state == states.STARTED and is_called_by_project() and not _tracks_starts():
+            log_lines.CELERY_STARTED_UNTRACKED.log_throttled("")
+        return state
 
     @property
     def result(self) -> Any:
         """What the function has returned or raised, or its progress."""
         value = self._get_task_meta()["result"]
-        if isinstance(value, _Missing):
+        if isinstance(value, Missing):
             raise value.error
         return value
 
@@ -115,15 +107,38 @@ class AsyncResult:
 
     @property
     def args(self) -> list[Any] | None:
-        return _arguments.decode(found.args, {})[0] if (found := self.native) else None
+        return _arguments.of_result(found)[0] if (found := self.native) else None
 
     @property
     def kwargs(self) -> dict[str, Any] | None:
-        return _arguments.decode((), found.kwargs)[1] if (found := self.native) else None
+        return _arguments.of_result(found)[1] if (found := self.native) else None
 
     def as_list(self) -> list[str]:
         """Its id, and those of the steps before it."""
-        return [self.id, *([] if self.parent is None else self.parent.as_list())]
+        return _ids_in(self)
+
+    def as_tuple(self) -> tuple[Any, Any]:
+        """Its id and those of the steps before it, in a form that JSON can hold. See `result_from_tuple`."""
+        return (self.id, self.parent and self.parent.as_tuple()), None
+
+    @property
+    @blocking
+    def children(self) -> list[Any] | None:
+        """The results of the calls that the task has made, and of the steps and callbacks that its success starts."""
+        found = self.native
+        if found is None or not found.is_finished:
+            return None
+        started = _graph.started_by(found.id, str(self.id))
+        if found.state == State.COMPLETED:
+            started |= _graph.followers(found.id, str(self.id), ("chain", "callbacks"))
+        return _grouped({str(id_): each.get(_facts.REQUEST, {}) for id_, each in started.items()}, str(self.id))
+
+    def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
+        """This result and those of all its descendants, each with its value. It waits for each of them."""
+        results = [self]
+        for each in results:  # it grows
+            yield each, each.get(**options)
+            results += each.children or ()
 
     def ready(self) -> bool:
         return self.state in states.READY_STATES
@@ -158,9 +173,11 @@ class AsyncResult:
             ResultMissing: it has succeeded, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
+        if self.ignored:
+            warn("get() waits for the result here, but returns None at once in Celery. Remove ignore_result or get().")
         observe = self._observer(on_message, on_interval) if on_message or on_interval else None
         status = self._final_status(inf if timeout is None else timeout, interval, observe)
-        if isinstance(status.value, _Missing):
+        if isinstance(status.value, Missing):
             raise status.value.error
         if propagate and status.state in states.PROPAGATE_STATES:
             raise status.value
@@ -185,7 +202,7 @@ class AsyncResult:
         found = self.native
         chosen = [each for each in _lookup.successors(found) if terminate or each.state in QUEUED] if found else []
         if chosen:
-            operations.cancel(chosen, backend=chosen[0].backend)
+            _lookup.cancel([each.id for each in chosen])
 
     @blocking
     def forget(self) -> None:
@@ -198,18 +215,18 @@ class AsyncResult:
         """Private in Celery too, but the tests of projects patch it."""
         return self._meta(self._status())
 
-    def _meta(self, status: _Status) -> dict[str, Any]:
+    def _meta(self, status: Status) -> dict[str, Any]:
         return {"task_id": self.id, "status": status.state, "result": status.value, "traceback": status.traceback}
 
     @blocking
-    def _status(self) -> _Status:
+    def _status(self) -> Status:
         with suppress(TaskResultDoesNotExist):  # a successor was pruned
             if found := self.native:
-                return _status_of(found)
-        return _Status(states.PENDING)
+                return status_of(found)
+        return Status(states.PENDING)
 
     @blocking
-    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> _Status:
+    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
         end = monotonic() + timeout
         while True:
             status = self._status()
@@ -217,6 +234,8 @@ class AsyncResult:
                 observe(status)
             if status.state in states.READY_STATES:
                 return status
+            if status.source and status.source.is_canceled:  # it keeps a state of its own, but will never end otherwise
+                return revoked(status.source)
             if (left := end - monotonic()) <= 0:
                 found = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
@@ -227,7 +246,7 @@ class AsyncResult:
     ) -> Observer:
         seen = repr((states.PENDING, None))
 
-        def observe(status: _Status) -> None:
+        def observe(status: Status) -> None:
             nonlocal seen
             before, seen = seen, repr((status.state, status.value))  # exceptions are never equal
             if on_message and seen != before:
@@ -248,44 +267,6 @@ def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
             source.wait(min(seconds, interval) if source.state == State.HELD else seconds)
 
 
-def _status_of(result: TaskResult) -> _Status:
-    successors = list(_lookup.successors(result))
-    source = next((each for each in successors if each.state != State.COMPLETED), None)
-    if source is None:
-        return _Status(states.SUCCESS, _value_of(result), source=[result, *successors][-1])
-    source = _lookup.dead_upstream(source) or source
-    if source.state == State.CANCELED:
-        return _Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
-    if source.state == State.RUNNING:
-        progress = source.progress if isinstance(source.progress, dict) else {}
-        return _Status(progress.get("state") or states.STARTED, _lookup.decode(progress.get("meta")), source=source)
-    if source.errors:
-        state = states.FAILURE if source.state == State.DEAD else states.RETRY
-        return _Status(state, _exception(source.errors[-1]), source.errors[-1].traceback, source)
-    return _Status(states.PENDING, source=source)
-
-
-def _value_of(result: TaskResult) -> Any:
-    try:
-        return _lookup.decode(result.return_value)
-    except ResultMissing as error:
-        return _Missing(error)
-
-
-def _exception(error: StoredError) -> Exception:
-    """Build an exception from its stored class and text. A row never causes an import."""
-    parts = error.exception_class_path.split(".")
-    shown = error.exception_class_path.removeprefix("builtins.")
-    message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
-    kind: Any = None
-    for count, name in enumerate(parts, 1):
-        kind = sys.modules.get(".".join(parts[:count])) or getattr(kind, name, None)
-    if isinstance(kind, type) and issubclass(kind, Exception):
-        with suppress(Exception):  # it needs other arguments
-            return kind(message)
-    return TaskError(f"{shown}: {message}")
-
-
 class EagerResult(AsyncResult):
     """The result of a task that has run in the caller. It has no row."""
 
@@ -293,7 +274,7 @@ class EagerResult(AsyncResult):
         self, id: str, ret_value: Any, state: str, traceback: str | None = None, name: str | None = None
     ) -> None:
         super().__init__(id)
-        self._known, self._name = _Status(state, ret_value, traceback), name
+        self._known, self._name = Status(state, ret_value, traceback), name
 
     @property
     def native(self) -> None:
@@ -306,10 +287,10 @@ class EagerResult(AsyncResult):
     def ready(self) -> bool:
         return True
 
-    def _status(self) -> _Status:
+    def _status(self) -> Status:
         return self._known
 
-    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> _Status:
+    def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
         return self._known
 
 
@@ -369,14 +350,69 @@ class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
     save, restore = refusing("save"), refusing("restore")
+    #: The tasks whose failure is that of the step after the group.
+    header: tuple[After, ...] = ()
 
     def __init__(self, id: str | None = None, results: Iterable[Any] = (), parent: Any = None) -> None:
         super().__init__(results)
         self.id, self.parent = id, parent
 
+    def __str__(self) -> str:
+        return str(self.id)
+
+    def __bool__(self) -> bool:
+        return bool(self.id or self.results)
+
     def as_list(self) -> list[str]:
         """The ids of its members, and of the steps before it."""
-        return [id_ for each in (*self, self.parent) if each is not None for id_ in each.as_list()]
+        return _ids_in(self)
+
+    def as_tuple(self) -> tuple[Any, Any]:
+        """See `AsyncResult.as_tuple`."""
+        return (self.id, self.parent and self.parent.as_tuple()), [each.as_tuple() for each in self]
+
+
+def result_from_tuple(r: Any, app: Any = None) -> Any:
+    """The result whose `as_tuple()` this is."""
+    if isinstance(r, (AsyncResult, ResultSet)):
+        return r
+    own, members = r
+    id_, before = own if isinstance(own, (list, tuple)) else (own, None)
+    parent = result_from_tuple(before) if before else None
+    if members is None:
+        return AsyncResult(id_, parent=parent)
+    return GroupResult(id_, map(result_from_tuple, members), parent)
+
+
+def with_parents(result: object) -> Iterator[Any]:
+    """A result and those of the steps before it. Anything else that `apply_async` has returned has none."""
+    while isinstance(result, (AsyncResult, GroupResult)):
+        yield result
+        result = result.parent
+
+
+def _ids_in(result: AsyncResult | GroupResult) -> list[str]:
+    ids = []
+    for each in with_parents(result):
+        ids += [id_ for member in each for id_ in member.as_list()] if isinstance(each, GroupResult) else [each.id]
+    return ids
+
+
+def _grouped(requests: dict[str, dict[str, Any]], without: str) -> list[Any]:
+    """Results for rows with these facts: one for each group, and one for each other task."""
+    found: dict[str, Any] = {}
+    for row_id, facts in requests.items():
+        result, group = AsyncResult(facts.get("id", row_id)), facts.get("group")
+        if group:
+            found.setdefault(group, GroupResult(group)).results.append(result)
+        elif result.id != without:
+            found[result.id] = result
+    return list(found.values())
+
+
+def _tracks_starts() -> bool:
+    tasks = _state.declared.tasks.values()
+    return any(app.conf.task_track_started for app in _state.apps()) or any(each.track_started for each in tasks)
 
 
 def enqueued_by(result: object) -> Any:

@@ -16,15 +16,22 @@ from typing import Any
 
 from django.apps import apps
 
-from django_dhara.contrib.celery import _loading, _locks, _retries, _sending, _state, canvas, result
+from django_dhara import registry
+from django_dhara.contrib.celery import _links, _loading, _locks, _lookup, _retries, _state, canvas, result
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
 from django_dhara.contrib.celery.app.settings import Settings
 from django_dhara.contrib.celery.app.task import Task as AnyTask
+from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
 from django_dhara.recurrence import zone
 
 Packages = Iterable[str] | Callable[[], Iterable[str]] | None
+_BUILT_IN = {
+    _links.ERRBACK: _links.relay_failure,
+    "celery.map": _maps.call_each,
+    "celery.starmap": _maps.call_each_unpacked,
+}
 
 
 class Celery:
@@ -37,6 +44,7 @@ class Celery:
 
     AsyncResult = result.AsyncResult
     GroupResult = result.GroupResult
+    ResultSet = result.ResultSet
     signature = staticmethod(canvas.signature)
     task_cls: Any = AnyTask
     #: It was made because the project had no app.
@@ -164,6 +172,21 @@ class Celery:
         made.on_bound(self)
         return made
 
+    def built_in_task(self, name: str) -> AnyTask:
+        """A task of this package. It has the class of the app's tasks, which may prepare each run, but no options."""
+        made, backend = _state.declared.built_in, _lookup.backend()
+        if name not in made:
+            # Each call names its queue. The default only has to be one that the project has.
+            used = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
+            options = {
+                "queue": min(used or ["default"]),
+                "rate_limit": 0,
+                "expires": None,
+                "dhara": None,
+            }
+            made[name] = _task_class(_BUILT_IN[name], self.Task, name, bind=name == _links.ERRBACK, options=options)()
+        return made[name]
+
     def foreign_task(self, name: str) -> AnyTask:
         """A task that can only be enqueued, because this project does not have its function."""
         made: AnyTask = type("Foreign", (AnyTask,), {"name": name, "is_foreign": True})()
@@ -179,7 +202,7 @@ class Celery:
         task = options.pop("task_type", None)
         if task is None or task.name != name:
             task = _loading.task_named(name)
-        return _sending.send(task, args or (), kwargs or {}, options)
+        return _links.send(task, args or (), kwargs or {}, options)
 
     def add_periodic_task(
         self,
@@ -229,11 +252,15 @@ def _decorate(
             "Change its import. If it belongs to a library, such as celery-once, call stand_in_for_celery() at the top "
             "of the project's __init__.py, or replace its lock by dhara={'limits': Limit(1, per=...)}."
         )
-    run = function if bind else staticmethod(function)
-    described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
-    task = type(function.__name__, (base,), {"name": name, "run": run, **described, **options})()
+    task = _task_class(function, base, name, bind=bind, options=options)()
     task.__qualname__ = function.__qualname__
     return app.register_task(task)
+
+
+def _task_class(function: Any, base: type[AnyTask], name: str, *, bind: bool, options: Mapping[str, Any]) -> Any:
+    run = function if bind else staticmethod(function)
+    described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
+    return type(function.__name__, (base,), {"name": name, "run": run, **described, **options})
 
 
 def _import_if_present(name: str) -> None:

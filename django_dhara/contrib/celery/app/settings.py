@@ -17,15 +17,18 @@ EFFECTIVE: dict[str, tuple[Any, str]] = {
     "imports": ((), "CELERY_IMPORTS"),
     "include": ((), "CELERY_INCLUDE"),
     "task_acks_late": (False, "CELERY_ACKS_LATE"),
+    "task_allow_error_cb_on_chord_header": (False, "CELERY_ALLOW_ERROR_CB_ON_CHORD_HEADER"),
     "task_always_eager": (False, "CELERY_ALWAYS_EAGER"),
     "task_default_priority": (None, "CELERY_DEFAULT_PRIORITY"),
     "task_default_queue": ("celery", "CELERY_DEFAULT_QUEUE"),
+    "task_default_rate_limit": (None, "CELERY_DEFAULT_RATE_LIMIT"),
     "task_eager_propagates": (False, "CELERY_EAGER_PROPAGATES_EXCEPTIONS"),
     "task_reject_on_worker_lost": (False, "CELERY_REJECT_ON_WORKER_LOST"),
     "task_routes": (None, "CELERY_ROUTES"),
     "task_serializer": ("json", "CELERY_TASK_SERIALIZER"),
     "task_soft_time_limit": (None, "CELERYD_TASK_SOFT_TIME_LIMIT"),
     "task_time_limit": (None, "CELERYD_TASK_TIME_LIMIT"),
+    "task_track_started": (False, "CELERY_TRACK_STARTED"),
     "timezone": (None, "CELERY_TIMEZONE"),
 }
 _OLD = {name: old for name, (_, old) in EFFECTIVE.items()}

@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
 from django_dhara import tasks
-from django_dhara.contrib.celery import _loading, _native, _retries, _running, _sending, _state, _values, result, states
+from django_dhara.contrib.celery import (
+    _loading,
+    _native,
+    _order,
+    _retries,
+    _running,
+    _sending,
+    _state,
+    _values,
+    result,
+    states,
+)
 from django_dhara.contrib.celery._request import Context
-from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
-from django_dhara.contrib.celery.canvas import Signature
+from django_dhara.contrib.celery._unmapped import missing_attribute
+from django_dhara.contrib.celery.canvas import Signature, chain, chunks, xmap, xstarmap
 from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
 
 if TYPE_CHECKING:
@@ -70,8 +82,9 @@ class Task:
     ignore_result = False
     track_started = False
     throws: Sequence[type[BaseException]] = ()
-    # A system check says what to use in place of these.
-    rate_limit: str | None = None
+    #: Such as "10/m". It counts over all workers together.
+    rate_limit: str | float | None = None
+    # A system check says what to use in place of this.
     serializer: str | None = None
 
     #: It is only a name, as `send_task` takes it: another project has the function, or it is not Celery's.
@@ -80,7 +93,6 @@ class Task:
     #: The decorated function. A task that is written as a class has none.
     __wrapped__: Callable[..., Any]
 
-    chunks, map, starmap = refusing("chunks"), refusing("map"), refusing("starmap")
     __getattr__ = missing_attribute
 
     def __class_getitem__(cls, types: Any) -> type[Task]:
@@ -136,8 +148,8 @@ class Task:
         kwargs: Kwargs = None,
         task_id: str | None = None,
         producer: None = None,
-        link: None = None,
-        link_error: None = None,
+        link: Any = None,
+        link_error: Any = None,
         shadow: str | None = None,
         **options: Any,
     ) -> result.AsyncResult:
@@ -150,7 +162,7 @@ class Task:
             TypeError: the arguments do not fit the function, or cannot be stored.
             NotSupported: an option has no translation.
         """
-        options |= {"task_id": task_id, "link": link, "link_error": link_error}
+        options |= {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         if self.is_foreign or not self.app.conf.task_always_eager:
             return self.app.send_task(self.name, args, kwargs, task_type=self, **options)
         return self.apply(*_sending.as_received(self, args or (), kwargs or {}, options), **options)
@@ -164,7 +176,6 @@ class Task:
 
     def apply(self, args: Args = None, kwargs: Kwargs = None, **options: Any) -> result.EagerResult:
         """Run now with hooks and signals, and retry without delay. An exception stays in the result unless `throw`."""
-        _sending.refuse_links(options)
         return _running.eagerly(self, args or (), kwargs or {}, options)
 
     def signature(self, args: Args = None, *more: Any, **options: Any) -> Signature:
@@ -179,6 +190,18 @@ class Task:
     def si(self, /, *args: Any, **kwargs: Any) -> Signature:
         """A call for later, with exactly these arguments."""
         return self.signature(args, kwargs, immutable=True)
+
+    def map(self, it: Iterable[Any]) -> Signature:
+        """A call for later of one task that calls this function with each item."""
+        return xmap(self.s(), it)
+
+    def starmap(self, it: Iterable[Any]) -> Signature:
+        """Like `map`, but each item is a list of arguments."""
+        return xstarmap(self.s(), it)
+
+    def chunks(self, it: Iterable[Any], n: int) -> Signature:
+        """Like `starmap`, but as a group of tasks with `n` items each."""
+        return chunks(self.s(), it, n)
 
     # ------------------------------------------------------------------------------------------------- for the function
 
@@ -226,6 +249,12 @@ class Task:
 
     def replace(self, sig: Signature) -> Any:
         """End this run. Whoever waits for the task waits for `sig`, and gets its result."""
+        if type(sig) is chain and not sig.tasks:
+            raise ImproperlyConfigured(f"Cannot replace with an empty chain: let {self.name} return a value instead.")
+        return self.on_replace(sig)
+
+    def on_replace(self, sig: Signature) -> Any:
+        """Do the replacement. A task class can override it to change the signature first."""
         if self.request.is_eager:
             return sig.apply().get()
         if self.request.dhara is None:
@@ -237,6 +266,8 @@ class Task:
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
         """Report progress: `AsyncResult` has this `state`, and `meta` as its `info`, until the run ends.
 
+        If the function then raises `Ignore`, the state stays.
+
         Raises:
             NotSupported: it is a final state, or that of another task.
         """
@@ -246,7 +277,9 @@ class Task:
                 "Return a value or raise an exception to end it, and keep lasting states in a model."
             )
         if self.request.dhara is not None:
-            self.request.dhara.progress({"state": state, "meta": _values.encode(meta, "meta")})
+            progress = {"state": state, "meta": _values.encode(meta, "meta")}
+            order = _order.note_of(progress["meta"])
+            self.request.dhara.progress(progress | {"order": order} if order else progress)
 
     # ------------------------------------------------------------------------------------------------------------ hooks
 

@@ -1,0 +1,52 @@
+"""The metadata of a row: what its request needs, and no column has."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.contrib.celery import _values
+from django_dhara.contrib.celery._request import Context, Follower
+
+if TYPE_CHECKING:
+    from django_dhara.compat import TaskResult
+
+#: The keys of the metadata: attributes of the request, the task's place in its flow, and the note of `_order`.
+REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
+#: The attributes of a request that list the tasks which wait for it. `FLOW` has their numbers.
+FOLLOWERS = ("chain", "callbacks", "errbacks")
+
+
+def metadata(
+    request: Mapping[str, Any], flow: Mapping[str, Any] | None = None, order: list[Any] | None = None
+) -> dict[str, Any] | None:
+    """The metadata for `using()`. Empty values are left out, so a plain call has none."""
+    parts = {
+        REQUEST: {name: _values.encode(value, name) for name, value in request.items() if value},
+        FLOW: {name: value for name, value in (flow or {}).items() if value},
+        ORDER: order,
+    }
+    return {key: part for key, part in parts.items() if part} or None
+
+
+def metadata_of(result: TaskResult) -> dict[str, Any]:
+    return getattr(result.task, "metadata", None) or {}
+
+
+def id_of(result: TaskResult) -> str:
+    """The id by which Celery's code knows the task."""
+    return str(metadata_of(result).get(REQUEST, {}).get("id", result.id))
+
+
+def request_of(result: TaskResult, metadata: Mapping[str, Any]) -> Context:
+    """The request of a task, with its arguments as they are stored."""
+    facts, flow = _values.decode(metadata.get(REQUEST, {})), metadata.get(FLOW, {})
+    headers = {name: value for name, value in facts.get("headers", {}).items() if not hasattr(Context, name)}
+    id_, task = facts.get("id", result.id), result.task
+    request = Context(headers, id=id_, root_id=id_, task=task.module_path, args=result.args, kwargs=result.kwargs)
+    request.update(group_index=0 if "group" in facts else None, taskset=facts.get("group"))
+    request.update(facts, delivery_info={"exchange": "", "routing_key": task.queue_name, "priority": task.priority})
+    request.update({name: [Follower(name)] * flow[name] for name in FOLLOWERS if name in flow})
+    request.properties = {"correlation_id": id_, **facts.get("properties", {})}
+    request.update(correlation_id=request.properties["correlation_id"], reply_to=request.properties.get("reply_to"))
+    return request

@@ -1,0 +1,116 @@
+"""Follows the links between the tasks of a flow, in the table or in the memory of a test backend."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django_dhara.contrib.celery import _facts, _lookup
+from django_dhara.dependencies import links
+from django_dhara.states import State
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+
+_FAILED = (State.DEAD, State.CANCELED)
+
+
+def dead_upstream(task: str) -> TaskResult | None:
+    """The nearest DEAD task that this one waits for, directly or through others."""
+    for edges in _unmet(UUID(task)):
+        states = _states({upstream for _, upstream in edges})
+        if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
+            return _lookup.backend().get_result(str(min(dead)))
+    return None
+
+
+def is_waiting_for_work(task: str) -> bool:
+    """Whether any of the tasks that this one waits for can still run. Those behind a failed task cannot."""
+    edges = [edge for level in _unmet(UUID(task)) for edge in level]
+    unheld = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
+    return any(state not in _FAILED for state in _states(unheld).values())
+
+
+def _unmet(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
+    """Pairs of a task and an upstream or a part of it that has not succeeded. The nearest come first."""
+    seen = owners = {task}
+    while edges := _unmet_of(owners):
+        yield edges
+        owners = {upstream for _, upstream in edges} - seen
+        seen = seen | owners
+
+
+def _unmet_of(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
+    if _lookup.has_rows():
+        unmet = _links().filter(status__in=(links.OPEN, links.DEAD, links.CANCELED), owner_id__in=owners)
+        return list(unmet.values_list("owner_id", "upstream_id"))
+    entries = map(_lookup.memory().find, owners)
+    return [(entry.id, each.id) for entry in entries for each in (*entry.after, *entry.parts) if not _is_done(each)]
+
+
+def _is_done(entry: Any) -> bool:
+    entries = [entry]
+    for each in entries:  # it grows
+        entries += each.parts
+    return all(each.state == State.COMPLETED for each in entries)
+
+
+def _states(ids: Collection[UUID]) -> dict[UUID, str]:
+    if _lookup.has_rows():
+        return dict(_lookup.rows().filter(id__in=ids).values_list("id", "state"))
+    return {id_: _lookup.memory().find(id_).state for id_ in ids}
+
+
+def followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
+    """The metadata of the steps or links that wait for a task, or for the tasks that it continues."""
+    found = _metadata(_waiters(UUID(task)))
+    return {id_: each for id_, each in found.items() if _parent(each) == celery_id and _role(each) in roles}
+
+
+def started_by(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
+    """The metadata of the calls that the function of a task has made, without the later steps of their flows."""
+    if _lookup.has_rows():
+        found = _metadata(_lookup.rows().filter(parent_id=task).values_list("id", flat=True))
+    else:
+        found = _metadata([entry.id for entry in _lookup.memory().entries])
+    return {id_: each for id_, each in found.items() if _parent(each) == celery_id and _role(each) is None}
+
+
+def _parent(metadata: dict[str, Any]) -> Any:
+    return metadata.get(_facts.REQUEST, {}).get("parent_id")
+
+
+def _role(metadata: dict[str, Any]) -> Any:
+    return metadata.get(_facts.FLOW, {}).get("role")
+
+
+def _waiters(task: UUID) -> set[UUID]:
+    """The tasks that wait for this one, or for a task or a set of which it is a part."""
+    waiters, wholes = set(), {task}
+    while wholes:
+        owners = _owners(wholes)
+        waiters |= {owner for owner, kind in owners if kind == "AFTER"}
+        wholes = {owner for owner, kind in owners if kind == "PART"}
+    return waiters
+
+
+def _owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
+    if _lookup.has_rows():
+        return list(_links().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
+    entries = _lookup.memory().entries
+    linked = [(each.id, kind, to) for each in entries for kind, to in (("AFTER", each.after), ("PART", each.parts))]
+    return [(owner, kind) for owner, kind, upstreams in linked if any(each.id in ids for each in upstreams)]
+
+
+def _metadata(ids: Any) -> dict[UUID, dict[str, Any]]:
+    if _lookup.has_rows():
+        found = _lookup.rows().filter(id__in=ids).order_by("id").values_list("id", "metadata")
+        return {id_: metadata or {} for id_, metadata in found}
+    return {id_: _facts.metadata_of(_lookup.memory().find(id_).result) for id_ in sorted(ids)}
+
+
+def _links() -> Any:
+    from django_dhara.models import Link
+
+    return Link.objects.using(_lookup.rows().db)

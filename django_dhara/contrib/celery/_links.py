@@ -1,0 +1,116 @@
+"""`link` and `link_error`: calls that are enqueued together with the task that they wait for.
+
+A callback waits for the success of the task, like the next step of a chain. For an errback, the built-in task
+`celery.errback` waits with `when="dead"`, because only after the failure is it known what the errback gets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from inspect import Parameter, ismethod
+from inspect import signature as signature_of
+from typing import TYPE_CHECKING, Any
+
+from django_dhara.contrib.celery import _arguments, _facts, _graph, _loading, _lookup, _options, _sending, _status
+from django_dhara.contrib.celery._blocking import blocking
+from django_dhara.contrib.celery._request import Context, ExceptionInfo
+from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
+from django_dhara.contrib.celery.exceptions import ChordError, TaskError
+from django_dhara.contrib.celery.result import AsyncResult, enqueued_by
+from django_dhara.dependencies.after import after_of
+from django_dhara.errors import Snooze
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app.task import Task
+    from django_dhara.results import TaskResult
+
+ERRBACK = "celery.errback"
+#: The longest pause between two looks at a header that has failed, but still has work to do.
+MAX_PAUSE_SECONDS = 30
+
+
+@blocking
+def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncResult:
+    """Enqueue a call and its links: all of them, or none."""
+    callbacks, errbacks = (_signatures(options.get(name)) for name in ("link", "link_error"))
+    if not (callbacks or errbacks):
+        return _sending.send(task, args, kwargs, options)
+    header = _sending.place_of(task, options).header
+    with _lookup.backend().atomic():
+        result = _sending.send(task, args, kwargs, options)
+        for each in callbacks:
+            each.enqueue(_sending.Place().following(result, "callbacks"))
+        row, place = enqueued_by(result), _sending.Place().following(result, "errbacks")
+        for each in errbacks:
+            relay = _loading.task_named(ERRBACK).si(each, row.id).set(queue=row.task.queue_name)
+            relay.enqueue(replace(place, after=after_of([row, *header]), when="dead"))
+    return result
+
+
+def _signatures(links: Any) -> list[Signature]:
+    return [signature(each) for each in _options.listed(links)]
+
+
+def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
+    """Call the errback of a task that is dead, or of a chord's body whose header has a dead task."""
+    context = self.request.dhara
+    assert context is not None
+    own, dead = _lookup.find(row_id), _graph.dead_upstream(context.task_result.id)
+    is_header = own is not None and own.started_at is None and (dead is None or dead.id != own.id)
+    if is_header and _graph.is_waiting_for_work(row_id):  # Celery tells the body when the whole header has ended
+        raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
+    request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
+    if failed := own if is_header else dead or own:
+        request = _facts.request_of(failed, _facts.metadata_of(failed))
+        request.args, request.kwargs = _arguments.of_result(failed)
+    call = signature(errback)
+    if _takes_exception(call):
+        call(request, *_failure(dead, is_header=is_header))
+    else:
+        call.apply_async((request.id,), parent_id=request.id)
+
+
+def _failure(dead: TaskResult | None, *, is_header: bool) -> tuple[Exception, str | None]:
+    """The exception and the traceback for an errback."""
+    if dead is None or not dead.errors:
+        return TaskError("The task has failed, and was retried or deleted since."), None
+    cause = _status.exception_of(dead)
+    if not is_header:
+        return cause, dead.errors[-1].traceback
+    error = ChordError(f"Dependency {_facts.id_of(dead)} raised {cause!r}")
+    error.__cause__ = cause
+    return error, None
+
+
+def after_eager_success(request: Context, value: Any) -> None:
+    for each in _signatures(request.callbacks):
+        each.apply_async((value,), parent_id=request.id, root_id=request.root_id)
+
+
+def after_eager_failure(request: Context, error: Exception) -> None:
+    for each in _signatures(request.errbacks):
+        if not _takes_exception(each):
+            each.apply((request.id,))
+            continue
+        try:
+            each(request, error, ExceptionInfo(error).traceback)
+        except Exception:  # noqa: BLE001 - the code of the project
+            log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)
+
+
+def _takes_exception(errback: Signature) -> bool:
+    """Celery's rule: a function that is not bound and has room for several arguments is called with the exception."""
+    if errback.immutable or isinstance(errback, (chain, group)):
+        return False
+    function = getattr(errback.type, "__wrapped__", None)
+    if function is None or ismethod(function):
+        return False
+    try:
+        parameters = signature_of(partial(function, *errback.args, **errback.kwargs)).parameters.values()
+    except ValueError:  # the arguments do not fit, which the call will report
+        return False
+    kinds = [each.kind for each in parameters if each.kind <= Parameter.VAR_POSITIONAL]
+    return len(kinds) > 1 or Parameter.VAR_POSITIONAL in kinds

@@ -1,0 +1,78 @@
+"""Keeps two things that PostgreSQL's `jsonb` forgets: the order of keys, and that a large number was a float.
+
+The stored value stays plain JSON, so searches, limits and older workers can read it. A note beside it has one entry for
+each dict with several keys and for each large number: the positions of the keys, 1 for a float, or 0 if there is
+nothing to restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+#: From this size on, a float comes back from `jsonb` as an integer.
+_LARGE = 1e16
+
+
+def note_of(value: Any) -> list[Any]:
+    """The note for a value that has only JSON's types. It is empty if the value comes back as it is."""
+    entries = list(_entries(value))
+    while entries and not entries[-1]:
+        entries.pop()
+    return entries
+
+
+def can_differ(stored: Any) -> bool:
+    """Whether a note could change this value."""
+    return next(_entries(stored), None) is not None
+
+
+def _entries(value: Any) -> Iterator[Any]:
+    if isinstance(value, dict):
+        keys = _stored_order(value)
+        if len(keys) > 1:
+            positions = {key: index for index, key in enumerate(keys)}
+            yield 0 if keys == list(value) else [positions[key] for key in value]
+        value = [value[key] for key in keys]
+    if isinstance(value, list):
+        for each in value:
+            yield from _entries(each)
+    elif _is_large(value):
+        yield int(isinstance(value, float))
+
+
+def restored(stored: Any, note: Any) -> Any:
+    """The value as `note_of` saw it. An entry that does not fit is skipped: the value may have been replaced since."""
+    return _restored(stored, iter(note)) if note and isinstance(note, list) else stored
+
+
+def _restored(value: Any, entries: Iterator[Any]) -> Any:
+    if isinstance(value, dict):
+        keys = _stored_order(value)
+        positions: Any = next(entries, 0) if len(keys) > 1 else 0
+        items = {key: _restored(value[key], entries) for key in keys}
+        with suppress(TypeError):
+            if positions and sorted(positions) == list(range(len(keys))):
+                return {keys[index]: items[keys[index]] for index in positions}
+        return {key: items[key] for key in value}
+    if isinstance(value, list):
+        return [_restored(each, entries) for each in value]
+    if _is_large(value) and next(entries, 0) == 1:
+        with suppress(OverflowError):
+            return float(value)
+    return value
+
+
+def as_stored(value: dict[str, Any]) -> dict[str, Any]:
+    """A copy of a dict in the order of `jsonb`."""
+    return {key: value[key] for key in _stored_order(value)}
+
+
+def _stored_order(value: dict[str, Any]) -> list[str]:
+    """`jsonb` puts short keys first, and compares the others as bytes."""
+    return sorted(value, key=lambda key: (len(key.encode(errors="replace")), key))
+
+
+def _is_large(value: object) -> bool:
+    return isinstance(value, (int, float)) and abs(value) >= _LARGE

@@ -1,0 +1,109 @@
+"""Translates the rows of a task into Celery's state and result."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
+from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
+from django_dhara.errors import PayloadError, ResultMissing
+from django_dhara.states import State
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+
+#: The reason of a task that is CANCELED by its function.
+IGNORED = "The function raised Ignore."
+
+
+class Status(NamedTuple):
+    state: str
+    value: Any = None
+    traceback: str | None = None
+    #: The task that decides it.
+    source: TaskResult | None = None
+
+
+class Missing(NamedTuple):
+    """The value of a success whose result could not be stored. Only a read of it is an error, not one of the state."""
+
+    error: ResultMissing
+
+
+def status_of(result: TaskResult) -> Status:
+    successors = list(_lookup.successors(result))
+    source = next((each for each in successors if each.state != State.COMPLETED), None)
+    if source is None:
+        return Status(states.SUCCESS, _value_of(result), source=[result, *successors][-1])
+    if source.state == State.HELD:
+        source = _graph.dead_upstream(source.id) or source
+    if source.state == State.CANCELED:
+        return (source.reason == IGNORED and _reported(source)) or revoked(source)
+    if source.state == State.RUNNING:
+        return _reported(source, states.STARTED) or Status(states.STARTED, source=source)
+    if source.errors:
+        state = states.FAILURE if source.state == State.DEAD else states.RETRY
+        return Status(state, exception_of(source), source.errors[-1].traceback, source)
+    return Status(states.PENDING, source=source)
+
+
+def revoked(source: TaskResult) -> Status:
+    return Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
+
+
+def _reported(source: TaskResult, default: str | None = None) -> Status | None:
+    """What the function has last given to `update_state`."""
+    progress = source.progress if isinstance(source.progress, dict) else {}
+    state = progress.get("state") or default
+    meta = _order.restored(progress.get("meta"), progress.get("order"))
+    return Status(state, _lookup.decode(meta), source=source) if state else None
+
+
+def _value_of(result: TaskResult) -> Any:
+    try:
+        return _lookup.decode(_lookup.stored_value(result))
+    except ResultMissing as error:
+        return Missing(error)
+
+
+def note_on(error: BaseException) -> dict[str, Any] | None:
+    """The note that `exception_of` needs, unless the message of the exception is its only argument."""
+    with suppress(Exception):  # `str()` and `repr()` are the project's code; the message is stored anyway
+        text = str(error)
+        is_plain = text == text.strip() and not hasattr(error, "__notes__") and all(type(x) is str for x in error.args)
+        if not (is_plain and error.args == ((text,) if text else ())):
+            args = [*map(_storable, error.args)]
+            return {"error": type(error).__qualname__, "args": args, "order": _order.note_of(args)}
+    return None
+
+
+def _storable(value: object) -> Any:
+    try:
+        return _values.encode(value, "args")
+    except PayloadError:
+        return repr(value)
+
+
+def exception_of(result: TaskResult) -> Exception:
+    """Build the last exception of a task from its class and its arguments. A row never causes an import."""
+    error, note = result.errors[-1], _notes.of(result)
+    shown = error.exception_class_path.removeprefix("builtins.")
+    message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
+    choices = [[message] if message else []]
+    if error.exception_class_path.endswith(f".{note.get('error')}"):
+        choices.insert(0, _values.decode(_order.restored(note["args"], note["order"])))
+    kind = _loaded(error.exception_class_path)
+    for args in choices if isinstance(kind, type) and issubclass(kind, Exception) else ():
+        with suppress(Exception):  # it needs other arguments
+            built: Exception = kind(*args)
+            return built
+    return TaskError(f"{shown}: {message}")
+
+
+def _loaded(path: str) -> Any:
+    parts, found = path.split("."), None
+    for count, name in enumerate(parts, 1):
+        found = sys.modules.get(".".join(parts[:count])) or getattr(found, name, None)
+    return found

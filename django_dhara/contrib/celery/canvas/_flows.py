@@ -1,0 +1,366 @@
+"""Groups, chains and chords.
+
+As in Celery, a step that follows a group is the body of a chord, whether `chord` is written or not. It gets the options
+of that group, and its errbacks hear of failures in that group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import count
+from typing import Any, Self
+
+from django_dhara.contrib.celery import _lookup, _options, _state, states
+from django_dhara.contrib.celery._blocking import blocking
+from django_dhara.contrib.celery._sending import Place
+from django_dhara.contrib.celery._warnings import warn
+from django_dhara.contrib.celery.canvas._signature import Signature, item, signature
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by, with_parents
+from django_dhara.contrib.celery.utils import uuid
+from django_dhara.dependencies.after import after_of
+
+_LINKS = ("link", "link_error")
+#: The options that only the first step of a flow gets, and the bodies of its chords do not.
+_TIMES = ("countdown", "eta", "expires")
+
+
+class _Flow(Signature):
+    """A signature that consists of others. It passes its arguments and options on to them."""
+
+    _kind: str
+    tasks = item("tasks")
+
+    def __init__(self, *tasks: Any, **options: Any) -> None:
+        is_list = len(tasks) == 1 and isinstance(tasks[0], Iterable) and not isinstance(tasks[0], Mapping)
+        super().__init__(f"celery.{self._kind}", **options)
+        self["tasks"] = [signature(each) for each in (tasks[0] if is_list else tasks)]
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({', '.join(map(repr, self['tasks']))})"
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.apply_async(args, kwargs)
+
+    @classmethod
+    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
+        """Celery has the parts of a flow among its `kwargs`. Here they are under `tasks`."""
+        kwargs = dict(d.get("kwargs") or {})
+        if "tasks" in d:
+            made = cls._of_parts(d["tasks"])
+        elif "header" in kwargs:
+            made, kwargs = cls._of_parts([kwargs["header"], kwargs.get("body")]), kwargs.get("kwargs") or {}
+        else:
+            made = cls._of_parts(kwargs.pop("tasks"))
+        return made.clone(d.get("args"), kwargs, **d.get("options") or {}).set(immutable=d.get("immutable") or None)
+
+    @classmethod
+    def _of_parts(cls, parts: list[Any]) -> Signature:
+        return cls(parts)
+
+    @property
+    def subtask_type(self) -> str:
+        return str(self.get("subtask_type", self._kind))
+
+    @subtask_type.setter
+    def subtask_type(self, name: str) -> None:
+        self["subtask_type"] = name
+
+    @property
+    def can_be_frozen(self) -> bool:
+        return all(each.can_be_frozen for each in self["tasks"])
+
+    def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
+        made = super().clone(args, kwargs, **options)
+        made["tasks"] = [each.clone() for each in self["tasks"]]
+        return made
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        if _state.get_current_app().conf.task_always_eager:
+            return self.apply(args, kwargs, **options)
+        return enqueue_whole(self.clone(args, kwargs, **_options.without_none(options)), Place())
+
+    def _options_without(self, *names: str) -> dict[str, Any]:
+        return {name: value for name, value in self.options.items() if name not in ("task_id", *_LINKS, *names)}
+
+    def _links(self, name: str) -> list[Any]:
+        return _options.listed(self.options.get(name))
+
+
+@Signature.register_type("celery.group")
+class group(_Flow):  # noqa: N801 - Celery's name
+    """Calls that run side by side. Its result is the list of theirs."""
+
+    _kind = "group"
+
+    def __init__(self, *tasks: Any, **options: Any) -> None:
+        super().__init__(*tasks, **options)
+        given = [each for each in self.tasks if not _is_empty(each)]
+        self.tasks = [inner for each in given for inner in (each.members() if isinstance(each, group) else [each])]
+
+    def __call__(self, /, *args: Any, **options: Any) -> Any:
+        return self.apply_async(args, **options)
+
+    def __len__(self) -> int:
+        return len(self.tasks)
+
+    def __or__(self, other: Signature) -> Any:  # type: ignore[override]
+        return self.clone() if _is_empty(other) else chord(self, other)
+
+    def members(self) -> list[Signature]:
+        members = [each.clone(self.args, self.kwargs, **self._options_without()) for each in self.tasks]
+        for each in members:
+            for name in _LINKS:
+                each.extend_list_option(name, self._links(name))
+        return members
+
+    def set_immutable(self, immutable: bool) -> None:
+        super().set_immutable(immutable)
+        for each in self.tasks:
+            each.set_immutable(immutable)
+
+    def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
+        """Give the members countdowns that grow by `step`, as long as they stay within `stop`."""
+        countdown = start
+        for each, later in zip(self.tasks, count(start, step), strict=False):
+            countdown = later if not stop or later <= stop else countdown
+            each.set(countdown=countdown)
+        return self
+
+    def link(self, callback: Signature) -> Any:
+        """As in Celery, it follows the first member and gets no result. To follow all members, use a chord."""
+        if not self.tasks:
+            raise ValueError("An empty group has no member that a callback could follow. Use chord(header, callback).")
+        return self.tasks[0].link(signature(callback).set(immutable=True))
+
+    def link_error(self, errback: Signature) -> Any:
+        """Call `errback` for each member that fails."""
+        return tuple(each.link_error(signature(errback)) for each in self.tasks)
+
+    def freeze(self, _id: str | None = None, **ids: Any) -> GroupResult:
+        return GroupResult(super().freeze(_id, **ids).id, [each.freeze() for each in self.tasks])
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        result = super().apply_async(args, kwargs, **options)
+        # Celery returns the inner group here, but not for eager tasks.
+        is_wrapper = len(result) == 1 and isinstance(result[0], GroupResult)
+        return result[0] if is_wrapper and not _state.get_current_app().conf.task_always_eager else result
+
+    def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> GroupResult:
+        call = self.clone(args, kwargs, **options)
+        return GroupResult(call.id or uuid(), [each.apply() for each in call.members()])
+
+    def enqueue(self, place: Place) -> GroupResult:
+        result = GroupResult(self.id or uuid())
+        # If a step follows, the errbacks of that step hear of earlier groups, and those of the members do not.
+        header = () if place.followers.get("chain") else place.header
+        shared = replace(place, continues=None, followers={}, header=header)
+        shared = replace(shared, inputs=()) if self.immutable else shared
+        for index, each in enumerate(self.members()):
+            facts = {**place.facts, "group": result.id, "group_index": index}
+            result.results.append(each.enqueue(replace(shared, facts=facts)))
+        result.header = (*place.header, after_of(list(_enqueued_in(result))))
+        return result
+
+
+@Signature.register_type("celery.chain")
+class chain(_Flow):  # noqa: N801 - Celery's name
+    """Calls that run one after another, each with the result of the one before it. Its result is that of the last."""
+
+    _kind = "chain"
+
+    def __init__(self, *tasks: Any, **options: Any) -> None:
+        super().__init__(*tasks, **options)
+        steps = [inner for each in self["tasks"] for inner in (each.steps() if type(each) is chain else [each])]
+        self["tasks"] = _without_empty(steps)
+
+    def __or__(self, other: Signature) -> Any:  # type: ignore[override]
+        *before, last = self.tasks or [None]
+        if before and _is_empty(last) and not isinstance(other, group):
+            return chain(self, chord([], other))
+        return chain(self, other)
+
+    @classmethod
+    def of_pair(cls, first: Signature, second: Signature) -> chain:
+        """`first | second`. An empty group stays, because Celery gives its empty list to a further step."""
+        made = cls(first, second)
+        if isinstance(second, group) and _is_empty(second):
+            made.tasks.append(group())
+        return made
+
+    def steps(self) -> Iterator[Signature]:
+        """Copies of the steps, with their share of the arguments and options of the chain."""
+        tasks, options = _without_empty(self["tasks"]), self._options_without()
+        for index, each in enumerate(tasks):
+            step = each.clone(**options) if index else each.clone(self.args, self.kwargs, **options)
+            is_last, is_header = index == len(tasks) - 1, _is_all_groups(each)
+            if is_last:
+                self._close(step)
+            elif not is_header:
+                step.extend_list_option("link_error", self._links("link_error"))
+            elif _state.get_current_app().conf.task_allow_error_cb_on_chord_header:
+                step.extend_list_option("link_error", _immutable(self._links("link_error")))
+            options = _options.without(options, *_TIMES) if is_header else {}
+            yield step
+
+    def unchain_tasks(self) -> list[Signature]:
+        return list(self.steps())
+
+    def _close(self, last: Signature) -> None:
+        if self.id and not last.id:
+            last.id = self.id
+        for name in _LINKS:
+            last.extend_list_option(name, self._links(name))
+
+    def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
+        """The steps. An empty group at the start passes on the arguments of the chain, if there are any."""
+        call = self
+        if len(self.tasks) > 1 and _is_empty(self.tasks[0]) and (has_inputs or self.args):
+            call = self.clone()
+            del call.tasks[0]
+        steps = list(call.steps())
+        for step, following in zip(steps, [*steps[1:], None], strict=False):
+            if isinstance(step, group) and len(step) == 1 and not (following is not None and following.immutable):
+                warn(
+                    f"{step!r} has one member and is part of a chain. Its result here is a list of one value, but in "
+                    "Celery it is the value itself. Write the member without group(), or chord([...], body) for a list."
+                )
+        return steps
+
+    def freeze(self, _id: str | None = None, **ids: Any) -> Any:
+        steps, last = _without_empty(self["tasks"]), None
+        for each in steps[:-1]:
+            last = _with_parent(each.freeze(), last) if each.can_be_frozen else None
+        if steps:
+            last = _with_parent(steps[-1].freeze(_id or self.id, **ids), last)
+            self.id = last.id
+        return last
+
+    def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        call, last = self.clone(args, kwargs, **options), None
+        shared = call._options_without()  # noqa: SLF001 - Celery's eager chain gives its options to all steps
+        for step in call._steps_to_run():  # noqa: SLF001
+            last = _with_parent(step.apply(() if last is None else (last.get(),), **shared), last)
+            if _ends_chain(last):
+                break
+        return last
+
+    def enqueue(self, place: Place) -> Any:
+        place = replace(place, inputs=()) if self.immutable else place
+        steps, last = self._steps_to_run(has_inputs=bool(place.inputs)), None
+        current = replace(place, continues=None, facts=_options.without(place.facts, "group", "group_index"))
+        for index, step in enumerate(steps):
+            if _ends_chain(last):
+                break
+            current = current.following(last, "chain") if index else current
+            if remaining := len(steps) - index - 1:
+                own = replace(current, followers={"chain": remaining + place.followers.get("chain", 0)})
+            else:
+                facts = {**place.facts, **current.facts}
+                own = replace(current, continues=place.continues, followers=place.followers, facts=facts)
+            last = _with_parent(step.enqueue(own), last)
+        return last
+
+
+@Signature.register_type("celery.chord")
+class chord(chain):  # noqa: N801 - Celery's name
+    """A group, and a call that gets the list of its results."""
+
+    _kind = "chord"
+
+    def __init__(self, header: Any, body: Any = None, **options: Any) -> None:
+        _Flow.__init__(self, [group(header), *([] if body is None else [body])], **options)
+
+    def __call__(self, body: Any = None, *args: Any, **options: Any) -> Any:
+        if body is not None and not (isinstance(body, Signature) or self.body is None):
+            return self.apply_async((body, *args), options)  # `header | body` is called like a chain
+        whole = self.clone()
+        if body is not None:
+            whole.body = body
+        return whole.apply_async(**options)
+
+    def __or__(self, other: Signature) -> Any:  # type: ignore[override]
+        return chain.of_pair(self, other)
+
+    @classmethod
+    def _of_parts(cls, parts: list[Any]) -> Signature:
+        header, *body = parts
+        return cls(header, chain(body) if len(body) > 1 else next(iter(body), None))
+
+    @property
+    def tasks(self) -> Any:
+        """The members of the header."""
+        return self["tasks"][0].tasks
+
+    @tasks.setter
+    def tasks(self, header: Any) -> None:
+        self["tasks"] = [group(header), *self["tasks"][1:]]
+
+    @property
+    def body(self) -> Any:
+        return next(iter(self["tasks"][1:]), None)
+
+    @body.setter
+    def body(self, body: Any) -> None:
+        self["tasks"] = [self["tasks"][0], signature(body)]
+
+    def set_immutable(self, immutable: bool) -> None:
+        super().set_immutable(immutable)
+        self["tasks"][0].set_immutable(immutable)
+
+    def _close(self, last: Signature) -> None:
+        """Unlike a chain, a chord uses `link()` of its body, so a group as its body has each callback once."""
+        if self.id and not last.id:
+            last.id = self.id
+        for each in self._links("link"):
+            last.link(each)
+        last.extend_list_option("link_error", self._links("link_error"))
+
+    def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
+        return list(self.steps())
+
+
+@blocking
+def enqueue_whole(flow: Signature, place: Place) -> Any:
+    """Enqueue all tasks of a signature, or none."""
+    with _lookup.backend().atomic():
+        return flow.enqueue(place)
+
+
+def _is_empty(step: object) -> bool:
+    return isinstance(step, _Flow) and not step["tasks"]
+
+
+def _without_empty(steps: list[Signature]) -> list[Signature]:
+    """An empty group after another step is skipped."""
+    return [each for index, each in enumerate(steps) if not (index and _is_empty(each))]
+
+
+def _is_all_groups(step: Signature) -> bool:
+    """Whether all of it becomes the header of the next step."""
+    return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_is_all_groups, step["tasks"])))
+
+
+def _immutable(links: list[Any]) -> list[Signature]:
+    return [signature(each).set(immutable=True) for each in links]
+
+
+def _enqueued_in(result: GroupResult) -> Iterator[Any]:
+    """Dhara's results for all tasks of a group, including the earlier steps of its members."""
+    for member in result:
+        for each in with_parents(member):
+            if isinstance(each, GroupResult):
+                yield from _enqueued_in(each)
+            elif isinstance(each, AsyncResult) and each.enqueued is not None:
+                yield enqueued_by(each)
+
+
+def _ends_chain(result: object) -> bool:
+    """An eager step was ignored, or a task class with a lock has declined the call."""
+    return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
+
+
+def _with_parent(result: Any, parent: Any) -> Any:
+    if steps := list(with_parents(result)):
+        steps[-1].parent = parent
+    return result

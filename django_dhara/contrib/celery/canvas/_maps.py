@@ -1,0 +1,80 @@
+"""Calls of one task for many items: all in one task, or in a group of such tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+from django_dhara.contrib.celery import _options
+from django_dhara.contrib.celery.canvas._flows import group
+from django_dhara.contrib.celery.canvas._signature import Signature, signature
+
+
+class _Map(Signature):
+    """A call of a built-in task, which goes to the queue of the task that it calls."""
+
+    _built_in: str
+
+    def __init__(self, task: Any, it: Iterable[Any], **options: Any) -> None:
+        options |= {"immutable": True}
+        super().__init__(self._built_in, (), {"task": signature(task), "it": list(it)}, **options)
+
+    @classmethod
+    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
+        return cls(d["kwargs"]["task"], d["kwargs"]["it"], **d.get("options") or {})
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        called = self.kwargs["task"].type
+        is_eager = called.app.conf.task_always_eager
+        routed = {} if is_eager or "queue" in self.options else {"queue": _options.of_task(called)["queue_name"]}
+        return super().apply_async(args, kwargs, **routed | _options.without_none(options))
+
+
+@Signature.register_type("celery.map")
+class xmap(_Map):  # noqa: N801 - Celery's name
+    """One task that calls `task(item)` for each item. Its result is the list of the results."""
+
+    _built_in = "celery.map"
+
+
+@Signature.register_type("celery.starmap")
+class xstarmap(_Map):  # noqa: N801 - Celery's name
+    """One task that calls `task(*item)` for each item. Its result is the list of the results."""
+
+    _built_in = "celery.starmap"
+
+
+@Signature.register_type("celery.chunks")
+class chunks(group):  # noqa: N801 - Celery's name
+    """A group of tasks, each of which calls `task(*item)` for up to `n` items."""
+
+    def __init__(self, task: Any, it: Iterable[Any], n: int, **options: Any) -> None:
+        if type(n) is not int or n < 1:
+            raise ValueError(f"The size of a chunk must be a whole number of at least 1, not {n!r}.")
+        items = iter(it)
+        super().__init__([xstarmap(task, part) for part in iter(lambda: list(islice(items, n)), [])], **options)
+
+    @classmethod
+    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
+        """Only Celery writes such a dict. Here chunks are stored as their group."""
+        return cls(d["kwargs"]["task"], d["kwargs"]["it"], d["kwargs"]["n"], **d.get("options") or {})
+
+    @classmethod
+    def apply_chunks(cls, task: Any, it: Iterable[Any], n: int, app: Any = None) -> Any:
+        return cls(task, it, n).delay()
+
+    def group(self) -> Any:
+        return group(self)
+
+
+def call_each(task: Mapping[str, Any], it: list[Any]) -> list[Any]:
+    """Call a task for each item of a list."""
+    function = signature(task).type
+    return [function(each) for each in it]
+
+
+def call_each_unpacked(task: Mapping[str, Any], it: list[Any]) -> list[Any]:
+    """Call a task for each list of arguments in a list."""
+    function = signature(task).type
+    return [function(*each) for each in it]

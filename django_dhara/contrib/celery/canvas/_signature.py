@@ -1,0 +1,218 @@
+"""`Signature`, a call of one task for later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from copy import copy
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, ClassVar, Self
+
+from django_dhara.contrib.celery import _loading, _options, _sending, _state
+from django_dhara.contrib.celery._unmapped import missing_attribute
+from django_dhara.contrib.celery.exceptions import NotSupported
+from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.contrib.celery.utils import uuid
+
+if TYPE_CHECKING:
+    from django_dhara.contrib.celery.app.task import Task
+
+
+def item(key: str) -> Any:
+    return property(lambda self: self[key], lambda self, value: self.__setitem__(key, value))
+
+
+def _option(key: str) -> Any:
+    return property(lambda self: self.options.get(key), lambda self, value: self.set(**{key: value}))
+
+
+class Signature(dict[str, Any]):
+    """A call for later. It is a dict, so it can be an argument of a task; `signature()` turns that back."""
+
+    #: The subclasses that `from_dict` can make: by `subtask_type`, or by their `task` if they are Celery's own.
+    TYPES: ClassVar[dict[str, Any]] = {}
+
+    task = name = item("task")
+    args, kwargs, options, immutable = item("args"), item("kwargs"), item("options"), item("immutable")
+    id, parent_id, root_id = _option("task_id"), _option("parent_id"), _option("root_id")
+    AsyncResult = AsyncResult
+    __getattr__ = missing_attribute
+
+    def __init__(  # noqa: PLR0917 - Celery's order
+        self,
+        task: Any,
+        args: Any = None,
+        kwargs: Any = None,
+        options: Any = None,
+        type: Task | None = None,  # noqa: A002
+        subtask_type: str | None = None,
+        immutable: bool = False,
+        app: Any = None,
+        **more: Any,
+    ) -> None:
+        self._task: Task | None = type if isinstance(task, (str, Mapping)) else task
+        if isinstance(task, Mapping):
+            self.update({"args": (), "kwargs": {}, "options": {}, "immutable": False, **task})
+            return
+        self.update(task=getattr(task, "name", task), args=tuple(args or ()), kwargs=dict(kwargs or {}))
+        self.update(options={**(options or {}), **more}, immutable=immutable)
+        if subtask_type:
+            self.subtask_type = subtask_type
+
+    def __repr__(self) -> str:
+        return self.reprcall()
+
+    def __or__(self, other: Signature) -> Any:  # type: ignore[override]  # not the union of dicts
+        return self.TYPES["celery.chain"].of_pair(self, other)
+
+    def __ior__(self, other: Signature) -> Any:  # type: ignore[override]
+        return self | other
+
+    def __invert__(self) -> Any:
+        return self.delay().get()
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        call = self.clone(args, kwargs)
+        return self.type(*call.args, **call.kwargs)
+
+    @classmethod
+    def register_type(cls, name: str | None = None) -> Callable[[Any], Any]:
+        """Decorate a subclass, so that `from_dict` uses it for dicts with this `subtask_type`."""
+
+        def register(subclass: Any) -> Any:
+            cls.TYPES[name or subclass.__name__] = subclass
+            return subclass
+
+        return register
+
+    @classmethod
+    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
+        """The signature that has become this dict, here or in Celery."""
+        if "task" not in d:
+            raise TypeError(f"Expected a signature such as task.s(...), not a dict with the keys {list(d)}.")
+        kind = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
+        if kind is None and "tasks" in d:  # earlier releases named a flow after its subclass
+            kind = cls.TYPES["celery.chain"]
+        made: Signature = (kind or Signature)(d) if kind in (None, cls) else kind.from_dict(d, app=app)
+        return made
+
+    @property
+    def subtask_type(self) -> str | None:
+        return self.get("subtask_type")
+
+    @subtask_type.setter
+    def subtask_type(self, name: str) -> None:
+        self["subtask_type"] = name
+
+    @property
+    def app(self) -> Any:
+        return _state.get_current_app() if self._task is None else self._task.app
+
+    @property
+    def type(self) -> Task:
+        return self._task or _loading.task_named(self.task)
+
+    def reprcall(self, *args: Any, **kwargs: Any) -> str:
+        named = (f"{name}={value!r}" for name, value in (self.kwargs | kwargs).items())
+        return f"{self.task}({', '.join([*map(repr, (*args, *self.args)), *named])})"
+
+    # ---------------------------------------------------------------------------------------------------------- changes
+
+    def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
+        """A copy with further options and, unless it is immutable, with further arguments before its own."""
+        made = copy(self)
+        args, kwargs = ((), {}) if self.immutable else (args or (), kwargs or {})
+        made.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
+        return made
+
+    partial = clone
+
+    def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
+        """A copy with these arguments or options in place of its own."""
+        made = self.clone()
+        made.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
+        return made
+
+    def set(self, immutable: bool | None = None, **options: Any) -> Self:
+        if immutable is not None:
+            self.set_immutable(immutable)
+        self.options = self.options | options
+        return self
+
+    def set_immutable(self, immutable: bool) -> None:
+        self.immutable = immutable
+
+    def freeze(self, _id: str | None = None, **ids: Any) -> Any:
+        """Choose the id before the enqueue, and return the result."""
+        self.set(**_options.without_none(ids), task_id=self.id or _id or uuid())
+        return AsyncResult(self.id)
+
+    @property
+    def can_be_frozen(self) -> bool:
+        """False if a task in it is unique. Such a task cannot have an id that was chosen before."""
+        return "unique" not in (self.type.dhara or {})
+
+    # ------------------------------------------------------------------------------------------------------------ links
+
+    def link(self, callback: Signature) -> Any:
+        """Call `callback` with the result if the task succeeds."""
+        return self.append_to_list_option("link", callback)
+
+    def link_error(self, errback: Signature) -> Any:
+        """Call `errback` if the task fails. It gets the id, or `request, exc, traceback` if it takes several values."""
+        return self.append_to_list_option("link_error", errback)
+
+    def on_error(self, errback: Signature) -> Self:
+        self.link_error(errback)
+        return self
+
+    def append_to_list_option(self, key: str, value: Any) -> Any:
+        if value not in _options.listed(self.options.get(key)):
+            self.extend_list_option(key, [value])
+        return value
+
+    def extend_list_option(self, key: str, value: Any) -> None:
+        if added := _options.listed(value):
+            self.options = self.options | {key: [*_options.listed(self.options.get(key)), *added]}
+
+    def flatten_links(self) -> list[Signature]:
+        """This signature, its callbacks, and theirs."""
+        links = _options.listed(self.options.get("link"))
+        return [self, *(inner for each in links for inner in signature(each).flatten_links())]
+
+    # ------------------------------------------------------------------------------------------------------------ calls
+
+    def delay(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.apply_async(args, kwargs)
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        call = self.clone(args, kwargs, **_options.without_none(options))
+        return self.type.apply_async(call.args, call.kwargs, **call.options)
+
+    def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        call = self.clone(args, kwargs, **_options.without_none(options))
+        return self.type.apply(call.args, call.kwargs, **call.options)
+
+    def enqueue(self, place: _sending.Place) -> Any:
+        """Enqueue it as a step of a flow."""
+        if not place.is_binding:
+            with _sending.offered(self.task, place):
+                return self.apply_async()
+        result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
+        if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
+            raise NotSupported(f"{self.task} would run out of turn: let its apply_async() pass on all **options.")
+        return result
+
+
+def signature(task: Any, *args: Any, **options: Any) -> Signature:
+    """The signature of a task or of its name, or the one that has become this dict."""
+    if isinstance(task, Signature):
+        return task.clone()
+    if isinstance(task, Mapping):
+        return Signature.from_dict(task)
+    if not (isinstance(task, str) or hasattr(task, "apply_async")):
+        raise TypeError(f"Expected a signature such as task.s(...), not {task!r}.")
+    return Signature(task, *args, **options)
+
+
+def maybe_signature(given: Any, app: Any = None, clone: bool = False) -> Signature | None:
+    return given if given is None or (isinstance(given, Signature) and not clone) else signature(given)
