@@ -18,6 +18,7 @@ from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, b
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.app import app_or_default
 from django_dhara.contrib.celery.app.control import _queues
+from django_dhara.testing import run_all
 
 PING = "health_check.contrib.celery.Ping"
 
@@ -125,6 +126,23 @@ def test_tasks_and_entries_that_would_miss_their_tenant_are_named(app, echo, ins
     tables, tasks, entry = check_celery()
     assert {tables.id, tasks.id, entry.id} == {"dhara.W115"}
     assert ("SHARED_APPS" in tables.hint, tasks.msg.endswith(": echo."), "'nightly'" in entry.msg) == (True,) * 3
+
+
+@pytest.mark.parametrize("go_on", [lambda self: self.replace(self.si(False)), lambda self: self.retry([False])])
+def test_a_run_enqueues_its_successor_before_receivers_leave_its_tenant(app, db, go_on):
+    task = app.task(name="twice", bind=True)(lambda self, is_first: is_first and go_on(self))
+    task.delay(True)
+    heard = []
+    for signal in (signals.before_task_publish, signals.task_postrun):
+        signal.connect(lambda signal, **named: heard.append(signal.name))
+    run_all()
+    assert heard[:2] == ["before_task_publish", "task_postrun"]
+
+
+def test_get_of_a_task_that_has_ended_ignores_the_id_that_celery_progress_passes_as_timeout(echo, db):
+    result = echo.delay(1)
+    run_all()
+    assert result.get(result.id) == 1
 
 
 def test_the_settings_of_libraries_are_not_called_unread_and_have_no_default(app, settings):

@@ -17,7 +17,7 @@ SETTINGS = """
 import sentry_sdk
 from shop.outside import Sentry
 sentry_sdk.init("http://key@127.0.0.1:9/1", transport=Sentry)
-INSTALLED_APPS += ["djcelery_email", "django_structlog", "celery_progress", "health_check"]
+INSTALLED_APPS += ["djcelery_email", "django_structlog", "celery_progress", "health_check", "django_celery_results"]
 EMAIL_BACKEND, CELERY_EMAIL_BACKEND = "djcelery_email.backends.CeleryEmailBackend", "shop.outside.Mail"
 CELERY_EMAIL_TASK_CONFIG = dict(default_retry_delay=0)
 DJANGO_STRUCTLOG_CELERY_ENABLED = True
@@ -98,7 +98,7 @@ def test_libraries_work_with_the_stand_in(shop, redis_url):
     explicit = "try: import sentry_sdk.integrations.celery\nexcept Exception as error: print(error)"
     said = shop.python("new", f"from shop.scenes import *\n{scenes}\n{explicit}").output()
     assert "Remove CeleryIntegration" in said
-    assert expect_mails_and_error(worker) == []
+    assert expect_mails_and_error(worker) == ["W113"]
 
 
 def test_beside_celery_libraries_work_or_are_named_by_a_check(shop, redis_url, monkeypatch):
@@ -108,5 +108,5 @@ def test_beside_celery_libraries_work_or_are_named_by_a_check(shop, redis_url, m
     shop.release("new", f"import shop{SETTINGS}ROOT_URLCONF = 'shop.urls'", tasks, **modules)
     shop.python("new", MIGRATE + MAIL_AND_FAIL).output()
     worker = start_worker(shop, "--processes", "1")
-    assert expect_mails_and_error(worker) == ["W111", "W111", "W112", "W112"]
+    assert expect_mails_and_error(worker) == ["W111", "W111", "W112", "W112", "W113"]
     assert "CeleryReceiver.receiver_before_task_publish (before_task_publish)" in worker.log.read_text()

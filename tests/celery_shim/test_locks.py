@@ -101,6 +101,14 @@ def test_a_rollback_frees_only_the_locks_that_it_has_taken(locking, locks):
     assert list(locks) == ["[1]"]
 
 
+def test_a_rollback_leaves_a_singleton_lock_that_another_call_has_taken_since(single, locks):
+    with transaction.atomic():
+        single.delay(1)
+        locks["[1]"] = "a later call"
+        transaction.set_rollback(True)
+    assert locks == {"[1]": "a later call"}
+
+
 def test_a_savepoint_that_is_rolled_back_by_hand_frees_the_lock_at_the_commit(locking, locks):
     with transaction.atomic():
         savepoint = connection.savepoint()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django import db
 
 from django_dhara import signals
-from django_dhara.contrib.celery import _arguments, _lookup, _state
+from django_dhara.contrib.celery import _arguments, _lookup, _sending, _state
 from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.errors import DharaError
@@ -111,7 +111,7 @@ class _Guarded:
         locking: Any = super()
         if self.app.conf.task_always_eager or options.get("retries"):
             return locking.apply_async(args, kwargs, *more, **options)
-        if self._key_needs_inputs(args or (), kwargs or {}, getattr(options.get("dhara_place"), "inputs", ())):
+        if self._key_needs_inputs(args or (), kwargs or {}, _sending.place_of(cast("Task", self), options).inputs):
             warn(
                 f"{self.name} runs without its lock, because the key depends on the result of an earlier step. "
                 "Use .si(), or replace the lock by dhara={'limits': Limit(1, per=...)}."
@@ -164,5 +164,5 @@ def _ended(task_result: TaskResult, **named: Any) -> None:
     """A task is CANCELED or DEAD, possibly without a run of the hooks that free its lock."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _Guarded):
-        args, kwargs = _arguments.decode(task_result.args, task_result.kwargs)
+        args, kwargs = _arguments.of_result(task_result)
         task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - a class of this module

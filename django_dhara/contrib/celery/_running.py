@@ -56,14 +56,17 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     _keep_times(request, context, metadata)
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
-    state, value = _run(task, request)
-    _drop_followers(request, context, metadata.get(_facts.FLOW, {}))
-    try:
-        return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
-    except Exception as error:
-        if not isinstance(error, (Cancel, Snooze)) and (note := _status.note_on(error)):
-            _notes.leave(context, **note)
-        raise
+
+    def finish(state: str, value: Any) -> Any:
+        _drop_followers(request, context, metadata.get(_facts.FLOW, {}))
+        try:
+            return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
+        except Exception as error:
+            if not isinstance(error, (Cancel, Snooze)) and (note := _status.note_on(error)):
+                _notes.leave(context, **note)
+            raise
+
+    return _run(task, request, finish)
 
 
 def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
@@ -201,7 +204,8 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
         request = Context(facts, args=args, kwargs=kwargs, retries=retries)
         request.update(headers=options.get("headers"), delivery_info=delivery)
         request.callbacks, request.errbacks = (_options.listed(options.get(x)) or None for x in ("link", "link_error"))
-        state, value = _run(task, request, propagates=task.app.conf.task_eager_propagates if throw is None else throw)
+        propagates = task.app.conf.task_eager_propagates if throw is None else throw
+        state, value = _run(task, request, lambda *outcome: outcome, propagates=propagates)
         if not (isinstance(value, Retry) and value.sig):
             break
         args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1
@@ -217,8 +221,13 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
 # ---------------------------------------------------------------------------------------------------------------- both
 
 
-def _run(task: Task, request: Context, *, propagates: bool = False) -> tuple[str, Any]:
-    """Returns Celery's state, and what the function has returned or raised."""
+def _run(task: Task, request: Context, finish: Callable[[str, Any], Any], *, propagates: bool = False) -> Any:
+    """Run the function with its hooks and signals, and return what `finish` returns.
+
+    Args:
+        finish: gets Celery's state, and what the function has returned or raised. It comes before `task_postrun`,
+            because the calls that it enqueues need what receivers have set up for the run, such as a tenant.
+    """
     limits = {name: request.get(name) or _options.setting(task, name) for name in ("time_limit", "soft_time_limit")}
     request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
     named = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
@@ -229,7 +238,7 @@ def _run(task: Task, request: Context, *, propagates: bool = False) -> tuple[str
         state, value = _call(task, request, propagates)
         if state in states.READY_STATES:
             _hook(request, task.after_return, state, value, request.id, request.args, request.kwargs, None)
-        return state, value
+        return finish(state, value)
     finally:
         signals.task_postrun.send(task, **named, retval=value, state=state)
         _state.calls.reset(token)

@@ -227,7 +227,7 @@ class AsyncResult:
 
     @blocking
     def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
-        end = monotonic() + timeout
+        began = monotonic()  # the timeout is not read unless there is a wait: celery-progress passes a string
         while True:
             status = self._status()
             if observe:
@@ -236,7 +236,7 @@ class AsyncResult:
                 return status
             if status.source and status.source.is_canceled:  # it keeps a state of its own, but will never end otherwise
                 return revoked(status.source)
-            if (left := end - monotonic()) <= 0:
+            if (left := began + timeout - monotonic()) <= 0:
                 found = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
             _wait(status.source, min(left, interval) if observe else left, interval)

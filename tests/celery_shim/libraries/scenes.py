@@ -26,11 +26,12 @@ def tenants():
     Tenant.objects.create(schema_name="acme")
     connection.cursor().execute("CREATE SCHEMA acme")
     with schema_context("acme"):
-        calls = [tasks.schema.s(), tasks.schema_of_retry.s(first=True)]
+        calls = [tasks.schema.s(), tasks.schema_of_retry.s(first=True), tasks.schema_of_replacement.s()]
         results = [each.delay() for each in calls]
-        steps = chain(tasks.schema.s(), tasks.schema.s()).delay()
-    assert (found := [each.get(PATIENCE) for each in results]) == [["acme"]] * 2, found
+        steps, mapped = chain(tasks.schema.s(), tasks.schema.s()).delay(), tasks.schema.map([1]).delay()
+    assert (found := [each.get(PATIENCE) for each in results]) == [["acme"]] * 3, found
     assert steps.get(PATIENCE) == [["acme"], "acme"]
+    assert mapped.get(PATIENCE) == [[1, "acme"]]
     assert tasks.schema.delay().get(PATIENCE) == ["public"]
 
 
@@ -84,6 +85,7 @@ def progress():
     until(lambda: shown()["progress"]["percent"] == 50, PATIENCE)
     connection.cursor().execute("SELECT pg_advisory_unlock(1)")
     result.get(PATIENCE)
+    assert (shown()["success"], shown()["result"]) == (True, "done")
 
 
 def logging_context():
