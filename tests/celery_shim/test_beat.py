@@ -9,9 +9,9 @@ from django.db.models import F
 
 from django_dhara import registry, schedules
 from django_dhara.contrib.celery import Celery, _loading
+from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.schedules import (
     crontab,
-    differences,
     maybe_schedule,
     recurrence_of,
     running_entries,
@@ -87,20 +87,30 @@ def test_seconds_become_a_schedule():
     assert (schedule(90).seconds, repr(schedule(90))) == (90, "<freq: 1.50 minutes>")
 
 
-def test_the_zone_of_nowfun_counts_and_celerys_other_zone_is_pointed_out():
-    app, tokyo = Celery(timezone="Europe/Paris", set_as_current=False), ZoneInfo("Asia/Tokyo")
+def test_the_zone_of_nowfun_counts_and_a_check_names_celerys_other_zone(app, echo):
+    app.conf.timezone, tokyo = "Europe/Paris", ZoneInfo("Asia/Tokyo")
     times = crontab(0, 3, nowfun=lambda: datetime.now(tokyo))
+    app.add_periodic_task(times, echo.s(), name="east")
+    app.add_periodic_task(crontab(0, 3), echo.s(), name="home")
     assert recurrence_of(times, timezone=app.timezone).tz == "Asia/Tokyo"
-    [(problem, _)] = differences(times, app)
-    assert problem == "runs in the time zone Asia/Tokyo, as in Celery 5.6. Celery 5.7 runs it in Europe/Paris"
+    [warning] = check_celery()
+    assert warning.id == "dhara.W120"
+    assert warning.msg.endswith("zone Asia/Tokyo, as in Celery 5.6. Celery 5.7 runs it in Europe/Paris.")
     times.tz = tokyo
-    assert [*differences(times, app), *differences(crontab(0, 3), app)] == []
+    assert check_celery() == []
 
 
-def test_a_method_that_workers_do_not_call_is_pointed_out(app):
+def test_a_check_names_a_method_that_workers_do_not_call(app, echo):
     times = type("Holidays", (crontab,), {"remaining_estimate": lambda *_: timedelta()})(0, 3)
-    [(problem, _)] = differences(times, app)
-    assert (recurrence_of(times).line, problem) == ("0 3 * * *", "ignores the method remaining_estimate() of Holidays")
+    app.add_periodic_task(times, echo.s(), name="rest")
+    [warning] = check_celery()
+    assert warning.msg == "The entry 'rest' of beat_schedule ignores the method remaining_estimate() of Holidays."
+    assert recurrence_of(times).line == "0 3 * * *"
+
+
+def test_a_nowfun_that_raises_is_reported_once(app, echo):
+    app.add_periodic_task(crontab(0, 3, nowfun=lambda: 1 / 0), echo.s())
+    assert [each.id for each in check_celery()] == ["dhara.E102"]
 
 
 def write():

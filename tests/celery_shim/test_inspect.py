@@ -106,5 +106,9 @@ def test_only_the_chosen_workers_answer(app, options):
 def test_questions_that_rows_cannot_answer_are_refused(app, inspect):
     with pytest.raises(AttributeError, match="share the clock of the database"):
         inspect.clock()
+    with pytest.raises(KeyError, match=r"only max-concurrency.*dhara_stats"):
+        inspect.stats()["web-1"]["pool"]["processes"]
+    with pytest.raises(KeyError, match=r"no .worker_log_color.*with_defaults"):
+        inspect.conf()["web-1"]["worker_log_color"]
     with pytest.raises(ValueError, match="'glob' or 'pcre', not 'regex'"):
         app.control.inspect(matcher="regex")

@@ -16,8 +16,10 @@ from django.utils.module_loading import module_has_submodule
 
 from django_dhara.contrib import celery
 from django_dhara.contrib.celery import Task, canvas, states, utils
+from django_dhara.contrib.celery._missing import MODULES, NAMES
 from django_dhara.contrib.celery._unmapped import UNSUPPORTED
 from django_dhara.contrib.celery.contrib.django.task import DjangoTask
+from django_dhara.contrib.celery.utils.dispatch import Signal
 
 OURS = celery.__name__
 
@@ -105,6 +107,52 @@ def test_a_missing_attribute_says_what_to_use(app, add):
 def test_objects_can_be_copied_and_pickled(app, add):
     for each in (add, add.s(1), celery.schedules.crontab(0, app=app), celery.schedules.schedule(5, app=app)):
         assert pickle.loads(pickle.dumps(each)) == copy.deepcopy(each) == each
+
+
+def test_no_remedy_is_for_something_that_exists():
+    classes = {
+        name: value
+        for module in (
+            "app.application",
+            "app.control",
+            "app.settings",
+            "app.task",
+            "canvas",
+            "result",
+            "schedules",
+            "signals",
+        )
+        for name, value in vars(import_module(f"{OURS}.{module}")).items()
+    }
+    owners = {name: classes.get(name) or import_module(OURS + name.removeprefix("celery")) for name in NAMES}
+    assert [(owner, name) for owner in NAMES for name in NAMES[owner] if hasattr(owners[owner], name)] == []
+    assert [path for path in MODULES if find_spec(f"{OURS}.{path}")] == []
+
+
+def test_a_keyword_of_celery_is_translated_or_refused_by_name(add):
+    assert add.AsyncResult(task_id="mine").id == "mine"
+    with pytest.raises(TypeError, match=f"argument 'ready_barrier'. {UNSUPPORTED}"):
+        celery.result.ResultSet([], ready_barrier=None)
+
+
+def test_a_missing_setting_says_what_to_use(app):
+    with pytest.raises(AttributeError, match=f"'redis_host'. {UNSUPPORTED} .*result backend"):
+        _ = app.conf.redis_host
+    with pytest.raises(AttributeError, match=r"Did you mean 'timezone'\?$"):
+        _ = app.conf.time_zone
+
+
+def test_maybe_throw_raises_only_if_asked_to(fail):
+    assert isinstance(fail.apply().maybe_throw(propagate=False), ValueError)
+    with pytest.raises(ValueError, match="no stock"):
+        fail.apply().maybe_throw()
+
+
+def test_a_project_can_make_signals_of_its_own():
+    paid = Signal(name="paid", providing_args={"order"})
+    receiver = paid.connect(lambda order, **named: order, sender="shop")
+    assert (paid.has_listeners("shop"), paid.has_listeners("blog")) == (True, False)
+    assert paid.send_robust("shop", order=7) == [(receiver, 7)]
 
 
 def test_states_compare_by_how_final_they_are():

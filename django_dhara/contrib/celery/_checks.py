@@ -15,6 +15,7 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.settings import EFFECTIVE, OF_LIBRARIES
 from django_dhara.contrib.celery.app.task import Task
+from django_dhara.contrib.celery.schedules import differences, running_entries
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
@@ -42,9 +43,9 @@ def check_celery(**named: Any) -> list[CheckMessage]:
         *(message for app in _state.apps() for message in _check_settings(app)),
         *(
             message
-            for _, name, entry in _loading.entries()
+            for app, name, entry in _loading.entries()
             if isinstance(entry, Mapping)
-            for message in _check_entry(name, entry)
+            for message in _check_entry(app, name, entry)
         ),
         *_check_extensions(),
         *_check_names(),
@@ -113,7 +114,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
         )
 
 
-def _check_entry(name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
+def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
     where, task, times = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
     if task not in _state.declared.tasks:
         remedy = "Name its module in CELERY_IMPORTS. A task of django_dhara takes @task(schedule=...) instead."
@@ -122,6 +123,8 @@ def _check_entry(name: str, entry: Mapping[str, Any]) -> Iterator[CheckMessage]:
     if len(getattr(times, "minute", ())) == 60 and len(getattr(times, "hour", ())) < 24:
         hint = "For one run in each of these hours, add minute=0."
         yield Warning(f"{where} runs every minute of its hours, as in Celery: {times!r}.", hint=hint, id="dhara.W106")
+    for problem, hint in differences(times, app) if name in running_entries() else ():
+        yield Warning(f"{where} {problem}.", hint=hint, id="dhara.W120")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
         hint = REMEDIES.get(option) or _similar(option, _ENTRY_OPTIONS) or "Leave it out."
         yield Warning(f"{where} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")

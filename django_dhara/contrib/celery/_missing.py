@@ -34,6 +34,7 @@ _TESTS = (
     "dhara_run_all."
 )
 _DECORATOR = "Celery 5 has removed it, too. Use @shared_task, and beat_schedule for periodic tasks."
+_LINK = "Give the call a link, or use a chain or a chord."
 _SUBCLASS = "Write a subclass of Task, and pass it as base= or task_cls=."
 
 
@@ -166,6 +167,55 @@ _NAMES = {
         "itervalues maps table value_set_for without_defaults": "Use dict(app.conf), which has all settings.",
         "bind_to finalize key_t prefix maybe_warn_deprecated_settings swap_with": _LOADER,
     },
+    "Task": {
+        "Strategy request_stack start_strategy": _WORKER,
+        "backend resultrepr_maxsize store_eager_result store_errors_even_if_ignored": _BACKEND,
+        "send_event send_events": _EVENTS,
+        "acks_on_failure acks_on_failure_or_timeout acks_on_timeout retry_on_worker_lost": (
+            "Use acks_late and reject_on_worker_lost for lost workers, and autoretry_for for failures."
+        ),
+        "abstract": "A task class is abstract until it is passed to register_task().",
+        "add_to_chord": "Use self.replace(group(...)): the body of the chord then waits for all tasks of that group.",
+        "add_trail trail": "result.children lists the calls that a task has made.",
+        "from_config": _SUBCLASS,
+        "OperationalError": "Use django.db.OperationalError: the database is the broker.",
+        "shadow_name": "Logs and the admin show the name of the task. Put other labels into headers={...}.",
+        "signature_from_request subtask_from_request": "Use self.signature(self.request.args, self.request.kwargs).",
+    },
+    "Context": {
+        "as_execution_options": "Read the options from delivery_info, headers, expires and timelimit.",
+        "children": "When the task has ended, AsyncResult(id).children lists the calls that it has made.",
+        "clear": "Use task.push_request() and pop_request().",
+        "logfile loglevel": _LOGGING,
+        "stamped_headers stamps": _STAMPS,
+        "utc": "Use request.eta and request.expires, which have their offset.",
+    },
+    "Signature": {
+        "stamp stamp_links": _STAMPS,
+        "election": _WORKER,
+        "prepare_steps run": "Use apply_async() to enqueue a flow, and .tasks to read its steps.",
+    },
+    "AsyncResult": {
+        "app": _CURRENT,
+        "on_ready": _LINK,
+        "supports_native_join": _BACKEND,
+        "revoke_by_stamped_headers": _BY_STAMP,
+        "build_graph get_leaf graph iterdeps": "Use parent, children and collect().",
+        "exists": "Use `result.native is not None`.",
+        "maybe_reraise throw": "Use maybe_throw().",
+        "queue retries worker": "Use result.native, which has task.queue_name, attempts and worker_ids.",
+    },
+    "ResultSet": {
+        "app": _CURRENT,
+        "on_ready": _LINK,
+        "supports_native_join": _BACKEND,
+        "clear discard remove update": "Change the list `results`.",
+        "delete": "A group is not stored. forget() deletes its members.",
+        "iter_native": "Loop over the members, and call get() on each.",
+        "maybe_reraise maybe_throw": "Use get(), or call maybe_throw() on each member.",
+        "parent": "Use a GroupResult.",
+    },
+    "Signal": {"lock sender_receivers_cache use_caching": "Use connect(), disconnect() and has_listeners()."},
     "Control": {
         "Mailbox mailbox election heartbeat": _WORKER,
         "disable_events enable_events": _EVENTS,
@@ -180,3 +230,15 @@ _NAMES = {
     "BaseSchedule": {"to_local utc_enabled": "Use moment.astimezone(schedule.tz)."},
 }
 NAMES = {owner: _by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
+
+#: Settings that the project has not made, by the first word of their name. Celery's other settings read as None.
+SETTINGS = _by_name(
+    {
+        "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (
+            _BACKEND
+        ),
+        "control": _WORKER,
+        "event": _EVENTS,
+        "security": _SIGNING,
+    }
+)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ class Context:
     own_max_retries: int | None = None
     replaced_by: Any = None
 
+    __getattr__ = missing_attribute
+
     def __init__(self, *values: Any, **named: Any) -> None:
         self.update(*values, **named)
 
@@ -65,6 +68,7 @@ class Context:
     def update(self, *values: Any, **named: Any) -> None:
         vars(self).update(*values, **named)
 
+    @keywords(key="name")
     def get(self, name: str, default: Any = None) -> Any:
         return getattr(self, name, default)
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
-from functools import lru_cache
-from typing import Any, Never
+from functools import lru_cache, wraps
+from typing import Any, Never, TypeVar, cast
 
 from django_dhara.contrib.celery._missing import NAMES
 from django_dhara.contrib.celery.exceptions import NotSupported
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _REMEDIES = {
     "then": "Use a chain: first.s() | second.s().",
     "rate_limit": "Give the task rate_limit='10/m'. You can change its Rate in the admin while workers run.",
     "serializer": "Arguments are JSON, times, Decimals, UUIDs and bytes. Pass the id of any other object.",
     "pydantic": "Pass model.model_dump(), and validate it in the function.",
-    "annotations": "Give these options to the decorator, or to a task class.",
+    "bind": "Use app.register_task() and on_bound(). For a call of Dhara's own API, use task.native.bind(...).",
+    "annotations annotate add_around": "Give these options to the decorator, or to a task class.",
     "broadcast": "A task runs in one worker. To reach all, give each a queue of its own and enqueue a task in each.",
     "exchange routing_key": "Name the queue: queue='mail'.",
     "purge discard_all": "Cancel the tasks in the admin, or with django_dhara.cancel(ids).",
@@ -55,6 +58,24 @@ def refusing(name: str) -> Callable[..., Never]:
         refuse(name)
 
     return function
+
+
+def keywords(**ours: str | None) -> Callable[[F], F]:
+    """Decorate a function that lacks keywords of Celery's. Each becomes one of its own, or with None is refused."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for name in kwargs:
+                if ours.get(name, name) is None:
+                    message = f"{function.__qualname__}() got an unexpected keyword argument {name!r}."
+                    raise TypeError(f"{message} {UNSUPPORTED} It is meant for Celery's own code: leave it out.")
+            return function(*args, **{ours.get(name) or name: value for name, value in kwargs.items()})
+
+        vars(call)["celery_keywords"] = ours
+        return cast("F", call)
+
+    return decorate
 
 
 def missing_attribute(thing: object, name: str) -> Any:

@@ -13,7 +13,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _facts, _graph, _lookup, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._status import Missing, Status, revoked, status_of
-from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, refusing
 from django_dhara.contrib.celery._warnings import is_called_by_project, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
@@ -48,6 +48,7 @@ class AsyncResult:
 
     __getattr__ = missing_attribute
 
+    @keywords(task_id="id", task_name=None)
     def __init__(self, id: str, backend: Any = None, app: Any = None, parent: Any = None) -> None:
         self.id, self.parent = id, parent
 
@@ -149,6 +150,7 @@ class AsyncResult:
     def failed(self) -> bool:
         return self.state == states.FAILURE
 
+    @keywords(EXCEPTION_STATES=None, PROPAGATE_STATES=None)
     def get(  # noqa: PLR0917 - Celery's order
         self,
         timeout: float | None = None,
@@ -188,9 +190,9 @@ class AsyncResult:
 
     wait = get
 
-    def maybe_throw(self) -> None:
-        if self.ready():
-            self.get()
+    def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
+        """Like `get()`, but it returns None at once if the task has not ended."""
+        return self.get(propagate=propagate, callback=callback) if self.ready() else None
 
     @blocking
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
@@ -299,7 +301,8 @@ class ResultSet:
 
     __getattr__ = missing_attribute
 
-    def __init__(self, results: Iterable[Any]) -> None:
+    @keywords(ready_barrier=None)
+    def __init__(self, results: Iterable[Any], app: Any = None) -> None:
         self.results = self.children = list(results)
 
     def __iter__(self) -> Iterator[Any]:
@@ -353,7 +356,8 @@ class GroupResult(ResultSet):
     #: The tasks whose failure is that of the step after the group.
     header: tuple[After, ...] = ()
 
-    def __init__(self, id: str | None = None, results: Iterable[Any] = (), parent: Any = None) -> None:
+    @keywords(ready_barrier=None)
+    def __init__(self, id: str | None = None, results: Iterable[Any] = (), parent: Any = None, app: Any = None) -> None:
         super().__init__(results)
         self.id, self.parent = id, parent
 

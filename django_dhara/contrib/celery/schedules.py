@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any, NamedTuple, Self, Unpack
 
 from django_dhara.contrib.celery import _state
-from django_dhara.contrib.celery._unmapped import REMEDIES, missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import REMEDIES, keywords, missing_attribute, refusing
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.recurrence import Options, Recurrence, cron, every
@@ -96,6 +96,7 @@ class BaseSchedule:
     def maybe_make_aware(self, dt: datetime, naive_as_utc: bool = True) -> datetime:
         return maybe_make_aware(dt, self.tz, naive_as_utc)
 
+    @keywords(ffwd=None)
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         """From now until the first time after `last_run_at`. It is negative if that time has passed."""
         then, now = self._after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
@@ -143,9 +144,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
             setattr(self, name, _read(name, given))
 
     @classmethod
-    def from_string(cls, line: str = "", *, crontab: str = "") -> Self:
-        """Read a cron line. Celery calls the parameter `crontab`."""
-        line = line or crontab
+    @keywords(crontab="line")
+    def from_string(cls, line: str) -> Self:
         if len(line.split()) != len(_FIELDS):
             raise ScheduleError(f"crontab: {line!r} must have five fields: {', '.join(_FIELDS)}.")
         return cls(**dict(zip(_FIELDS, line.split(), strict=True)))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from typing import Any
+
+from django_dhara.contrib.celery._unmapped import missing_attribute
 
 Receiver = Callable[..., Any]
 
@@ -12,8 +14,12 @@ Receiver = Callable[..., Any]
 class Signal:
     """Unlike Django's signals, it has `connect` as a decorator, and compares senders by value: some are names."""
 
-    def __init__(self, name: str = "") -> None:
-        self.name = name
+    __getattr__ = missing_attribute
+
+    def __init__(
+        self, name: str = "", *, providing_args: Iterable[str] | None = None, use_caching: bool = False
+    ) -> None:
+        self.name, self.providing_args = name, set(providing_args or ())
         self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
         #: Turns on the source of a signal that costs queries.
         self.on_connect: Callable[[], object] = lambda: None
@@ -41,10 +47,17 @@ class Signal:
     ) -> bool:
         return self.receivers.pop((dispatch_uid or receiver, sender), None) is not None
 
+    def has_listeners(self, sender: Any = None) -> bool:
+        return bool(self._receivers_for(sender))
+
     def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
         """Call the receivers. Returns each with what it has returned or raised."""
-        chosen = [receiver for (_, wanted), receiver in list(self.receivers.items()) if wanted in (None, sender)]
-        return [(receiver, self._answer(receiver, sender, named)) for receiver in chosen]
+        return [(receiver, self._answer(receiver, sender, named)) for receiver in self._receivers_for(sender)]
+
+    send_robust = send
+
+    def _receivers_for(self, sender: Any) -> list[Receiver]:
+        return [receiver for (_, wanted), receiver in list(self.receivers.items()) if wanted in (None, sender)]
 
     def _answer(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:

@@ -113,7 +113,7 @@ class Celery:
             for package in given or [config.name for config in apps.get_app_configs()]:
                 _import_if_present(f"{package}.{module}" if module else package)
 
-    def finalize(self) -> None:
+    def finalize(self, auto: bool = False) -> None:
         """Send the signals of the app, once. Their receivers usually add periodic tasks."""
         if not self.finalized:
             self.finalized = True

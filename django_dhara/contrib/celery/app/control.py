@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from fnmatch import translate
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Never
 
 from django.db.models import Q
 from django.db.models.functions import Now
@@ -79,7 +79,7 @@ class Inspect:
         conf = self.app.conf
         names = sorted(conf if with_defaults else conf.given())
         shown = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
-        return self._ask(lambda worker: shown | {"worker_concurrency": worker.concurrency})
+        return self._ask(lambda worker: _Conf(shown, worker_concurrency=worker.concurrency))
 
     def registered(self, *taskinfoitems: str) -> Answers:
         """The tasks that this process knows, each with those of the named attributes that it has."""
@@ -141,9 +141,25 @@ class Inspect:
         return workers
 
 
+class _Stats(dict[str, Any]):
+    def __missing__(self, key: str) -> Never:
+        raise KeyError(
+            f"stats() has no {key!r}, only {', '.join(self)}. "
+            "For more, use `manage.py dhara_stats`, the admin or dhara_worker --metrics-port."
+        )
+
+
+class _Conf(dict[str, Any]):
+    def __missing__(self, key: str) -> Never:
+        raise KeyError(
+            f"conf() has no {key!r}. It lists the settings that the project has made, and with_defaults=True adds "
+            "those that have an effect here. Workers take their other options from TASKS and from their command line."
+        )
+
+
 def _stats(worker: Any) -> dict[str, Any]:
     uptime = int((worker.now - worker.started_at).total_seconds())
-    return {"pid": worker.pid, "uptime": uptime, "pool": {"max-concurrency": worker.concurrency}}
+    return _Stats(pid=worker.pid, uptime=uptime, pool=_Stats({"max-concurrency": worker.concurrency}))
 
 
 def _report(worker: Any) -> str:

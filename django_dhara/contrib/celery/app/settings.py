@@ -7,6 +7,8 @@ from pkgutil import resolve_name
 from typing import Any
 
 from django_dhara.contrib.celery import _state
+from django_dhara.contrib.celery._missing import NAMES, SETTINGS
+from django_dhara.contrib.celery._unmapped import advice
 
 #: The settings that have an effect: the default of each, and its name before Celery 4.
 EFFECTIVE: dict[str, tuple[Any, str]] = {
@@ -91,7 +93,8 @@ class Settings(MutableMapping[str, Any]):
         is_celerys = name.startswith(_FAMILIES) and not name.startswith(OF_LIBRARIES)
         value = self.get(name, None if is_celerys else _MISSING)
         if value is _MISSING:
-            raise AttributeError(f"There is no setting {name!r}.")
+            remedy = NAMES["Settings"].get(name) or SETTINGS.get(name.partition("_")[0])
+            raise AttributeError(f"There is no setting {name!r}.{advice(name, remedy, EFFECTIVE)}", name=name)
         return value
 
     __setattr__ = __setitem__

@@ -24,7 +24,7 @@ from django_dhara.contrib.celery import (
     states,
 )
 from django_dhara.contrib.celery._request import Context
-from django_dhara.contrib.celery._unmapped import missing_attribute
+from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
 from django_dhara.contrib.celery.canvas import Signature, chain, chunks, xmap, xstarmap
 from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
 
@@ -93,6 +93,8 @@ class Task:
     #: The decorated function. A task that is written as a class has none.
     __wrapped__: Callable[..., Any]
 
+    # Class methods in Celery, which `__getattr__` would not catch.
+    add_around, annotate, bind = refusing("add_around"), refusing("annotate"), refusing("bind")
     __getattr__ = missing_attribute
 
     def __class_getitem__(cls, types: Any) -> type[Task]:

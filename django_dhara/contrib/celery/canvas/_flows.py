@@ -14,6 +14,7 @@ from typing import Any, Self
 from django_dhara.contrib.celery import _lookup, _options, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._sending import Place
+from django_dhara.contrib.celery._unmapped import keywords
 from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.canvas._signature import Signature, item, signature
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by, with_parents
@@ -127,12 +128,14 @@ class group(_Flow):  # noqa: N801 - Celery's name
             each.set(countdown=countdown)
         return self
 
+    @keywords(sig="callback")
     def link(self, callback: Signature) -> Any:
         """As in Celery, it follows the first member and gets no result. To follow all members, use a chord."""
         if not self.tasks:
             raise ValueError("An empty group has no member that a callback could follow. Use chord(header, callback).")
         return self.tasks[0].link(signature(callback).set(immutable=True))
 
+    @keywords(sig="errback")
     def link_error(self, errback: Signature) -> Any:
         """Call `errback` for each member that fails."""
         return tuple(each.link_error(signature(errback)) for each in self.tasks)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django_dhara.contrib.celery import _loading, _options, _sending, _state
-from django_dhara.contrib.celery._unmapped import missing_attribute
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils import uuid
@@ -214,5 +214,6 @@ def signature(task: Any, *args: Any, **options: Any) -> Signature:
     return Signature(task, *args, **options)
 
 
+@keywords(d="given")
 def maybe_signature(given: Any, app: Any = None, clone: bool = False) -> Signature | None:
     return given if given is None or (isinstance(given, Signature) and not clone) else signature(given)

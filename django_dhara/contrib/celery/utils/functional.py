@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, TypeVar
 
+from django_dhara.contrib.celery._unmapped import keywords
+
 T = TypeVar("T")
 
 
@@ -14,11 +16,13 @@ def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
         yield part
 
 
+@keywords(scalars=None, iters=None)
 def is_list(obj: object) -> bool:
     """True for any iterable except strings and mappings."""
     return isinstance(obj, Iterable) and not isinstance(obj, (str, Mapping))
 
 
+@keywords(scalars=None)
 def maybe_list(obj: Any) -> Any:
     """Put a single value into a list. None stays None."""
     return obj if obj is None or is_list(obj) else [obj]
