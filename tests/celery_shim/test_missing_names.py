@@ -140,6 +140,8 @@ def test_a_missing_setting_says_what_to_use(app):
         _ = app.conf.redis_host
     with pytest.raises(AttributeError, match=r"Did you mean 'timezone'\?$"):
         _ = app.conf.time_zone
+    with pytest.raises(KeyError, match="worker_prefetch_multiplier is not set, and has no default here"):
+        _ = app.conf["worker_prefetch_multiplier"]
 
 
 def test_maybe_throw_raises_only_if_asked_to(fail):

@@ -59,7 +59,8 @@ MODULES = _by_name(
         "app.log log": _LOGGING,
         "security": _SIGNING,
         "contrib.pytest contrib.testing": _TESTS,
-        "decorators execute task": _DECORATOR,
+        "decorators task": _DECORATOR,
+        "execute": "Use app.send_task().",
         "app.annotations": _SUBCLASS,
         "app.autoretry": "Give the task autoretry_for=[...]. It also works as an attribute of a task class.",
         "app.base": "Import Celery from the package itself.",
@@ -198,7 +199,7 @@ _NAMES = {
     "AsyncResult": {
         "app": _CURRENT,
         "on_ready": _LINK,
-        "supports_native_join": _BACKEND,
+        "backend supports_native_join": _BACKEND,
         "revoke_by_stamped_headers": _BY_STAMP,
         "build_graph get_leaf graph iterdeps": "Use parent, children and collect().",
         "exists": "Use `result.native is not None`.",
@@ -208,7 +209,7 @@ _NAMES = {
     "ResultSet": {
         "app": _CURRENT,
         "on_ready": _LINK,
-        "supports_native_join": _BACKEND,
+        "backend supports_native_join": _BACKEND,
         "clear discard remove update": "Change the list `results`.",
         "delete": "A group is not stored. forget() deletes its members.",
         "iter_native": "Loop over the members, and call get() on each.",
@@ -223,6 +224,7 @@ _NAMES = {
         "time_limit": "Give time_limit= to the task, or to apply_async().",
     },
     "Inspect": {
+        "connection": _BROKER,
         "clock hello": "Workers exchange no messages, and share the clock of the database. Use ping() or revoked().",
         "memdump memsample objgraph": MODULES["utils.debug"],
     },

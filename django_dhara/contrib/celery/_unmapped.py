@@ -30,10 +30,6 @@ _REMEDIES = {
     "worker_pool": "Use dhara_worker --processes, or threads, which are the default.",
     "result_expires": "Use OPTIONS['RETAIN_COMPLETED_SECONDS'].",
     "beat_scheduler": "Move the rows of django-celery-beat with `manage.py dhara_import`.",
-    "amqp backend broker_connection connection connection_for_read connection_for_write connection_or_acquire pool": (
-        "There is only the database. Query django_dhara.models.Task, or use AsyncResult."
-    ),
-    "events send_event": "Use the signals in django_dhara.signals, or the admin.",
     "save restore": "Store the ids of the members, and build GroupResult(results=[AsyncResult(id), ...]).",
     "solar": "Let a daily task compute the time, and enqueue the work with eta=.",
     "steps heartbeat_sent": "Use the signal worker_ready, or for a probe dhara_worker --heartbeat-file.",

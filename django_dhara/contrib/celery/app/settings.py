@@ -71,6 +71,8 @@ class Settings(MutableMapping[str, Any]):
             value = source.get(each, _MISSING) if isinstance(source, Mapping) else getattr(source, each, _MISSING)
             if value is not _MISSING:
                 return value
+        if name not in self._defaults:
+            raise KeyError(f"{key} is not set, and has no default here. Set it, or use conf.get({key!r}, default).")
         return self._defaults[name]
 
     def __setitem__(self, key: str, value: Any) -> None:

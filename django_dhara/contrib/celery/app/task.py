@@ -24,7 +24,7 @@ from django_dhara.contrib.celery import (
     states,
 )
 from django_dhara.contrib.celery._request import Context
-from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, refusing
 from django_dhara.contrib.celery.canvas import Signature, chain, chunks, xmap, xstarmap
 from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
 
@@ -265,6 +265,7 @@ class Task:
             self.request.replaced_by = sig  # enqueued after the run: `Ignore` rolls back an open transaction
         raise Ignore(f"Replaced by {sig!r}.")
 
+    @keywords(request=None, traceback=None)
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
         """Report progress: `AsyncResult` has this `state`, and `meta` as its `info`, until the run ends.
 
