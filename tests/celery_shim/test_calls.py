@@ -219,3 +219,10 @@ def test_every_call_passes_through_send_task_of_the_app():
 def test_a_task_class_knows_its_app(app, echo):
     Celery("other")
     assert type(echo).app is echo.app is type(echo)._get_app() is app
+
+
+def test_a_function_that_expects_a_model_of_pydantic_is_told_why_it_got_a_dict(app):
+    result = app.task(pydantic=True)(lambda order: order.total).delay({"total": 1})
+    run_all()
+    with pytest.raises(AttributeError, match=r"no attribute 'total'.*pydantic=True is not supported.*validate it"):
+        result.get()

@@ -11,6 +11,7 @@ from tests.chaos.mixed import catalog, verdict
 from tests.chaos.mixed.audit import Note, Stamp, Version
 from tests.chaos.mixed.capabilities import (
     basics,
+    celery,
     checkpoints,
     events,
     expiry,
@@ -328,6 +329,32 @@ def a_slot_is_left_out(s, wrong):
 def a_slot_starts_beside_a_long_run(s, wrong):
     s.slot("a", schedules.sweep, 1)
     (s.start if wrong else s.run)("a").slot("b", schedules.sweep, 2)
+
+
+@breaks(celery.an_errback_hears_of_a_task_that_has_died)
+def an_errback_is_called_after_a_success(s, wrong):
+    s.add("a", celery.celery_step)
+    (s.run if wrong else s.die)("a").note("errback", id="a")
+
+
+@breaks(celery.a_completed_relay_has_called_its_errback)
+def an_errback_is_skipped(s, wrong):
+    s.add("a", celery.celery_step).die("a").add("relay", columns={"function": celery.RELAY})
+    s.rows["relay"].payload["args"] = [{}, "a"]
+    (s if wrong else s.note("errback", id="a")).run("relay")
+
+
+@breaks(celery.a_step_gets_the_dict_of_the_step_before_it)
+def a_dict_loses_its_order(s, wrong):
+    s.add("b", celery.celery_step, after=["a"], when="succeeded")
+    s.event("celery input", id="b", got="a", keys=sorted(celery.KEYS) if wrong else celery.KEYS)
+
+
+@breaks(celery.a_stopped_chain_does_not_go_on)
+def a_chain_goes_on_after_a_stop(s, wrong):
+    s.add("a", celery.celery_step).add("b", celery.celery_step, after=["a"], when="succeeded")
+    s.start("a").event("stopped", id="a", lease=1)
+    (s if wrong else s.change("b", "CANCELED")).end("a")
 
 
 @breaks(checkpoints.each_row_is_written_once)

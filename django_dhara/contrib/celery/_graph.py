@@ -21,7 +21,7 @@ def dead_upstream(task: str) -> TaskResult | None:
     for edges in _unmet(UUID(task)):
         states = _states({upstream for _, upstream in edges})
         if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
-            return _lookup.backend().get_result(str(min(dead)))
+            return _lookup.find(min(dead))
     return None
 
 

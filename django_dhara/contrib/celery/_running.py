@@ -31,6 +31,7 @@ from django_dhara.contrib.celery import (
 from django_dhara.contrib.celery._facts import request_of
 from django_dhara.contrib.celery._request import Context, ExceptionInfo, Follower
 from django_dhara.contrib.celery._status import IGNORED
+from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by
@@ -253,12 +254,19 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
     except Reject as error:
         return states.REJECTED, error
     except Exception as error:
+        _explain(task, error)
         if propagates:
             raise
         return _report(task, request, error), error
     _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
     signals.task_success.send(task, result=value)
     return states.SUCCESS, value
+
+
+def _explain(task: Task, error: Exception) -> None:
+    """A function that expects a model of pydantic fails at its first attribute. Its message gets the reason."""
+    if isinstance(error, AttributeError) and isinstance(error.obj, dict) and getattr(task, "pydantic", False):
+        error.args = (f"{error}. Celery's option pydantic=True is not supported. {REMEDIES['pydantic']}",)
 
 
 def _report(task: Task, request: Context, error: Exception) -> str:

@@ -169,7 +169,7 @@ def a_revived_flow_runs_in_its_order(e):
 @cause
 def can_never_start(e, version):
     """The cases of the table in docs/flows.md."""
-    if version.state != "CANCELED" or version.before.awaits is None or version.kwargs["when"] == "ended":
+    if version.state != "CANCELED" or version.before.awaits is None or version.kwargs.get("when") in (None, "ended"):
         return False
     if version.kwargs["when"] == "dead":
         required = [seen for _, seen in _required(e, version)]

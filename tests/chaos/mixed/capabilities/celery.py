@@ -1,0 +1,114 @@
+"""The Celery layer: chains with an errback, whose steps pass on dicts, retry, fail or stop the chain."""
+
+from itertools import pairwise
+
+from django_dhara.contrib.celery import Celery, Task, chain
+from django_dhara.states import NOT_NEEDED
+from tests.chaos.checker.evidence import FINAL
+from tests.chaos.mixed import catalog
+from tests.chaos.mixed.capabilities.basics import Planned
+from tests.chaos.mixed.catalog import action, cause, occurrence, rule
+from tests.chaos.mixed.records import event, note, recorded, run_of
+
+RELAY = "celery.errback"
+#: The keys of a step's result. PostgreSQL stores them in another order.
+KEYS = ["zebra", "b", "apple"]
+
+
+class Recorded(Task):
+    """The class of all tasks of the app, so also of the one that calls errbacks."""
+
+    acks_late = reject_on_worker_lost = True
+
+    def run_in_worker(self, context, args, kwargs):
+        return recorded(super().run_in_worker, is_atomic=False)(context, args, kwargs)
+
+
+def celery_step(self, before=None, *, uid, does, **waits):
+    if before is not None:
+        event("celery input", keys=list(before), got=before["b"], **run_of(self.request.dhara))
+    if does == "retries" and not self.request.retries:
+        self.retry(countdown=0)
+    if does == "dies" and self.request.dhara.lease == 1:
+        raise Planned
+    if does == "stops" and self.request.chain:
+        self.request.chain = None
+        event("stopped", **run_of(self.request.dhara))
+    return dict.fromkeys(KEYS, uid)
+
+
+def errback(request, error, traceback):
+    note("errback", id=request.id)
+
+
+STEP, ERRBACK = catalog.path_of(celery_step), catalog.path_of(errback)
+catalog.OPTIONS.update({STEP: {}, RELAY: {}})
+if catalog.IS_IN_A_RUN:
+    app = Celery("chaos", task_cls=Recorded)
+    app.task(celery_step, bind=True)
+    app.task(errback)
+
+
+@action("user", 2)
+def enqueue_celery_chain(user):
+    user.made = [user.name() for _ in range(3)]
+    behaviors = user.draw.choices(["succeeds", "retries", "dies", "stops"], [2, 1, 2, 2], k=3)
+    waits = [{}, *({"after": [uid], "when": "succeeded"} for uid in user.made[:-1])]
+    steps = [
+        app.tasks[STEP].s(uid=uid, does=does, **own) for uid, does, own in zip(user.made, behaviors, waits, strict=True)
+    ]
+    with user.maybe_transaction():
+        chain(steps).on_error(app.tasks[ERRBACK].s()).delay()
+
+
+@cause
+def has_no_failure_to_report(e, version):
+    if version.function != RELAY or version.reason != NOT_NEEDED:
+        return False
+    seen = e.lives[version.payload["args"][1]].seen_by(version)
+    return seen is not None and seen.state in FINAL and (seen.state != "DEAD" or seen.is_deleted)
+
+
+@rule("celery")
+def an_errback_hears_of_a_task_that_has_died(e):
+    for each in e.noted("errback"):
+        life = e.lives.get(each["id"])
+        if life is None or not any(end.state == "DEAD" and end.n < each.n for end in life.ends):
+            yield f"an errback was called for task {each['id']}, which has not died", each, life
+
+
+@rule("celery")
+def a_completed_relay_has_called_its_errback(e):
+    called = {each["id"] for each in e.noted("errback")}
+    for life in e.lives.values():
+        if (life[0].function, life[-1].state) == (RELAY, "COMPLETED") and life[0].payload["args"][1] not in called:
+            yield f"task {life.id} has completed without a call of its errback", life
+
+
+@rule("celery")
+def a_step_gets_the_dict_of_the_step_before_it(e):
+    for each in e.of("celery input"):
+        if (each["keys"], [each["got"]]) != (KEYS, e.lives[each["id"]].kwargs["after"]):
+            yield f"task {each['id']} got another result, or its keys in another order", each
+
+
+@rule("celery")
+def a_stopped_chain_does_not_go_on(e):
+    """The next step is canceled before the run that stops the chain ends. An operator may revive it."""
+    following = {life.kwargs["after"][0]: life for life in e.lives_of(celery_step) if "after" in life.kwargs}
+    for each in e.of("stopped"):
+        life = e.lives[each["id"]]
+        for running, end in pairwise(life):
+            is_success = (running.state, end.state, end.lease) == ("RUNNING", "COMPLETED", each["lease"])
+            if is_success and not any(version.n < end.n for version in following[life.kwargs["uid"]].ends):
+                yield f"task {life.id} has stopped its chain, and the next step still waits", life
+
+
+@occurrence("Celery errbacks called", 1)
+def errbacks(e):
+    return len(e.noted("errback"))
+
+
+@occurrence("Celery chains stopped", 1)
+def stops(e):
+    return len(e.of("stopped"))
