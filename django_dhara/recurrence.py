@@ -64,7 +64,7 @@ class Recurrence:
 
     def after(self, moment: datetime) -> datetime | None:
         """The first slot after `moment`, or None if there is none."""
-        start, end = _aware(self.start), _aware(self.end)
+        moment, start, end = utc(moment), _aware(self.start), _aware(self.end)
         slot = self._timing.after(moment if start is None else max(moment, start - _MOMENT))
         return None if slot is None or (end is not None and slot > end) else slot
 

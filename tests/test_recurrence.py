@@ -299,3 +299,10 @@ def test_ten_thousand_schedules_are_quick():
         assert recurrence.due(midnight, midnight + SECOND) == [midnight]
         assert recurrence.after(midnight + SECOND) > midnight
     assert process_time() - began < 2
+
+
+@pytest.mark.parametrize("place", ["Europe/Berlin", "America/New_York", "Pacific/Kiritimati"])
+def test_the_next_slot_does_not_depend_on_the_zone_in_which_the_moment_is_given(place):
+    moment = datetime(2030, 12, 31, 23, 30, tzinfo=UTC)
+    slot = cron("0 * * * *", tz=place).after(moment.astimezone(ZoneInfo(place)))
+    assert slot == datetime(2031, 1, 1, tzinfo=UTC)

@@ -156,7 +156,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     def _after(self, moment: datetime) -> datetime:
         """Both kinds of day must fit, which cron cannot say. So skip the days whose weekday does not fit."""
         times = cron(" ".join(_written(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz)
-        while slot := times.after(moment.astimezone(UTC)):
+        while slot := times.after(moment):
             local = slot.astimezone(self.tz)
             if local.isoweekday() % 7 in self.day_of_week:
                 return local
