@@ -1,8 +1,6 @@
 """The most common enqueue, from start to end: one call without a key, a time, metadata or anything to wait for.
 
 `enqueue.py` does the same for any number of any calls, with more steps in between.
-
-Dropped: the task's options as literals in the prepared statement, which made an enqueue 2 % faster.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """What a run writes: its start, its outcome, renewals of its lease, progress and checkpoints.
 
 Each of these writes contains the number of the lease, and changes nothing if the run has lost its task.
-
-Dropped: finding locked rows again by `ctid`, which saves 3 % of a settle.
-Dropped: an UPDATE that does not lock its rows first. It saves 20 % of a settle, but waits for users' transactions.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 Two rules shape the indexes. No index contains `lease_until`, so that renewing a lease is a HOT update.
 `dhara_task_ready` begins with what a claim filters by: backend, queue, priority.
-
-Dropped: no index of running, or of finished tasks. It saves the server 5 % or 7 %, but reaper and pruner need them.
-Dropped: a narrow table of unfinished tasks, with the history written once: 5 % less time, but 14 % more WAL.
 """
 
 from __future__ import annotations

@@ -6,9 +6,6 @@ control loop works as with threads and never waits for a child.
 
 An overdue function is killed together with its child. A canceled one gets a CancelledError, and is killed if it has not
 ended after CANCEL_SECONDS. Only a child that dies by itself costs its run an attempt, and only that run.
-
-Dropped: subinterpreters, which reach 0.91 of the rate of two children for functions that compute, and cannot be killed.
-Dropped: free-threaded Python 3.14, with 0.88; without psycopg's C part it runs a third as many empty tasks.
 """
 
 from __future__ import annotations

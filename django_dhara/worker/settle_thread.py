@@ -3,8 +3,6 @@
 It decides nothing. The control loop gives it a job, continues, and processes the answers when it is woken. Errors are
 raised there, as if the loop had run the statement itself. Without this thread, claims and settles would take turns and
 leave half of two processors idle: see benchmarks/REASONS.md.
-
-Dropped: settle and claim in one pipeline. It saves 7 to 9 % of their time for 1 to 20 tasks, and 1 % for 300.
 """
 
 from __future__ import annotations
