@@ -45,7 +45,7 @@ def check_queue(name: object, label: str) -> None:
     """
     text = payload.check_text(name, label, max_length=MAX_QUEUE_NAME_LENGTH)
     if "," in text or text != text.strip():  # the worker's --queues is a list with commas
-        raise PayloadError(f"{label} {text!r} has a comma or an outer space in it")
+        raise PayloadError(f"{label} {text!r} must not contain a comma, or start or end with a space")
 
 
 #: Size of the cache of valid tasks in `validate_task`.
@@ -118,8 +118,8 @@ class QueueBackend(BaseTaskBackend):
         super().validate_task(task)
         if not getattr(task, "stored_name", None) and not registry.is_reachable(task.module_path):
             raise InvalidTask(
-                f"{task.module_path} cannot be found by a worker: "
-                "give the function a name, in a module that is imported and not run."
+                f"{task.module_path} cannot be found by a worker: define it as a named function in an importable "
+                "module, not in a script."
             )
         try:
             check_queue(task.queue_name, "queue_name")

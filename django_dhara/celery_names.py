@@ -74,7 +74,7 @@ _OPTIONS = {
     "serializer": _LEAVE_OUT.format("arguments are JSON"),
     **dict.fromkeys(("ignore_result", "track_started"), _LEAVE_OUT.format("results and states are always stored")),
     "headers": "Use using(metadata=...).",
-    "rate_limit": "Use @task(limits=Rate(10, seconds=60)), which counts over all workers.",
+    "rate_limit": "Use @task(limits=Rate(10, seconds=60)), which applies across all workers.",
     "base": "Move the code of the class into a function or a decorator.",
 }
 

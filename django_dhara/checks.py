@@ -87,7 +87,7 @@ def _check_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
 def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
     where = f"TASKS[{backend.alias!r}]['QUEUES']"
     queues = backend.params.get("QUEUES", [])
-    hint = "A list of names such as ['default', 'email']; [] allows every name."
+    hint = "Use a list of names such as ['default', 'email'], or [] to allow any name."
     if not isinstance(queues, (list, tuple, set, frozenset)):
         message = f"{where} must be a list of strings, not {type(queues).__name__}."
         yield Error(message, hint=hint, id="dhara.E006")
@@ -121,7 +121,7 @@ def _option_hint(problem: conf.Problem) -> str:
         close = get_close_matches(problem.option.upper(), [name.upper() for name in conf.OPTIONS], 1)
         return f"Did you mean {close[0]!r}?" if close else _OPTIONS_PAGE
     if problem.option.endswith("_seconds"):
-        return f"A number of seconds. {_OPTIONS_PAGE}"
+        return f"The value is a number of seconds. {_OPTIONS_PAGE}"
     return _OPTIONS_PAGE
 
 
@@ -136,7 +136,9 @@ def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessa
         engine = connections[database].settings_dict["ENGINE"]
         yield Error(
             f"DATABASES[{database!r}]['ENGINE'] is {engine!r}; the queue of TASKS[{backend.alias!r}] needs PostgreSQL.",
-            hint=f"Point {where} to an alias with the engine 'django.db.backends.postgresql'.",
+            hint=f"Set DATABASES[{database!r}]['ENGINE'] to 'django.db.backends.postgresql', with the NAME, USER and "
+            "HOST of a PostgreSQL database. To keep the queue in a separate database instead, add that to DATABASES "
+            f"and set {where} to its alias.",
             id="dhara.E008",
         )
     else:
@@ -151,14 +153,14 @@ def _check_routers(where: str, database: str) -> Iterator[CheckMessage]:
     if chosen != database:
         yield Warning(
             f"{where} is {database!r}, but the database routers send the app 'dhara' to {chosen!r}.",
-            hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Let "
+            hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make "
             f"db_for_read and db_for_write return {database!r} for the app label 'dhara'.",
             id="dhara.W008",
         )
     if not router.allow_migrate_model(database, Task):
         yield Warning(
             f"{where} is {database!r}, but a database router does not let `migrate` create the tables there.",
-            hint="Let allow_migrate return True or None for this database and the app label 'dhara'.",
+            hint="Make allow_migrate return True or None for this database and the app label 'dhara'.",
             id="dhara.W009",
         )
 
@@ -178,8 +180,9 @@ def _atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
     if paths:
         yield Error(
             f"{where} is above READ COMMITTED, where atomic=True does not work: {', '.join(paths)}.",
-            hint="The worker renews the lease in the task's row while the function runs, so the function's transaction "
-            "cannot settle the task. Use another alias for the data that needs this level, or remove atomic=True.",
+            hint="The worker renews the lease in the task's row while the function runs, so the function's "
+            "transaction cannot settle the task. Use another database alias for the data that needs this level, "
+            "or remove atomic=True.",
             id="dhara.E009",
         )
 
@@ -228,7 +231,7 @@ def _check_path(where: str, path: str) -> Iterator[CheckMessage]:
         yield Error(f"{where} is {path!r}, which cannot be imported: {error}.", id="dhara.E012")
         return
     if not callable(found):
-        yield Error(f"{where} is {path!r}, which is not a function but {type(found).__name__}.", id="dhara.E012")
+        yield Error(f"{where} is {path!r}, which must be a function, not {type(found).__name__}.", id="dhara.E012")
 
 
 def _check_backport() -> Iterator[CheckMessage]:
@@ -265,7 +268,7 @@ def _check_connections(database: str, concurrency: int) -> Iterator[CheckMessage
     pool = connection.settings_dict["OPTIONS"].get("pool")
     if not pool and connection.settings_dict["CONN_MAX_AGE"] == 0:
         yield Warning(
-            f"{where}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms to connect.",
+            f"{where}['CONN_MAX_AGE'] is 0: each task that uses the database spends about 5 ms connecting.",
             hint="Set CONN_MAX_AGE, for example to 60, or OPTIONS['pool'].",
             id="dhara.W006",
         )
@@ -358,7 +361,7 @@ def _check_recovery(database: str, server: Server) -> Iterator[CheckMessage]:
 def _check_logged(database: str, server: Server) -> Iterator[CheckMessage]:
     if server.logged is False:
         yield Warning(
-            f"The table dhara_task in DATABASES[{database!r}] is UNLOGGED: it is empty after a crash of the server.",
+            f"The table dhara_task in DATABASES[{database!r}] is UNLOGGED: PostgreSQL empties it after a crash.",
             hint="ALTER TABLE dhara_task SET LOGGED;",
             id="dhara.W010",
         )
@@ -367,7 +370,8 @@ def _check_logged(database: str, server: Server) -> Iterator[CheckMessage]:
 def _check_autovacuum(database: str, server: Server) -> Iterator[CheckMessage]:
     if not (server.autovacuum and server.table_autovacuum):
         yield Warning(
-            f"autovacuum is off for dhara_task in DATABASES[{database!r}]: each claim reads all finished tasks, too.",
+            f"autovacuum is off for dhara_task in DATABASES[{database!r}]: every claim also has to read all finished "
+            "tasks.",
             hint="Turn autovacuum on, for the server and for this table.",
             id="dhara.W011",
         )

@@ -40,5 +40,5 @@ def length_of(value: object, name: str) -> timedelta:
     """
     length = to_timedelta(value)
     if length is None:
-        raise ValueError(f"{name}={value!r} is not a length of time: use seconds or a timedelta.")
+        raise ValueError(f"{name}={value!r} is not a duration: use seconds or a timedelta.")
     return length

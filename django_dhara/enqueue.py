@@ -160,7 +160,7 @@ def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyC
     one = rows[position]
     [other, *_] = [row for row in rows if (row.function, row.key) == (one.function, one.key) and row.hash != one.hash]
     return IdempotencyConflict(
-        f"idempotency_key {one.key!r} of {one.function} is in this bulk twice, with other arguments: "
+        f"idempotency_key {one.key!r} of {one.function} appears twice in this bulk enqueue, with different arguments: "
         f"{_shortened(one.encoded.text)}, and {_shortened(other.encoded.text)}. {_ADVICE}",
         function=one.function,
         key=one.key or "",
@@ -170,7 +170,7 @@ def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyC
 
 #: What the caller can do about an `IdempotencyConflict`.
 _ADVICE = (
-    "Use another key, or the same arguments, given the same way: by position and by name are not the same arguments."
+    "Use another key, or pass the same arguments in the same way: positional and keyword arguments count as different."
 )
 
 
@@ -328,9 +328,8 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     """
     if bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
-            f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with other arguments: "
-            f"it has {_shortened(existing.text)}, this call has {_shortened(row.encoded.text)}. "
-            f"{_ADVICE}",
+            f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
+            f"it has {_shortened(existing.text)}, this call has {_shortened(row.encoded.text)}. {_ADVICE}",
             task_id=existing.id,
             function=row.function,
             key=row.key or "",

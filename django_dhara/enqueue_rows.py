@@ -45,6 +45,6 @@ def _row(call: Call, builder: RowBuilder, options: Options) -> Row:
     try:
         encoded, input_ids = inputs.encode(call, options)
     except PayloadError as error:
-        error.add_note(f"Nothing of this call of {call.task.module_path} was enqueued.")
+        error.add_note(f"This call of {call.task.module_path} was not enqueued.")
         raise
     return builder.build(encoded, input_ids)

@@ -164,7 +164,7 @@ class Rate(AnyLimit):
 
 def check_number(number: object, label: str = "the number of a limit") -> int:
     if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
-        hint = " To let nothing start, use limits.pause()." if number == 0 else ""
+        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 else ""
         raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
     return number
 
@@ -188,13 +188,15 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     if sum(limit.fifo for limit in limits) > 1:
         raise ValueError("only one limit of a task can have fifo=True.")
     if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
-        raise ValueError(f"its {len(limits)} limits are too long together: use fewer, or shorter names.")
+        raise ValueError(
+            f"the names and keys of its {len(limits)} limits are too long in total: use fewer limits or shorter names."
+        )
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
 
 def _named(task: DjangoTask, given: object) -> AnyLimit:
     if not isinstance(given, AnyLimit):
-        raise ValueError(f"limits must be made by Limit(...) or Rate(...), not {given!r}.")
+        raise ValueError(f"limits must be created with Limit(...) or Rate(...), not {given!r}.")
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
     names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     if isinstance(given.per, str) and given.per not in names:
@@ -288,7 +290,9 @@ def _of_limit(limit: object, key: object, alias: str) -> Subject:
         known = rules.in_code(alias) | rules.declared(sql.on(database), alias)
         if not isinstance(limit, str) or limit not in known:
             shown = getattr(limit, "module_path", limit)
-            raise ValueError(f"{shown!r} is not the name of a limit. There are: {', '.join(sorted(known)) or 'none'}.")
+            raise ValueError(
+                f"{shown!r} is not the name of a limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+            )
         name, rule = limit, known[limit].rule
     if key is not None and not rule.per:
         raise ValueError(f"The limit {name!r} has no per=..., so it has no key {key!r}.")

@@ -79,7 +79,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
     try:
         wanted = _wanted(request)
     except PayloadError as error:
-        return gate.problem(400, "A value is wrong", str(error))
+        return gate.problem(400, "Invalid value", str(error))
     findings = _recent.get(wanted, lambda: health.examine(_on_connection, health.backends(), wanted))
     bad = [finding.reason for finding in findings if not finding.is_good]
     if bad:

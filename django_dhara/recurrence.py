@@ -173,8 +173,8 @@ def every(
         given = [] if interval is None else [repr(interval)]
         given += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
         raise ScheduleError(
-            f"every needs a length of time between a second and {LONGEST.days} days, such as every(minutes=5), "
-            f"not every({', '.join(given)})."
+            f"every needs an interval between a second and {LONGEST.days} days, such as every(minutes=5), not "
+            f"every({', '.join(given)})."
         )
     return _made(interval=length, **_checked(**options))
 
@@ -191,7 +191,9 @@ def to_recurrence(times: object) -> Recurrence:
         return cron(times)
     if (interval := to_timedelta(times)) is not None:
         return every(interval)
-    raise ScheduleError(f"schedule must be made by cron() or every(), or be a cron line or an interval, not {times!r}.")
+    raise ScheduleError(
+        f"schedule must be created with cron() or every(), or be a cron line or an interval, not {times!r}."
+    )
 
 
 def _made(**named: Any) -> Recurrence:
@@ -208,7 +210,8 @@ def _check_jitter(made: Recurrence) -> None:
     if made.jitter >= shortest:
         jitter, apart = made.jitter.total_seconds(), shortest.total_seconds()
         raise ScheduleError(
-            f"jitter={jitter:g} is too long for slots that are {apart:g} seconds apart: use less, or missed='all'."
+            f"jitter={jitter:g} is too long for slots that are {apart:g} seconds apart: use a smaller jitter, or "
+            "missed='all'."
         )
 
 
@@ -224,7 +227,7 @@ def _checked(
     kwargs: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     if not isinstance(name, str):
-        raise ScheduleError(f"name must be text, not {name!r}.")
+        raise ScheduleError(f"name must be a string, not {name!r}.")
     if not isinstance(args, (list, tuple)):
         raise ScheduleError(f"args must be a list or a tuple, such as args=[1], not {args!r}.")
     if kwargs is not None and not isinstance(kwargs, Mapping):
@@ -268,7 +271,7 @@ def _jitter(jitter: object) -> timedelta:
 def _span(start: Any, end: Any) -> dict[str, datetime | None]:
     for label, when in (("start", start), ("end", end)):
         if when is not None and (not isinstance(when, datetime) or not 1900 < when.year < 9000):
-            raise ScheduleError(f"{label} must be a datetime, of the years 1901 to 8999, not {when!r}.")
+            raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {when!r}.")
     if start is not None and end is not None and utc(end) < utc(start):
         raise ScheduleError(f"end must not be before start: {end} is before {start}.")
     return {"start": start, "end": end}
@@ -296,7 +299,7 @@ def zone(name: str) -> tzinfo:
         return ZoneInfo(name or settings.TIME_ZONE)
     if known := _zone_names().get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(known)
-    raise ScheduleError(f"there is no time zone {shown(name)}; its name is like 'Europe/Berlin'.{_offset_hint(name)}")
+    raise ScheduleError(f"there is no time zone {shown(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}")
 
 
 @cache

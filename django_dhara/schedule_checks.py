@@ -66,7 +66,7 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
     is_of_tests = type(task.get_backend()).__module__.startswith("django_dhara.testing")
     if _database(task) is None and not is_of_tests:
         yield Warning(
-            f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is no Dhara backend.",
+            f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
             hint="Give the function another backend: @task(backend=...).",
             id="dhara.W013",
         )
@@ -128,7 +128,7 @@ def _check_limits() -> Iterator[CheckMessage]:
     for (_, name), rules in uses.items():
         if len(rules) > 1:
             yield Error(
-                f"The limit {name!r} has different rules, and only one can hold: {', '.join(rules.values())}.",
+                f"The limit {name!r} has different rules, and only one can apply: {', '.join(rules.values())}.",
                 hint="Define the limit once and use it in all these functions, or give each its own name.",
                 id="dhara.E015",
             )
@@ -150,8 +150,9 @@ def _check_followers() -> Iterator[CheckMessage]:
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
                     f"does not have its tasks in the same database, {home!r}.",
-                    hint="The statement that ends a task inserts those of its subscribers. Give both functions "
-                    "backends with the same DATABASE, and let the subscriber enqueue what belongs elsewhere.",
+                    hint="Subscriber tasks are inserted by the statement that ends the task. Give both functions "
+                    "backends with the same DATABASE, and have the subscriber enqueue any work that belongs in "
+                    "another database.",
                     id="dhara.E013",
                 )
 
@@ -165,8 +166,8 @@ def _check_follower_options() -> Iterator[CheckMessage]:
         if follower.backend in ours and (ignored := ignored_options(follower)):
             yield Warning(
                 f"{name} follows the end of a task, and is then enqueued without {' and '.join(ignored)}.",
-                hint="Each end gets a follower of its own. Remove the option, or move it to a second task that the "
-                "follower enqueues.",
+                hint="Each task that ends gets its own follower. Remove the option, or move it to a second task that "
+                "the follower enqueues.",
                 id="dhara.W018",
             )
 
@@ -177,7 +178,7 @@ def _check_loops() -> Iterator[CheckMessage]:
         loop = _loop(path, followers)
         if loop and path == min(loop):
             yield Warning(
-                f"Tasks follow each other without an end: {' -> '.join([*loop, path])}.",
+                f"Tasks follow each other in an endless loop: {' -> '.join([*loop, path])}.",
                 hint='Remove one of the subscriptions with @on, or subscribe only to one state, such as "dead".',
                 id="dhara.W014",
             )
@@ -205,7 +206,7 @@ def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessa
         except ArgumentsError as error:
             yield Error(
                 f"No event of {topic!r} can be published, since its subscribers need different arguments: {error}",
-                hint="All subscribers get the same arguments. Use the same names, or take others with **kwargs.",
+                hint="All subscribers get the same arguments. Use the same names, or accept the others with **kwargs.",
                 id="dhara.E014",
             )
 

@@ -44,7 +44,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
 
     when = to_recurrence(when)
     if not isinstance(call, Call):
-        raise ScheduleError(f"schedule {name!r}: its call must be made by task.bind(...), not {call!r}.")
+        raise ScheduleError(f"schedule {name!r}: its call must be created with task.bind(...), not {call!r}.")
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
     wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)

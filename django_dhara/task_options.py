@@ -138,7 +138,7 @@ def _check_waiting(task: Task) -> None:
     if task.when is not None and task.when not in WHEN:
         raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
     if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
-        raise InvalidTask(f"after needs a backend of django_dhara, and TASKS[{task.backend!r}] is none.")
+        raise InvalidTask(f"after needs a backend of django_dhara, but TASKS[{task.backend!r}] is not one.")
     given: object = task.expires
     is_time = isinstance(given, datetime) and 1900 <= given.year <= datetime.now(UTC).year + 100
     if not (given is None or is_time or (isinstance(given, timedelta) and timedelta(0) < given <= MAX_DELAY)):
@@ -157,9 +157,11 @@ def _check_priority(priority: object) -> None:
 
 def _check_unique(task: Task) -> None:
     if not isinstance(task.unique, Unique):
-        raise InvalidTask(f"unique must be made by Unique(...), not {task.unique!r}.")
+        raise InvalidTask(f"unique must be created with Unique(...), not {task.unique!r}.")
     if task.idempotency_key is not None:
-        raise InvalidTask("use idempotency_key or unique, not both: the key holds even when the task has ended.")
+        raise InvalidTask(
+            "use idempotency_key or unique, not both: an idempotency key still applies after the task has ended."
+        )
     try:
         task.unique.check(task.func)
     except ValueError as error:

@@ -171,10 +171,12 @@ def _line(task: Task, row: Row) -> str:
     try:
         line = line_of(task, row.encoded.args, row.encoded.kwargs)
     except Exception as error:
-        error.add_note(f"It was raised by the per=... of a limit of {row.function}. Nothing was enqueued.")
+        error.add_note(f"This exception was raised by the per=... of a limit on {row.function}. Nothing was enqueued.")
         raise
     if row.inputs and f'"{inputs.MARK}"' in line:
-        raise InvalidTask(f"{row.function}: the key of a limit cannot be a result, which is not known yet.")
+        raise InvalidTask(
+            f"{row.function}: the key of a limit cannot be the result of another task, which is not known yet."
+        )
     return line
 
 

@@ -71,7 +71,7 @@ class Interval:
 
     def __init__(self, length: timedelta, start: datetime) -> None:
         if length <= timedelta():
-            raise ValueError(f"{length} is no interval")
+            raise ValueError(f"{length} is not a positive interval")
         self._length, self._start = length, start
 
     def after(self, moment: datetime) -> datetime | None:
@@ -237,6 +237,6 @@ def cron_line(text: str, *, shown: str = "") -> str:
 
 def _fault(line: str) -> str:
     try:
-        return "" if next(CronSim(line, NEVER.replace(year=2000)), None) else "no day fits"
+        return "" if next(CronSim(line, NEVER.replace(year=2000)), None) else "it matches no date"
     except CronSimError as error:
         return str(error)[:1].lower() + str(error)[1:]

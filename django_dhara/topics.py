@@ -115,7 +115,9 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
         if subscriber.module_path == what.module_path:
             raise InvalidTask(f"{what.module_path} cannot follow its own end: it would never stop.")
         if any(limit.per for limit in subscriber.limits):
-            raise InvalidTask(f"{subscriber.module_path} gets only a result, so its limits cannot have per=...")
+            raise InvalidTask(
+                f"{subscriber.module_path} only receives a task result, so its limits cannot have per=..."
+            )
         for end in product(registry.names_of(what), ENDS[when]):
             registry.followers.setdefault(end, {})[subscriber.module_path] = subscriber
         return subscriber
@@ -252,7 +254,9 @@ def replay(
         raise ValueError(f"patience must be seconds or a timedelta, not {patience!r}.")
     database = our_backend(topic.backend).settings.database
     if connections[database].in_atomic_block:
-        raise TransactionManagementError("replay() cannot run inside a transaction: it waits for the end of others.")
+        raise TransactionManagementError(
+            "replay() cannot run inside a transaction: it waits for other transactions to end."
+        )
     _wait_for_others(sql.on(database), monotonic() + seconds)
     start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
     kept = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)

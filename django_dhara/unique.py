@@ -65,7 +65,7 @@ class Unique:
         names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIABLE]
         for name in self.arguments:
             if name not in names:
-                raise ValueError(f"unique={name!r} is no argument of {function.__qualname__}({', '.join(names)}).")
+                raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
 
     def key(self, path: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """The key of a call: equal for calls that are alike.

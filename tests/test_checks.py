@@ -127,8 +127,8 @@ def test_options_that_contradict_each_other_are_an_error(tasks):
         ([""], "must have 1 to 255 characters"),
         (["e" * 256], "must have 1 to 255 characters"),
         (["e\0mail"], "control character"),
-        (["email,sms"], "has a comma or an outer space in it"),
-        (["email "], "has a comma or an outer space in it"),
+        (["email,sms"], "must not contain a comma, or start or end with a space"),
+        (["email "], "must not contain a comma, or start or end with a space"),
     ],
 )
 def test_queues_are_a_list_of_names(tasks, queues, reason):
@@ -169,6 +169,7 @@ def test_the_database_is_postgresql(tasks, add_database):
     [message] = task_backends["default"].check()
     assert message.id == "dhara.E008"
     assert "'django.db.backends.sqlite3'" in message.msg
+    assert message.hint.startswith("Set DATABASES['lite']['ENGINE'] to 'django.db.backends.postgresql'")
 
 
 @pytest.fixture
@@ -449,7 +450,7 @@ def no_function(function, payload):
         ({1: "a.b"}, "DHARA[1] is not a setting of django_dhara.", ""),
         ({"REDACT": 7}, "DHARA['REDACT'] must be a string, not 7.", ""),
         ({"REDACT": "nowhere.redact"}, "DHARA['REDACT'] is 'nowhere.redact', which cannot be imported", None),
-        ({"REDACT": "tests.test_checks.ROOT"}, "which is not a function but PosixPath", None),
+        ({"REDACT": "tests.test_checks.ROOT"}, "which must be a function, not PosixPath", None),
     ],
 )
 def test_each_mistake_in_the_settings_of_the_project_is_told_once(tasks, settings, given, said, hint):

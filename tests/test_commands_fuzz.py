@@ -241,7 +241,7 @@ def test_of_several_queues_none_is_changed_where_one_is_misspelt(scene, command)
         (["dhara_worker", "--backend", "nobody\nforged"], 1, "--backend nobody\\nforged"),
         (["dhara_worker", "--metrics-host", "no.such.host.invalid", "--metrics-port", "0"], 1, "cannot listen"),
         (["dhara_worker", "--metrics-port", "65536"], 2, "must be a port"),
-        (["dhara_worker", "--heartbeat-file", "."], 1, "no heartbeat file"),
+        (["dhara_worker", "--heartbeat-file", "."], 1, "not a heartbeat file"),
         (["dhara_worker", "--queues", "a" * 100_000], 2, "must have 1 to 255 characters"),
         (["dhara_reaper", "--backend", "\udcff"], 1, "--backend"),
         (["dhara_reaper", "--once=perhaps"], 2, "--once"),

@@ -210,7 +210,7 @@ def local_function():
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (lambda: None, "<lambda> cannot be found by a worker: give the function a name"),
+        (lambda: None, "<lambda> cannot be found by a worker: define it as a named function"),
         (local_function(), "Task function must be defined at a module level"),
         (len, "Task function must be defined at a module level"),
     ],
@@ -245,7 +245,7 @@ def test_a_function_of_main_is_refused():
         ({"run_after": datetime(9999, 1, 1, tzinfo=UTC)}, "run_after must be within the next hundred years"),
         ({"queue_name": "x" * 256}, "queue_name must have 1 to 255 characters, not 256"),
         ({"queue_name": "a\0b"}, "queue_name has a control character"),
-        ({"queue_name": "a,b"}, "queue_name 'a,b' has a comma or an outer space in it"),
+        ({"queue_name": "a,b"}, "queue_name 'a,b' must not contain a comma, or start or end with a space"),
         ({"idempotency_key": ""}, "idempotency_key must have 1 to 255 characters, not 0"),
         ({"max_attempts": 0}, "max_attempts must be a whole number between 1 and 10000, not 0."),
         ({"max_attempts": True}, "max_attempts must be a whole number between 1 and 10000, not True."),

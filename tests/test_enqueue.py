@@ -800,7 +800,7 @@ def test_a_conflict_in_a_bulk_enqueues_nothing_of_it_and_harms_no_transaction(co
 
 
 def test_a_conflict_between_two_calls_of_one_bulk_enqueues_neither(db):
-    with pytest.raises(IdempotencyConflict, match="is in this bulk twice, with other arguments") as caught:
+    with pytest.raises(IdempotencyConflict, match="twice in this bulk enqueue, with different arguments") as caught:
         enqueue_many(keyed("j").bind(0), keyed("k").bind(1), keyed("k").bind(1), keyed("k").bind(2))
     assert '"args":[1]' in str(caught.value)
     assert '"args":[2]' in str(caught.value)
@@ -810,7 +810,7 @@ def test_a_conflict_between_two_calls_of_one_bulk_enqueues_neither(db):
 
 def test_arguments_by_position_and_by_name_are_not_the_same_and_the_error_says_so(db):
     keyed("k").enqueue(1)
-    with pytest.raises(IdempotencyConflict, match="by position and by name are not the same arguments") as caught:
+    with pytest.raises(IdempotencyConflict, match="positional and keyword arguments count as different") as caught:
         keyed("k").enqueue(a=1)
     assert caught.value.position is None
 
@@ -1027,7 +1027,9 @@ def test_on_sqlite_it_is_said_that_the_queue_needs_postgresql(django_db_blocker,
     try:
         with (
             django_db_blocker.unblock(),
-            pytest.raises(DatabaseError, match=r"needs PostgreSQL, and DATABASES\['lite'\] is SQLite\. Name an alias"),
+            pytest.raises(
+                DatabaseError, match=r"needs PostgreSQL, but DATABASES\['lite'\] is SQLite\. Change its ENGINE"
+            ),
         ):
             add.enqueue(1)
     finally:

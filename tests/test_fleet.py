@@ -129,7 +129,7 @@ def test_the_commands_say_what_they_changed(db, capsys):
 def test_a_queue_that_nothing_knows_is_warned_of_and_a_resume_forgets_it(db, capsys):
     call_command("dhara_pause", "mial")
     warning = capsys.readouterr().err
-    assert "no task, function, worker or setting uses a queue mial. Is it misspelt?" in warning
+    assert "no task, function, worker or setting uses a queue mial. Is it misspelled?" in warning
     assert warning.count("\n") == 1
     call_command("dhara_resume", "mial")
     assert not Queue.objects.exists()

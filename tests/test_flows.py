@@ -347,7 +347,7 @@ def test_a_retry_does_not_expire():
         (lambda: echo.using(expires="60"), "not '60'"),
         (lambda: echo.using(expires=datetime(2030, 1, 1)), "aware"),
         (lambda: echo.using(expires=timedelta(1), run_after=timedelta(2)), "longer than run_after"),
-        (lambda: chain(echo.bind(), echo), "chain takes calls made by task.bind"),
+        (lambda: chain(echo.bind(), echo), "chain takes calls created with task.bind"),
         (lambda: chain(echo.bind(), echo.bind(1, 2)), "too many"),
         (lambda: batch([echo.bind()], then=echo.bind(), when="done"), "not 'done'"),
     ],

@@ -139,11 +139,11 @@ def test_commands_pause_and_resume_functions_limits_and_keys(what, free, capsys)
 
 def test_a_pause_that_is_unclear_is_refused():
     for words, said in {
-        "": "Name either",
-        "default --limit pdf": "Name either",
-        "default --until 1h": "queue has no",
+        "": "Specify one of",
+        "default --limit pdf": "Specify one of",
+        "default --until 1h": "when pausing a queue",
         "default --key 7": "needs --limit",
-        "--limit pfd": "There are: .*pdf",
+        "--limit pfd": "Known limits: .*pdf",
         "--limit pdf --key 7": "has no keys",
         "--limit pdf --until yesterday": "not 'yesterday'",
         "--limit pdf --reason a\0b": "reason",

@@ -354,7 +354,7 @@ def test_take_waits_in_line_for_the_tokens_that_tasks_use_too():
     rate.take()
     async_to_sync(rate.atake)()
     rate.take(timeout=0)
-    with pytest.raises(TimeoutError, match="'slow' has no token within 9 s"):
+    with pytest.raises(TimeoutError, match="'slow' will not have a token available within 9 s"):
         rate.take(timeout=9)
     first, second = (tokens.waits("default", rate, "slow", None) for _ in range(2))
     assert [next(first), next(second)] == pytest.approx([60, 120], abs=10)
@@ -433,17 +433,17 @@ def plain(a): ...
         (lambda: Rate(1, name="pdf").take(), "is the name of a Limit"),
         (lambda: API.take(), "needs a key"),
         (lambda: PDF.throttle("soon"), "not 'soon'"),
-        (lambda: task(limits=5)(plain), "plain: limits must be made by"),
+        (lambda: task(limits=5)(plain), "plain: limits must be created with"),
         (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of its arguments (a)"),
         (lambda: task(limits=[Limit(1), Limit(2)])(plain), "another name"),
         (lambda: task(limits=[Limit(1, fifo=True, name=name) for name in "ab"])(plain), "only one"),
-        (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long together"),
-        (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. There are: api,"),
+        (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long in total"),
+        (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. Known limits: api,"),
         (lambda: limits.set("pdf", 1, key=7), "has no key 7"),
         (lambda: limits.pause(sync, key=7), "pass the limit"),
         (lambda: limits.pause(sync, until="5"), "until must be"),
         (lambda: on(add, "dead")(sync), "cannot have per="),
-        (lambda: sync.enqueue(add.enqueue(1)), "cannot be a result"),
+        (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),
     ],
 )
 def test_mistakes_are_named(mistake, words):

@@ -318,6 +318,6 @@ def test_an_outage_is_told_with_a_count(caplog, monkeypatch):
         log_lines.DATABASE_LOST.log_throttled("", worker="w", reason=OSError("no\nroute"))
         clock.now += 1
     assert [record.getMessage() for record in caplog.records] == [
-        "Worker w has lost the database: no route",
-        "Worker w has lost the database: no route (9 more of these since the last line)",
+        "Worker w has lost the database connection: no route",
+        "Worker w has lost the database connection: no route (9 similar messages were suppressed)",
     ]

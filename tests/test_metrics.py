@@ -97,7 +97,7 @@ def test_what_is_wrong_with_a_part_leaves_out_that_part(db, monkeypatch, caplog)
     assert found["dhara_look_failed", "default", "tasks of default"] == 1
     assert found["dhara_look_failed", "default", "tables"] == 0
     assert ("dhara_workers", "default", "alive") in found
-    assert "The metrics lack the tasks of default" in caplog.text
+    assert "Could not collect metrics for the tasks of default" in caplog.text
 
 
 # --------------------------------------------------------------------------------------------------------- the database

@@ -88,7 +88,7 @@ def test_a_queue_that_the_backend_does_not_have_cannot_be_paused(db, settings):
 
 
 def test_enqueue_many_says_what_it_takes():
-    with pytest.raises(TypeError, match=r"calls made by task\.bind\(\.\.\.\), not Task"):
+    with pytest.raises(TypeError, match=r"calls created with task\.bind\(\.\.\.\), not Task"):
         django_dhara.enqueue_many([add])
 
 
@@ -165,7 +165,7 @@ def test_a_log_that_the_project_has_configured_is_left_alone(logger):
         ("change_priority", {"priority": "101"}, "a priority is a whole number between -100 and 100, not '101'."),
         ("change_priority", {"priority": 0.5}, "a priority is a whole number"),
         ("change_priority", {"priority": None}, "a priority is a whole number"),
-        ("change_queue", {"queue": "a,b"}, "queue 'a,b' has a comma or an outer space in it"),
+        ("change_queue", {"queue": "a,b"}, "queue 'a,b' must not contain a comma, or start or end with a space"),
         ("change_queue", {"queue": "mial"}, "no backend in TASKS has a queue 'mial'; they have: default, mail."),
     ],
 )

@@ -60,7 +60,7 @@ def test_livez_lives_while_the_database_is_away_and_requests_are_atomic(settings
 @pytest.mark.parametrize("query", ["worker=%00", "queue=a%0Ab", f"worker={'x' * 301}"])
 def test_a_name_that_nothing_can_have_is_a_wrong_value(db, query):
     response = ready(f"?{query}")
-    assert (response.status_code, response.json()["title"]) == (400, "A value is wrong")
+    assert (response.status_code, response.json()["title"]) == (400, "Invalid value")
     assert query.partition("=")[0] in response.json()["detail"]
 
 
@@ -192,7 +192,7 @@ def test_without_a_backend_of_ours_it_is_not_ready(settings, db):
 
 def test_a_worker_is_asked_about_on_request(db):
     assert ready().status_code == 200
-    assert "there is no worker of default" in ready("?worker").json()["detail"]
+    assert "there is no worker for backend default" in ready("?worker").json()["detail"]
     worker_row(name="w1", queues=["email"])
     for query in ("?worker=w1", "?queue=email"):
         assert ready(query).status_code == 200, query
@@ -233,7 +233,7 @@ def test_a_worker_is_found_by_name_id_or_process(db):
     row = worker_row(name="w1", host="box", pid=7)
     for who in ("", "w1", str(row.pk), "box:7"):
         assert reasons(look(who=who)) == [], who
-    assert reasons(look(who="box:8")) == ["there is no worker that is box:8 of default"]
+    assert reasons(look(who="box:8")) == ["there is no worker matching box:8 for backend default"]
 
 
 def test_a_worker_without_a_sign_of_life_for_its_lease_is_not_well(db):
@@ -241,7 +241,7 @@ def test_a_worker_without_a_sign_of_life_for_its_lease_is_not_well(db):
     silence(row, 29)
     assert reasons(look()) == []
     silence(row, 31)
-    assert reasons(look()) == ["worker w1 has given no sign of life for 31 s (limit 30 s)"]
+    assert reasons(look()) == ["worker w1 has not sent a heartbeat for 31 s (limit 30 s)"]
     assert reasons(look(max_age=60.0)) == []
 
 
@@ -266,7 +266,7 @@ def test_of_several_that_fit_one_is_enough(db):
 def test_queues_that_a_worker_leaves_out_are_not_served(db):
     worker_row(queues=[], exclude_queues=["email"])
     assert reasons(look(queue="photos")) == []
-    assert reasons(look(queue="email")) == ["there is no worker that serves queue 'email' of default"]
+    assert reasons(look(queue="email")) == ["there is no worker that serves queue 'email' for backend default"]
 
 
 def test_lost_tasks_that_nobody_takes_back_are_told(db):
@@ -276,7 +276,7 @@ def test_lost_tasks_that_nobody_takes_back_are_told(db):
     assert reasons(look()) == []
     set_lease(row, "-1 hour")
     assert reasons(look()) == [
-        "the tasks of lost workers of 'default' are not rescued: does a worker or dhara_reaper run?"
+        "the tasks of lost workers of 'default' are not being rescued: is a worker or dhara_reaper running?"
     ]
 
 

@@ -100,7 +100,7 @@ def test_what_is_no_time_zone_is_refused(tz):
     [
         ({"start": dt.date(2026, 1, 1)}, "a datetime"),
         ({"end": "2026-01-01"}, "a datetime"),
-        ({"end": datetime.max}, "the years 1901 to 8999"),
+        ({"end": datetime.max}, "the years 1901 and 8999"),
         ({"missed": "newest"}, "'latest', 'none', 'all'"),
         ({"missed": -1}, "a number up to 1000"),
         ({"missed": True}, "a number"),

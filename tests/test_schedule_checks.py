@@ -67,7 +67,7 @@ def test_a_name_of_a_limit_has_one_rule_in_a_backend(settings, other, backend, i
 def test_a_schedule_without_a_dhara_backend_never_runs():
     task(schedule=every(hours=1), backend="now")(first)
     assert found() == [
-        ("dhara.W013", f"The schedule of {__name__}.first never runs: TASKS['now'] is no Dhara backend.")
+        ("dhara.W013", f"The schedule of {__name__}.first never runs: TASKS['now'] is not a Dhara backend.")
     ]
 
 
@@ -89,7 +89,7 @@ def test_tasks_that_follow_each_other_without_an_end():
     assert found() == []
     on(two)(one)
     way = f"{__name__}.first -> {__name__}.second -> {__name__}.first"
-    assert found() == [("dhara.W014", f"Tasks follow each other without an end: {way}.")]
+    assert found() == [("dhara.W014", f"Tasks follow each other in an endless loop: {way}.")]
 
 
 def test_subscribers_that_no_event_can_suit():

@@ -348,7 +348,7 @@ def test_set_takes_a_plain_line_and_logs_what_a_misleading_one_means(db, caplog)
 @pytest.mark.parametrize(
     ("call", "error", "words"),
     [
-        (lambda: schedules.set("a", None, add.bind(1)), ScheduleError, "made by cron"),
+        (lambda: schedules.set("a", None, add.bind(1)), ScheduleError, "created with cron"),
         (lambda: schedules.set("a", every(hours=1), add), ScheduleError, "bind"),
         (lambda: schedules.set("", every(hours=1), add.bind(1)), ScheduleError, "name of a schedule"),
         (lambda: schedules.set("a" * 256, every(hours=1), add.bind(1)), ScheduleError, "255"),
@@ -360,7 +360,7 @@ def test_set_takes_a_plain_line_and_logs_what_a_misleading_one_means(db, caplog)
         (
             lambda: schedules.set(f"{add.module_path} own", every(hours=1), add.bind(1)),
             ScheduleError,
-            "made by the code",
+            "source: code",
         ),
     ],
 )

@@ -1007,7 +1007,7 @@ def test_a_failing_assert_tells_what_was_enqueued(backend):
         assert_enqueued(mail, "b@x", times=2)
     lines = str(failure.value).splitlines()
     assert lines[0].startswith(
-        "tests.test_testing.mail('b@x') should have been enqueued 2 times, but was 0 times. Enqueued"
+        "tests.test_testing.mail('b@x') should have been enqueued 2 times, but was enqueued 0 times. Enqueued"
     )
     assert lines[1].startswith("  tests.test_testing.mail('a@x', urgent=True) on queue 'mail': ")
     assert lines[2].startswith("  tests.test_testing.tell_types(7) on queue 'default': ")

@@ -103,7 +103,7 @@ def test_one_of_several_schedules_is_fired_by_its_name(mode):
     with pytest.raises(ScheduleError, match=r"sync' has several schedules.*: '[\w.]+sync all', '[\w.]+sync new'\.$"):
         fire(sync)
     assert ended(fire(f"{sync.module_path} all")).return_value == "all"
-    with pytest.raises(ScheduleError, match=r"'nightly' has no schedule; there are: .*report"):
+    with pytest.raises(ScheduleError, match=r"'nightly' has no schedule; the known schedules are: .*report"):
         fire("nightly")
 
 
@@ -200,16 +200,18 @@ def test_an_event_is_published_and_its_subscribers_run(mode):
 
 
 def test_a_failing_assert_tells_what_was_published(mode):
-    with pytest.raises(AssertionError, match=r"publish\('paid'\) should .* once, but was 0 times\. Nothing was publ"):
+    with pytest.raises(
+        AssertionError, match=r"publish\('paid'\) should .* once, but was published 0 times\. Nothing was publ"
+    ):
         assert_published("paid")
     publish(Topic("paid", keep=timedelta(days=1)), order_id=8)
     with pytest.raises(AssertionError) as failure:
         assert_published("paid", order_id=7)
     assert str(failure.value).startswith(
-        "publish('paid', order_id=7) should have been published at least once, but was 0 times. Published:\n"
+        "publish('paid', order_id=7) should have been published at least once, but was published 0 times. Published:\n"
         "  publish('paid', order_id=8)"
     )
-    with pytest.raises(AssertionError, match="should not have been published, but was 1 times"):
+    with pytest.raises(AssertionError, match="should not have been published, but was published 1 times"):
         assert_not_published("paid")
 
 

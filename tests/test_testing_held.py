@@ -167,9 +167,9 @@ def test_a_wait_that_would_never_end_is_refused():
 def test_the_limits_of_a_call_are_asserted():
     assert_limited(fetch.enqueue(7), API, key=7)
     for limit, key in [(API, 8), (Limit(5), 7), (Limit(6), None), ("pdf", None)]:
-        with pytest.raises(AssertionError, match=r"It has: Limit\(5.*Rate\(10.* with the key '7'"):
+        with pytest.raises(AssertionError, match=r"Its limits are: Limit\(5.*Rate\(10.* with the key '7'"):
             assert_limited(fetch.bind(7), limit, key=key)
-    with pytest.raises(AssertionError, match=r"under a limit\. It has: none"):
+    with pytest.raises(AssertionError, match=r"under a limit\. Its limits are: none"):
         assert_limited(echo.bind())
     with pytest.raises(TypeError, match="bind"):
         assert_limited(fetch)

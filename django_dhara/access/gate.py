@@ -73,7 +73,7 @@ def _has_permission(request: HttpRequest) -> bool:
 def closed() -> HttpResponse:
     """The response to a request without valid credentials."""
     detail = (
-        "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`; or log in "
+        "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. Or log in "
         "as a user who may view workers."
     )
     response = problem(401, "Not authenticated", detail)
@@ -84,7 +84,7 @@ def closed() -> HttpResponse:
 def _limited() -> HttpResponse:
     """The response to a token that is limited to some queues."""
     detail = (
-        "This token is limited to some queues, but this page is about all of them. Send a token for all queues, or "
+        "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
         "DHARA['OBSERVE_TOKEN']."
     )
     return problem(403, "Not allowed", detail)

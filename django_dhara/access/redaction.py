@@ -94,7 +94,7 @@ def _names(function: str) -> list[str]:
 def _hook() -> Callable[[str, Any], Any]:
     path = project.usable().redact
     if not path or _is_misspelt():
-        raise ValueError("DHARA has mistakes; `manage.py check` lists them")
+        raise ValueError("DHARA has invalid settings; `manage.py check` lists them")
     hook: Callable[[str, Any], Any] = import_string(path)
     return hook
 

@@ -139,7 +139,7 @@ def _check_csrf(request: HttpRequest) -> None:
     check.process_request(request)
     reason: Any = check.process_view(request, lambda request: None, (), {})  # type: ignore[arg-type,return-value]
     if reason:
-        raise Problem("forbidden", f"With a session, a change needs a CSRF token: {reason}")
+        raise Problem("forbidden", f"A change made with a session needs a CSRF token: {reason}")
 
 
 class Failures:
@@ -153,7 +153,7 @@ class Failures:
     def check(self) -> None:
         """Raises Problem after too many wrong tokens, without looking at the new one."""
         if self._most and (self._ask(lambda: cache.get(self._key)) or 0) >= self._most:
-            detail = "Too many wrong tokens came from this address. Wait a minute."
+            detail = "Too many invalid tokens came from this address. Wait a minute."
             raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW)})
 
     def count(self) -> None:

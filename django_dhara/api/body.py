@@ -44,7 +44,7 @@ def _announced(request: HttpRequest) -> int:
 
 
 def _too_large(most: int) -> Problem:
-    return Problem("too-large", f"The body may have at most {most:,} bytes.")
+    return Problem("too-large", f"The body must not be larger than {most:,} bytes.")
 
 
 class StrictParser(Parser):
@@ -65,7 +65,7 @@ class StrictParser(Parser):
 
 
 def _refuse(name: str) -> NoReturn:
-    raise Problem("malformed", f"The body is not JSON: JSON has no {name}.")
+    raise Problem("malformed", f"The body is not JSON: {name} is not a JSON value.")
 
 
 # These run before pydantic's validation, which would take minutes to describe every invalid value of a large body.
@@ -75,7 +75,9 @@ def bounded_bulk(tasks: object) -> object:
     """Refuse a bulk with too many tasks."""
     most = project.usable().api_max_bulk
     if isinstance(tasks, list) and len(tasks) > most:
-        raise Problem("too-large", f"A bulk may have at most {most:,} tasks, not {len(tasks):,}.", field="tasks")
+        raise Problem(
+            "too-large", f"A bulk request may have at most {most:,} tasks, not {len(tasks):,}.", field="tasks"
+        )
     return tasks
 
 

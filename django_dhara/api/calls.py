@@ -23,7 +23,7 @@ from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, Task, backend_of
 
-_GONE = "A task of `after` has just been deleted."
+_GONE = "A task listed in `after` has just been deleted."
 _EXPLICIT = {"args", "kwargs"}
 #: The path of the value, with which messages of `payload.encode` begin.
 _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
@@ -83,7 +83,7 @@ def _function(path: str) -> Task:
     registry.discover()
     task = registry.known(path)
     if not isinstance(task, Task):
-        raise Problem("invalid", f"There is no task function {payload.plain(path)!r} here.", field="type")
+        raise Problem("invalid", f"There is no task function {payload.plain(path)!r} in this project.", field="type")
     if not isinstance(task.get_backend(), DharaBackend):
         detail = f"{task.module_path} belongs to TASKS[{task.backend!r}], which is not a Dhara backend."
         raise Problem("invalid", detail, field="type")
@@ -141,7 +141,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     calls = [_at(position, call_of, item, caller) for position, item in enumerate(items)]
     for position, call in enumerate(calls):
         if call.task.backend != calls[0].task.backend:
-            detail = f"All tasks of a bulk must have the same backend: the first has {calls[0].task.backend!r}."
+            detail = f"All tasks in a bulk request must have the same backend: the first has {calls[0].task.backend!r}."
             raise Problem("invalid", detail, field=f"tasks[{position}].type")
     try:
         return _write_all(items, calls, caller)
@@ -198,7 +198,9 @@ def check_call(call: Call, given: dict[str, Any]) -> None:
     except Exception as error:
         if not (isinstance(call.task, Task) and computes_keys(call.task)):
             raise
-        detail = f"The key of a limit cannot be made from these arguments ({type(error).__name__}). Check their types."
+        detail = (
+            f"The key of a limit cannot be computed from these arguments ({type(error).__name__}). Check their types."
+        )
         raise Problem("invalid", detail, field="payload") from None
 
 
@@ -214,7 +216,10 @@ def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID
 def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
     for position, id_ in enumerate(item.after or ()):
         if id_ not in upstreams:
-            detail = f"There is no task {id_} (any more) to wait for, or you may not see it."
+            detail = (
+                f"There is no task {id_} to wait for. It may have been deleted, or you may not have permission to see "
+                "it."
+            )
             raise Problem("invalid", detail, field=f"after[{position}]")
 
 
@@ -258,8 +263,8 @@ def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem
     """Names both calls. It shows their arguments only to callers who may see the task that has the key."""
     whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_SAME} with"
     detail = (
-        f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} other arguments than this "
-        f"call. Use another key, or the same payload in the same form: positional and named arguments differ."
+        f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} different arguments from "
+        "this call. Use another key, or the same payload in the same form: positional and named arguments differ."
     )
     alias = backend_of(call.task).settings.database
     with scope.limited(alias):

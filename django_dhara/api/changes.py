@@ -26,18 +26,18 @@ _NEEDS = {"cancel": CANCEL, "revive": RETRY}
 
 @endpoint("POST", "/tasks/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.Change})
 def cancel_tasks(request: HttpRequest, selection: schemas.CancelSelection) -> schemas.Change:
-    """Cancel all tasks that match, as of now.
+    """Cancel all tasks that currently match the filters.
 
-    A call changes tasks for about half a second. While `more` is true, continue the change.
+    Each request changes tasks for about half a second. Continue the change for as long as `more` is true.
     """
     return _begin(request, "cancel", selection, selection.status)
 
 
 @endpoint("POST", "/tasks/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Change})
 def retry_tasks(request: HttpRequest, selection: schemas.RetrySelection) -> schemas.Change:
-    """Retry all tasks that match, as of now.
+    """Retry all tasks that currently match the filters.
 
-    A call changes tasks for about half a second. While `more` is true, continue the change.
+    Each request changes tasks for about half a second. Continue the change for as long as `more` is true.
     """
     return _begin(request, "revive", selection, selection.status)
 
@@ -74,7 +74,7 @@ def get_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Continue a change for about half a second.
 
-    This needs the same rights as to begin it.
+    This needs the same permissions as starting it.
     """
     alias, change = _own(request, change_id)
     return _step(alias, change, caller_of(request))
@@ -84,7 +84,7 @@ def continue_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
     """Stop a change; tasks that it has changed stay changed.
 
-    This needs the same rights as to begin it.
+    This needs the same permissions as starting it.
     """
     alias, change = _own(request, change_id)
     with scope.limited(alias):
@@ -112,7 +112,7 @@ def _found(change_id: UUID, caller: Caller) -> tuple[str, BulkChange]:
             change = BulkChange.objects.using(alias).filter(pk=change_id).first()
         if change is not None and decision.allows(caller, change):
             return alias, change
-    raise Problem("not-found", f"There is no change {change_id}, or you may not see it.")
+    raise Problem("not-found", f"There is no change {change_id}, or you do not have permission to see it.")
 
 
 def _shown(change: BulkChange) -> schemas.Change:

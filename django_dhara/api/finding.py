@@ -76,7 +76,7 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     if found.older and len(found.ids) < offset:
-        raise Problem("invalid", "The offset is more than one call searches. Follow `next` instead.", field="offset")
+        raise Problem("invalid", "The offset is too large for one request. Follow `next` instead.", field="offset")
     return Page(found.ids[offset:], encoded(found.older) if found.older else None)
 
 

@@ -95,7 +95,7 @@ def _check(name: str, caller: Caller) -> None:
 
 
 def _unknown(name: str) -> Problem:
-    return Problem("not-found", f"There is no queue {plain(name)!r}, or you may not change it.")
+    return Problem("not-found", f"There is no queue {plain(name)!r}, or you do not have permission to change it.")
 
 
 def _allowed(queues: Iterable[str], caller: Caller) -> list[str]:

@@ -23,7 +23,7 @@ _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
 def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     """Count the tasks of a flow by status.
 
-    A flow is all tasks that are connected by waiting for each other. A token must be valid for all their queues.
+    A flow is a group of tasks that are connected by dependencies. A token must be valid for all their queues.
     """
     with _flow(task_id, caller_of(request)) as flow:
         counts = flow.counts()

@@ -95,7 +95,7 @@ def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limited.Limits
 
 @endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=SEE_LIMITS, answers={200: limited.LimitDetail})
 def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limited.LimitDetail:
-    """Show a limit, with its keys, the tasks that have its slots, and those that wait."""
+    """Show a limit, with its keys, the tasks that hold its slots, and the waiting tasks."""
     subject = _of_limit(request, name, query)
     if subject.value and redaction.is_redacting():
         raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Leave `key` out.", field="key")
@@ -150,7 +150,7 @@ def _of_function(request: HttpRequest, path: str, query: OfBackend) -> Subject:
     paused = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
     with scope.limited(alias):
         if not (task or (path.isprintable() and paused.exists())):
-            raise Problem("not-found", f"There is no task function {plain(path)!r} here.")
+            raise Problem("not-found", f"There is no task function {plain(path)!r} in this project.")
     return Subject(alias, backend.alias, path, is_function=True)
 
 

@@ -18,11 +18,11 @@ from django_dhara.api.problems import KINDS, MEDIA_TYPE
 from django_dhara.api.service import api
 
 _HEADERS = {
-    "Location": "The address of the task.",
-    "ETag": "The version of this answer, for If-None-Match.",
-    "Retry-After": "Seconds after which to try again.",
+    "Location": "The URL of the task.",
+    "ETag": "The version of this response, for If-None-Match.",
+    "Retry-After": "Seconds to wait before trying again.",
     "WWW-Authenticate": "How to authenticate.",
-    "Allow": "The methods of this address.",
+    "Allow": "The methods that this URL allows.",
 }
 _OF_STATUS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
 #: Code in descriptions. The text is escaped already.

@@ -35,7 +35,7 @@ def _seconds(value: object) -> float:
             return float(seconds)
     except OverflowError:
         raise ValueError("is too long") from None
-    raise ValueError("must be a number of seconds, or a text such as 5m or 1h30m")
+    raise ValueError("must be a number of seconds, or a string such as 5m or 1h30m")
 
 
 def _parsed(text: str) -> float | None:
@@ -57,7 +57,7 @@ Duration = Annotated[
 
 
 class NewSchedule(Sent):
-    """A call of a registered function, again and again. Give `cron` or `every`."""
+    """A recurring call of a registered function. Give `cron` or `every`."""
 
     type: Type = Field(description="The dotted path of the function.", examples=["shop.tasks.send_report"])
     payload: dict[str, Any] = Field(
@@ -65,25 +65,28 @@ class NewSchedule(Sent):
     )
     cron: Text | None = Field(
         None,
-        description="Minute, hour, day of month, month and day of week; or @daily and the like.",
+        description="Minute, hour, day of month, month and day of week; or a nickname such as @daily.",
         examples=["0 3 * * *"],
     )
-    every: Duration | None = Field(None, description="The time between two slots: in seconds, or such as 5m or 1h30m.")
+    every: Duration | None = Field(
+        None, description="The time between two slots: seconds, or a string such as 5m or 1h30m."
+    )
     tz: Text | None = Field(
-        None, description="The time zone of `cron`, such as Europe/Berlin. By default that of the project."
+        None, description="The time zone of `cron`, such as Europe/Berlin. Defaults to the project's time zone."
     )
     overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_word)] | None = Field(
-        None, description="skip: a slot is left out if the last task has not ended. allow: it runs."
+        None, description="skip: a slot is skipped if the previous task has not ended. allow: the slot runs anyway."
     )
     missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_word)] | None = Field(
-        None, description="Slots for which no worker was there: the latest runs late, none, all, or so many."
+        None,
+        description="Which slots run late if no worker was running when they were due: latest, none, all, or a number.",
     )
-    jitter: Duration | None = Field(None, description="Each slot starts up to so much later.")
-    start: Moment | None = Field(None, description="No slot is before this time.")
-    end: Moment | None = Field(None, description="No slot is after this time.")
-    queue: QueueName | None = Field(None, description="By default that of the function.")
+    jitter: Duration | None = Field(None, description="The maximum random delay of each slot.")
+    start: Moment | None = Field(None, description="The schedule has no slots before this time.")
+    end: Moment | None = Field(None, description="The schedule has no slots after this time.")
+    queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
-        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. By default that of the function."
+        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. Defaults to the function's priority."
     )
 
 
@@ -93,7 +96,9 @@ class OfSchedules(OfBackend):
     status: ScheduleStatus | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
     limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
-    cursor: str | None = Field(None, max_length=2000, description="`next` of the previous page, with the same filters.")
+    cursor: str | None = Field(
+        None, max_length=2000, description="The `next` value of the previous page, with the same filters."
+    )
 
 
 class ScheduleSummary(BaseModel):
@@ -102,48 +107,56 @@ class ScheduleSummary(BaseModel):
     name: str
     backend: str
     type: str = Field(description="The dotted path of its function.")
-    source: Literal["CODE", "PROGRAM", "ADMIN"] = Field(description="Who made it, and may change it.")
-    status: ScheduleStatus = Field(
-        description="LATE: no worker has taken a slot that was due a minute ago. ENDED: it has no further slot."
+    source: Literal["CODE", "PROGRAM", "ADMIN"] = Field(
+        description="Where the schedule was created, and therefore where it can be changed."
     )
-    queue: str | None = Field(description="Null: this site does not have the function.")
+    status: ScheduleStatus = Field(
+        description="LATE: no worker has taken a slot that was due a minute ago. ENDED: the schedule has no more slots."
+    )
+    queue: str | None = Field(description="Null if this project does not have the function.")
     cron: str | None
     every: float | None = Field(description="In seconds.")
-    tz: str | None = Field(description="Null: that of the project.")
+    tz: str | None = Field(description="Null if the project's time zone applies.")
     next_slot: Told | None
     last_slot: Told | None
-    skipped: int = Field(description="Slots in a row that were left out, because the last task had not ended.")
+    skipped: int = Field(
+        description="The number of consecutive slots that were skipped because the previous task had not ended."
+    )
 
 
 class Schedule(ScheduleSummary):
-    """A schedule, with its next slots, its last task, and what is wrong."""
+    """A schedule, with its next slots, its last task, and any problems."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='As DHARA["REDACT"] returns it. Null if it must not be shown or cannot be read.'
+        description='As returned by DHARA["REDACT"]. Null if it is hidden or cannot be read.'
     )
-    priority: int | None = Field(description="Null: that of the function.")
+    priority: int | None = Field(description="Null if the function's priority applies.")
     overlap: Literal["skip", "allow"]
-    missed: int = Field(description="How many missed slots run late: the newest.")
+    missed: int = Field(description="How many of the most recent missed slots run late.")
     jitter: float = Field(description="In seconds.")
     start: Told | None
     end: Told | None
     next: list[Told] = Field(description="The next five slots. Empty while it is paused.")
-    last_task: Summary | None = Field(description="Null: there is none, it was deleted, or you may not see it.")
+    last_task: Summary | None = Field(
+        description="Null if there is none, it was deleted, or you do not have permission to see it."
+    )
     troubles: list[str] = Field(description="What is wrong, and what to do.")
-    warnings: list[str] = Field(description="What the cron line means, if it is one that is often misread.")
+    warnings: list[str] = Field(
+        description="An explanation of the cron line, if it is of a kind that is often misread."
+    )
 
 
 class Schedules(BaseModel):
     """One page of a list."""
 
     schedules: list[ScheduleSummary] = Field(description="Sorted by name.")
-    next: str | None = Field(description="The cursor of the next page. Null: this is the last page.")
+    next: str | None = Field(description="The cursor of the next page. Null on the last page.")
 
 
 class ScheduleChanged(BaseModel):
     name: str
     backend: str
-    changed: bool = Field(description="False: it was so already.")
+    changed: bool = Field(description="False if it was already in this state.")
 
 
 class ScheduleRun(BaseModel):
@@ -161,11 +174,11 @@ class NewEvent(Sent):
     )
     keep: Duration | None = Field(
         None,
-        description="Keep this event with its arguments for new subscribers: seconds, or a text such as 30d. It is "
+        description="Keep this event with its arguments for new subscribers: seconds, or a string such as 30d. It is "
         "kept for at least as long as its topic declares.",
     )
     backend: Text | None = Field(
-        None, description="The alias in TASKS that stores it; by default that of its topic, or the first."
+        None, description="The alias in TASKS that stores it. Defaults to the topic's backend, or else the first one."
     )
 
 
@@ -179,17 +192,19 @@ class Consequence(BaseModel):
 class Published(BaseModel):
     topic: str
     backend: str
-    tasks: list[Consequence] = Field(description="One for each subscriber. Empty: nobody subscribes.")
+    tasks: list[Consequence] = Field(description="One task for each subscriber. Empty if the topic has no subscribers.")
 
 
 class Topic(BaseModel):
     name: str
     subscribers: list[str] = Field(description="The dotted paths of the functions that subscribe in this site's code.")
-    published_at: Told | None = Field(description="The last event. Null: none is stored.")
+    published_at: Told | None = Field(description="The last event. Null if none is stored.")
 
 
 class Topics(BaseModel):
-    topics: list[Topic] = Field(description="With subscribers or stored events; at most 1,000 of these.")
+    topics: list[Topic] = Field(
+        description="Topics with subscribers or stored events, of which at most 1,000 are listed."
+    )
 
 
 class OfTopic(OfBackend):
@@ -197,7 +212,9 @@ class OfTopic(OfBackend):
 
     topic: Text
     limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
-    cursor: str | None = Field(None, max_length=2000, description="`next` of the previous page, with the same topic.")
+    cursor: str | None = Field(
+        None, max_length=2000, description="The `next` value of the previous page, with the same topic."
+    )
 
 
 class Event(BaseModel):
@@ -207,7 +224,7 @@ class Event(BaseModel):
     published_at: Told
     kept_until: Told
     payload: Payload | dict[str, Any] | None = Field(
-        description='As DHARA["REDACT"] returns it. Null if it is not kept, must not be shown, or cannot be read.'
+        description='As returned by DHARA["REDACT"]. Null if it was not kept, is hidden, or cannot be read.'
     )
     parent_id: UUID | None = Field(description="The task that published it.")
     tasks: list[Consequence]
@@ -217,4 +234,4 @@ class Events(BaseModel):
     """One page of a list."""
 
     events: list[Event] = Field(description="The newest first.")
-    next: str | None = Field(description="The cursor of the next page. Null: this is the last page.")
+    next: str | None = Field(description="The cursor of the next page. Null on the last page.")

@@ -36,18 +36,18 @@ class Kind(NamedTuple):
 
 KINDS = {
     "malformed": Kind(400, "The request cannot be read"),
-    "invalid": Kind(400, "A value is wrong"),
+    "invalid": Kind(400, "Invalid value"),
     "unauthenticated": Kind(401, "Not authenticated"),
     "forbidden": Kind(403, "Not allowed"),
     "not-found": Kind(404, "Not found"),
     "method-not-allowed": Kind(405, "The method is not allowed here"),
     "idempotency-conflict": Kind(409, "The idempotency key is taken"),
-    "wrong-status": Kind(409, "The task is in another status"),
-    "other-source": Kind(409, "The schedule was made elsewhere"),
+    "wrong-status": Kind(409, "The task's status does not allow this"),
+    "other-source": Kind(409, "The schedule was created elsewhere"),
     "too-large": Kind(413, "Too large"),
     "unsupported-media-type": Kind(415, "The body must be JSON"),
-    "throttled": Kind(429, "Too many wrong tokens"),
-    "internal": Kind(500, "Error of the server"),
+    "throttled": Kind(429, "Too many invalid tokens"),
+    "internal": Kind(500, "Internal server error"),
     "unavailable": Kind(503, "The database is not available"),
 }
 
@@ -120,7 +120,7 @@ def of(error: BaseException) -> Problem | None:
         case ValidationError():
             return _invalid(error.errors)
         case Http404():
-            return Problem("not-found", "There is nothing at this address.")
+            return Problem("not-found", "There is nothing at this URL.")
         case RequestDataTooBig():
             return Problem("too-large", "The body is too large.")
         case SuspiciousOperation() | BadRequest() | UnreadablePostError():
@@ -137,13 +137,13 @@ def _of_database(error: BaseException) -> Problem | None:
     match error:
         case sql.TooSlow():
             return unavailable(
-                "The database took too long, or another transaction holds a lock. Try again, or ask for less."
+                "The database took too long, or another transaction holds a lock. Try again, or request less data."
             )
         case IsolationError():
-            return unavailable("Another transaction was in the way. Try again.")
+            return unavailable("The request conflicted with another transaction. Try again.")
         case OperationalError() | InterfaceError() | InternalError() | psycopg.OperationalError():
             _log_throttled(type(error.__cause__ or error).__name__)
-            return unavailable("The database cannot be reached, or accepts no writes. Try again.")
+            return unavailable("The database cannot be reached, or does not accept writes. Try again.")
         case ProgrammingError() if getattr(error.__cause__, "sqlstate", "") in ("42P01", "42703"):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
             return unavailable("The database is not migrated to this version.")

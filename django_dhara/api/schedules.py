@@ -118,7 +118,7 @@ def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> p
 
 @endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=SEE_SCHEDULES, answers={200: planned.Schedule})
 def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.Schedule:
-    """Show a schedule, with its next slots, its last task, and what is wrong."""
+    """Show a schedule, with its next slots, its last task, and any problems."""
     backend, caller = _asked(request, query)
     with scope.limited(backend.settings.database):
         return _shown(_found(name, backend, caller), backend, caller)
@@ -135,10 +135,11 @@ def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> pl
 def set_schedule(
     request: HttpRequest, name: str, item: planned.NewSchedule, query: Query[OfBackend]
 ) -> planned.Schedule:
-    """Make a schedule, or change the one with this name. Nothing starts by that.
+    """Create a schedule, or update the one with this name. This does not start a task.
 
-    A schedule whose times stay the same keeps its next slot. Those of the code and of the admin cannot be changed here.
-    Changing one that `schedules.set()` has written also needs the right to remove schedules.
+    A schedule whose times stay the same keeps its next slot. Schedules declared in code or created in the admin
+    cannot be changed here. Changing one that was created by `schedules.set()` also needs the permission to remove
+    schedules.
     """
     scope.refuse_unknown(request, OfBackend)
     caller = caller_of(request)
@@ -170,7 +171,7 @@ def set_schedule(
 def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleChanged:
     """Remove a schedule and its history. Its tasks stay.
 
-    One that the code declares would come back with the next worker. Pause it instead.
+    A schedule declared in code would be recreated by the next worker that starts. Pause it instead.
     """
     return _changed(request, name, query, "remove")
 
@@ -222,7 +223,7 @@ def _locked(name: str, backend: DharaBackend, caller: Caller) -> Iterator[Any]:
 
 
 def _unknown(name: str) -> Problem:
-    return Problem("not-found", f"There is no schedule {plain(name)!r}, or you may not see it.")
+    return Problem("not-found", f"There is no schedule {plain(name)!r}, or you do not have permission to see it.")
 
 
 def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> planned.ScheduleChanged:
@@ -243,7 +244,10 @@ def _check_is_undeclared(row: Any) -> None:
         with suppress(UnknownFunction):
             registry.resolve(row.function)
     except Exception:  # noqa: BLE001 - whatever a module of the project raises
-        detail = "The code may still declare this schedule, but some of it cannot be imported. Fix that, or pause it."
+        detail = (
+            "The code may still declare this schedule, but part of the code cannot be imported. Fix the import, or "
+            "pause the schedule."
+        )
         raise Problem("other-source", detail, field="name") from None
     if is_declared(row.backend, row.name):
         detail = f"The code of {row.function} declares this schedule. Remove it there, or pause it."
@@ -297,7 +301,9 @@ def _write(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
 
 def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
     """Refuse to change a schedule of another source, or of a queue that the caller may not use."""
-    refusal = Problem("forbidden", f"There is a schedule {row.name!r} that you may not change.", field="name")
+    refusal = Problem(
+        "forbidden", f"There is a schedule {row.name!r} that you do not have permission to change.", field="name"
+    )
     decision.require(caller, row, refusal)
     if row.source != models.Schedule.Source.PROGRAM:
         raise _other_source(row.name, row.source)
@@ -309,7 +315,7 @@ def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
 
 
 def _other_source(name: str, source: str) -> Problem:
-    detail = f"There is a schedule {name!r} already, made by the {source.lower()}. Use another name."
+    detail = f"A schedule named {name!r} already exists (source: {source.lower()}). Use another name."
     return Problem("other-source", detail, field="name")
 
 
@@ -332,7 +338,7 @@ def _rule(item: planned.NewSchedule) -> Callable[..., Recurrence]:
         raise Problem("invalid", "Give either cron or every.", field="cron")
     if item.cron is None:
         if item.tz is not None:
-            raise Problem("invalid", "Only cron has a time zone.", field="tz")
+            raise Problem("invalid", "A time zone can only be given with cron.", field="tz")
         return partial(every, seconds=item.every or 0)
     _tried("tz", lambda: cron("@daily", tz=item.tz))
     return partial(cron, item.cron, tz=item.tz)

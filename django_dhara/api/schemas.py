@@ -55,7 +55,9 @@ def _deadline(value: object) -> datetime | timedelta:
     if isinstance(value, str):
         return _moment(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= MAX_DELAY.total_seconds():
-        raise ValueError("must be a time such as 2030-01-31T08:00:00Z, or seconds above 0 and up to a hundred years")
+        raise ValueError(
+            "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds, up to a hundred years"
+        )
     return timedelta(seconds=value)
 
 
@@ -117,36 +119,42 @@ class NewTask(Sent):
         description='Its arguments by name. Or `{"args": [...], "kwargs": {...}}`, without other keys.',
         examples=[{"order_id": 42}],
     )
-    queue: QueueName | None = Field(None, description="By default that of the function.")
+    queue: QueueName | None = Field(None, description="Defaults to the function's queue.")
     priority: int | None = Field(
-        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. By default that of the function."
+        None, ge=MIN_PRIORITY, le=MAX_PRIORITY, description="Higher runs sooner. Defaults to the function's priority."
     )
     run_at: Moment | None = Field(None, description="The earliest start.")
-    max_attempts: int | None = Field(None, ge=1, le=10_000, description="After so many failed runs it is DEAD.")
+    max_attempts: int | None = Field(None, ge=1, le=10_000, description="The task is DEAD after this many failed runs.")
     idempotency_key: Text | None = Field(
         None,
-        description="If a task of this function has this key already, finished or not, the answer is that task, and "
+        description="If a task of this function already has this key, finished or not, that task is returned and "
         "nothing is enqueued.",
     )
     after: Annotated[list[TaskId], BeforeValidator(body.bounded_ids)] | None = Field(
         None, description=f"The ids of the tasks that it waits for; at most {body.MAX_AFTER:,}."
     )
-    when: When | None = Field(None, description="It starts if all have succeeded (default) or ended, or one is dead.")
-    expires: Deadline | None = Field(None, description="A time, or seconds. Not started by then, it is CANCELED.")
+    when: When | None = Field(
+        None, description="Start when all tasks in `after` have succeeded (default), all have ended, or one is dead."
+    )
+    expires: Deadline | None = Field(
+        None, description="A time, or seconds from now. The task is CANCELED if it has not started by then."
+    )
 
 
 class NewTasks(Sent):
-    """Tasks of which all are enqueued, or none."""
+    """Tasks to enqueue together: either all are enqueued, or none."""
 
     tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.bounded_bulk)]
 
 
 class Selection(Sent):
-    """Which tasks. Without a filter, all match."""
+    """The filters that select tasks. Without a filter, all tasks match."""
 
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
-    retrying: bool | None = Field(None, description="True: only waiting tasks that have failed before. False: others.")
+    retrying: bool | None = Field(
+        None, description="If true, only waiting tasks that have failed before. If false, only other tasks."
+    )
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     backend: Text | None = Field(None, description="An alias in TASKS; by default the first.")
@@ -174,18 +182,22 @@ class Listing(OfBackend):
     status: Status | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
     queue: Text | None = None
-    retrying: bool | None = Field(None, description="True: only waiting tasks that have failed before. False: others.")
+    retrying: bool | None = Field(
+        None, description="If true, only waiting tasks that have failed before. If false, only other tasks."
+    )
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
     limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
-    cursor: str | None = Field(None, max_length=2000, description="`next` of the previous page, with the same filters.")
-    offset: int = Field(0, ge=0, le=MAX_OFFSET, description="Tasks to skip. A cursor costs less.")
+    cursor: str | None = Field(
+        None, max_length=2000, description="The `next` value of the previous page, with the same filters."
+    )
+    offset: int = Field(0, ge=0, le=MAX_OFFSET, description="The number of tasks to skip. A cursor is more efficient.")
 
 
 class OfRange(OfBackend):
     """The parameters of the statistics."""
 
-    range: Range = Field("1h", description="The period until now.")
+    range: Range = Field("1h", description="The period to report on, ending now.")
 
 
 class Summary(BaseModel):
@@ -199,8 +211,8 @@ class Summary(BaseModel):
     backend: str = Field(description="The alias in TASKS with which it was enqueued.")
     attempts: int = Field(description="Runs that failed or were lost, and the current or successful one.")
     max_attempts: int
-    retrying: bool = Field(description="It is PENDING or HELD, after a failed or lost run.")
-    cancel_requested: bool = Field(description="It is running, and was asked to stop.")
+    retrying: bool = Field(description="True if the task is PENDING or HELD after a failed or lost run.")
+    cancel_requested: bool = Field(description="True if the task is running and was asked to stop.")
     idempotency_key: str | None
     error: str | None = Field(description="The class of its last error.")
     enqueued_at: Told
@@ -208,11 +220,13 @@ class Summary(BaseModel):
     started_at: Told | None
     attempted_at: Told | None = Field(description="The start of its last run.")
     finished_at: Told | None
-    expires_at: Told | None = Field(description="It is canceled if it has not started by then.")
-    when: When | None = Field(description="What it needs of other tasks, until it is released.")
+    expires_at: Told | None = Field(description="The task is canceled if it has not started by then.")
+    when: When | None = Field(
+        description="The condition on the tasks that it waits for. Set until the task is released."
+    )
     reason: str | None = Field(
-        description="Why it was canceled, unless somebody asked for that; `…` if redacted. A COMPLETED task has one if "
-        "its result could not be stored, and a DEAD one if it was discarded."
+        description="Why the task was canceled, unless that was on request; `…` if redacted. A COMPLETED task has a "
+        "reason if its result could not be stored, and a DEAD task if it was discarded."
     )
 
 
@@ -238,12 +252,12 @@ class Task(Summary):
     """A task, with its large fields."""
 
     payload: Payload | dict[str, Any] | None = Field(
-        description='As DHARA["REDACT"] returns it. Null if it must not be shown or cannot be read.'
+        description='As returned by DHARA["REDACT"]. Null if it is hidden or cannot be read.'
     )
     result: Any = Field(description="What its function returned.")
     progress: Any = Field(description="The last progress that its function reported.")
     metadata: dict[str, Any] | None
-    timeout: float | None = Field(description="In seconds. Null: that of the backend.")
+    timeout: float | None = Field(description="In seconds. Null if the backend's default applies.")
     parent_id: UUID | None = Field(description="The task that enqueued it.")
     worker_id: UUID | None = Field(description="The worker of its last run.")
     errors: list[Run] = Field(description="The last failed and lost runs, oldest first.")
@@ -254,7 +268,9 @@ class Task(Summary):
 
 
 class Enqueued(Task):
-    duplicate: bool = Field(description="True: a task with this idempotency key, or an equal unique task, existed.")
+    duplicate: bool = Field(
+        description="True if a task with this idempotency key, or an equal unique task, already existed."
+    )
 
 
 class EnqueuedTasks(BaseModel):
@@ -266,7 +282,7 @@ class Tasks(BaseModel):
 
     tasks: list[Summary]
     next: str | None = Field(
-        description="The cursor of the next page, even if this one is not full. Null: this is the last page."
+        description="The cursor of the next page, even if this one is not full. Null on the last page."
     )
 
 
@@ -274,7 +290,7 @@ class Canceled(BaseModel):
     id: UUID
     answer: Literal["canceled", "requested", "finished"] = Field(
         description="canceled: it will not start. requested: it is running, was asked to stop, and will not start "
-        "again. finished: it had ended before, and stays as it is."
+        "again. finished: it had already ended, and is unchanged."
     )
 
 
@@ -284,7 +300,7 @@ class Retried(BaseModel):
 
 
 class Flow(BaseModel):
-    id: UUID = Field(description="The task by which it was found.")
+    id: UUID = Field(description="The task that was used to look up the flow.")
     total: int
     counts: dict[str, int] = Field(description="The number of its tasks in each status.")
 
@@ -298,13 +314,13 @@ class Change(BaseModel):
     """A change of all tasks that match a search, and its progress."""
 
     id: UUID
-    verb: str = Field(description="cancel or retry. The admin has others, too.")
-    search: str = Field(description="Which tasks, as a search of the admin.")
+    verb: str = Field(description="cancel or retry. Changes started in the admin can have other verbs.")
+    search: str = Field(description="The selected tasks, as a query in the admin's search syntax.")
     counts: dict[str, int] = Field(
         description="Tasks by result. canceled, requested, retried: changed. refused: their status did not allow it. "
         "busy: another transaction had locked them. missing: they were deleted."
     )
-    more: bool = Field(description="It has not finished: continue it.")
+    more: bool = Field(description="True if the change has not finished and must be continued.")
     begun_by: str
     begun_at: Told
     stopped_at: Told | None
@@ -320,11 +336,13 @@ class Queue(BaseModel):
     scheduled: int = Field(description="Tasks whose `run_at` is in the future.")
     retrying: int = Field(description="Scheduled tasks that have failed before.")
     running: int
-    suspects: int = Field(description="PENDING tasks that were running when a worker died. No other count has them.")
+    suspects: int = Field(
+        description="PENDING tasks that were running when a worker died. No other count includes them."
+    )
     awaiting: int = Field(description="HELD tasks that wait for other tasks.")
     in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
-    at_least: bool = Field(description="True: the counts stopped at a limit, and there may be more.")
-    oldest_ready_at: Told | None = Field(description="Since when its oldest ready task has been due.")
+    at_least: bool = Field(description="True if counting stopped early, so there may be more tasks.")
+    oldest_ready_at: Told | None = Field(description="When the oldest ready task became due.")
 
 
 class Queues(BaseModel):
@@ -335,9 +353,9 @@ class Paused(BaseModel):
     name: str
     backend: str
     paused: bool
-    changed: bool = Field(description="False: it was so already.")
+    changed: bool = Field(description="False if it was already in this state.")
     known: bool = Field(
-        description="False: no task, function, worker or setting has a queue of this name. It may be misspelt."
+        description="False if no task, function, worker or setting uses a queue of this name. It may be misspelled."
     )
 
 
@@ -349,7 +367,7 @@ class Worker(BaseModel):
     pid: int
     version: str
     status: Literal["ALIVE", "DRAINING", "LATE", "LOST", "STOPPED"]
-    queues: list[str] = Field(description="The queues that it serves. Empty: all.")
+    queues: list[str] = Field(description="The queues that it serves. Empty if it serves all queues.")
     exclude_queues: list[str]
     concurrency: int
     started_at: Told
@@ -359,7 +377,7 @@ class Worker(BaseModel):
 
 
 class Workers(BaseModel):
-    workers: list[Worker] = Field(description="Those alive first; at most 500.")
+    workers: list[Worker] = Field(description="Live workers first; at most 500.")
 
 
 class Now(BaseModel):
@@ -386,7 +404,7 @@ class FunctionStats(BaseModel):
     lost: int = Field(description="Runs whose lease expired.")
     snoozed: int
     interrupted: int
-    latency_p50: float | None = Field(description="From when the task was due until a worker claimed it.")
+    latency_p50: float | None = Field(description="The time from when the task was due until a worker claimed it.")
     latency_p95: float | None
     latency_p99: float | None
     run_p50: float | None = Field(description="The duration of a run.")
@@ -418,7 +436,7 @@ class ProblemDocument(BaseModel):
     field: str = Field("", description="The invalid value, if there is one, such as `tasks[2].priority`.")
     errors: list[Error] = Field(
         default_factory=list,
-        description=f"Up to {MAX_ERRORS} values that are invalid in themselves, or the first that the project refuses.",
+        description=f"Up to {MAX_ERRORS} malformed values, or else the first value that the project rejects.",
     )
 
 

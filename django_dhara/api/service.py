@@ -46,7 +46,8 @@ class Api(NinjaAPI):
 api = Api(
     title="django_dhara",
     version=__version__,
-    description="Enqueue, list, cancel and retry tasks of a Dhara queue. Each call does what user code can do, too.",
+    description="Enqueue, list, cancel and retry tasks of a Dhara queue. Everything that this API does is also "
+    "available in Python.",
     urls_namespace="dhara-api",
     openapi_url=None,
     docs_url=None,

@@ -38,7 +38,7 @@ _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits
 def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResponse) -> Status[schemas.Enqueued]:
     """Enqueue a task.
 
-    If the function has a task with this idempotency key and the same payload, the answer is 200 with that task. A
+    If the function has a task with this idempotency key and the same payload, the response is 200 with that task. A
     caller who may enqueue but not read does not see its result and errors, nor the payload of a unique task.
     """
     caller = caller_of(request)
@@ -58,7 +58,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
 def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schemas.EnqueuedTasks]:
     """Enqueue many tasks of one backend, all or none.
 
-    If all of them existed already, by their idempotency keys, the answer is 200. A problem names the task at fault.
+    The response is 200 if all of their idempotency keys already existed. An error names the task that caused it.
     """
     caller = caller_of(request)
     results = list(calls.enqueue_all(bulk.tasks, caller))
@@ -101,8 +101,8 @@ def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) ->
 def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.Tasks:
     """List tasks.
 
-    Those enqueued last come first; with a final status, those that ended last. A page can have fewer tasks than `limit`
-    and still not be the last: follow `next` until it is null. `offset` costs more than `next`.
+    The most recently enqueued tasks come first or, with a final status, the most recently ended. A page can have fewer
+    tasks than `limit` and still not be the last: follow `next` until it is null. `offset` is slower than `next`.
     """
     scope.refuse_unknown(request, schemas.Listing)
     backend, caller = scope.backend(query.backend), caller_of(request)
@@ -138,12 +138,14 @@ def alias_of(task_id: UUID, caller: Caller) -> str:
 
 
 def unknown(task_id: UUID) -> Problem:
-    return Problem("not-found", f"There is no task {task_id} (any more), or you may not see it.")
+    return Problem(
+        "not-found", f"There is no task {task_id}. It may have been deleted, or you may not have permission to see it."
+    )
 
 
 @endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
-    """Cancel a task, pending, held or running. Tasks that wait for its success are canceled, too."""
+    """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
     tally = _changed("cancel", task_id, caller_of(request))
     answer: Any = next(iter(tally.changed), "finished")
     return schemas.Canceled(id=task_id, answer=answer)

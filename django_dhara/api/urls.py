@@ -51,7 +51,7 @@ def guarded(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
 def _with_problems(response: HttpResponse) -> HttpResponse:
     if response.status_code == 405:
         allowed = response["Allow"]
-        raise Problem("method-not-allowed", f"This address takes {allowed}.", headers={"Allow": allowed})
+        raise Problem("method-not-allowed", f"This URL only allows {allowed}.", headers={"Allow": allowed})
     return response
 
 
@@ -67,7 +67,7 @@ def _finished(request: HttpRequest, response: HttpResponse) -> HttpResponse:
 
 
 def _nothing(request: HttpRequest) -> HttpResponse:
-    raise Problem("not-found", "There is nothing at this address.")
+    raise Problem("not-found", "There is nothing at this URL.")
 
 
 def _or_name(of_verb: View, of_name: View, verb: str) -> View:

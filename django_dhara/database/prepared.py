@@ -63,7 +63,7 @@ class _Cursor(psycopg.RawCursor[Any]):
             return super().execute(text, [*map(params.__getitem__, names)])
         except psycopg.errors.InvalidSqlStatementName as error:
             getattr(raw, __name__).may_prepare = False
-            error.add_note("Something has discarded the session's prepared statements: switch PREPARED_ENQUEUES off.")
+            error.add_note("Something has discarded the session's prepared statements: set PREPARED_ENQUEUES to False.")
             raise
         finally:
             raw.prepare_threshold = threshold

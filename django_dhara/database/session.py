@@ -280,7 +280,7 @@ def _prepare(connection: _Connection) -> None:
         "SELECT pg_is_in_recovery(), current_setting('default_transaction_isolation'), pg_backend_pid()"
     ).fetchall()
     if recovering:
-        raise psycopg.OperationalError("the server is a standby and only reads")
+        raise psycopg.OperationalError("the server is a read-only standby")
     session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a number of its own
     if session.is_pooled:
         # A pooler would pass our settings on to other clients. If its sessions use an isolation level above READ

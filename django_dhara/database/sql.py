@@ -150,11 +150,12 @@ def explained(alias: str) -> Iterator[None]:
 def _remedy(alias: str, state: str | None) -> str | None:
     if connections[alias].vendor != "postgresql":
         return (
-            f"The queue needs PostgreSQL, and DATABASES[{alias!r}] is {connections[alias].display_name}. Name an alias "
-            "with PostgreSQL in OPTIONS['DATABASE'] of TASKS, or use django_dhara.testing.InlineBackend in tests."
+            f"The queue needs PostgreSQL, but DATABASES[{alias!r}] is {connections[alias].display_name}. Change its "
+            "ENGINE, set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias, or use "
+            "django_dhara.testing.InlineBackend in tests."
         )
     if state in NOT_MIGRATED:
-        return f"DATABASES[{alias!r}] lacks tables of django_dhara: run `manage.py migrate --database {alias}`."
+        return f"DATABASES[{alias!r}] is missing tables of django_dhara: run `manage.py migrate --database {alias}`."
     return None
 
 

@@ -11,7 +11,7 @@ from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
 
 NOBODY = Trouble(
     "dhara.D070", Severity.ERROR,
-    "Tasks wait, and no worker is alive",
+    "Tasks are waiting, but no worker is alive",
     "No task of this backend runs.",
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
@@ -27,12 +27,12 @@ LATE = Trouble(
     "A worker is late or lost",
     "It has not reported for longer than its lease, and has not shut down. It was killed, hangs, or is cut off from "
     "the database. Other workers take over its tasks, and its runs count as lost.",
-    "Read its log on {host}. Often the kernel has killed it for lack of memory:\n"
+    "Read its log on {host}. A common cause is that the kernel killed it for lack of memory:\n"
     "journalctl -u 'dhara-worker@*'\n"
     "dmesg | grep -i oom\n"
     "On Kubernetes:\n"
     "kubectl logs --previous POD\n"
-    "The doctor reports the worker for a day.",
+    "The doctor keeps reporting the worker for a day.",
 )  # fmt: skip
 
 
@@ -48,9 +48,9 @@ def late_workers(case: BackendCase) -> Iterator[Finding]:
 HANGING = Trouble(
     "dhara.D076", Severity.ERROR,
     "The child processes of a worker do not start",
-    "The worker runs no plain functions. The import of the settings, of an app or of its tasks has been hanging for "
-    "seconds, or fails.",
-    "On {host}: read the worker's log, and see what one of its child processes does:\n"
+    "The worker runs no plain functions. Importing the settings, an app or its tasks fails, or has been hanging for "
+    "several seconds.",
+    "On {host}: read the worker's log, and check what one of its child processes is doing:\n"
     "py-spy dump --pid PID",
 )  # fmt: skip
 
@@ -64,7 +64,7 @@ def hanging_children(case: BackendCase) -> Iterator[Finding]:
 VERSIONS = Trouble(
     "dhara.D072", Severity.WARNING,
     "Workers of several versions run side by side",
-    "During a deployment this is fine for consecutive versions. After it, somebody has forgotten to replace a worker.",
+    "During a deployment this is fine for consecutive versions. Afterwards, it means that a worker was not replaced.",
     "Replace the older workers: {old}.",
 )  # fmt: skip
 
@@ -103,14 +103,14 @@ LONGER_THAN_DRAIN = Trouble(
     "Functions may take longer than a worker's drain time",
     "A deployment interrupts a run that takes longer, and the task starts again on another worker. After "
     "MAX_INTERRUPTED interruptions it is DEAD.",
-    "Raise DRAIN_SECONDS, and the grace period of the supervisor with it.\n"
+    "Raise DRAIN_SECONDS, and raise the supervisor's grace period to match.\n"
     "Or let the function save checkpoints, or check context.stopping.",
 )  # fmt: skip
 INTERRUPTED = Trouble(
     "dhara.D075", Severity.INFO,
-    "Stopping workers have interrupted runs",
+    "Runs were interrupted by worker shutdowns",
     "Their functions did not end within the drain time. The tasks started again on other workers.",
-    "Raise DRAIN_SECONDS (now {drain:g}), and the grace period of the supervisor with it.\n"
+    "Raise DRAIN_SECONDS (now {drain:g}), and raise the supervisor's grace period to match.\n"
     "Or let the function save checkpoints.",
 )  # fmt: skip
 

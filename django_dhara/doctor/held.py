@@ -15,34 +15,34 @@ from django_dhara.stats.held import Holdup
 
 NOT_SERVED = Trouble(
     "dhara.D100", Severity.ERROR,
-    "Held tasks wait in a queue that no worker serves",
-    "They wait forever, even if their limits have room.",
+    "Held tasks are waiting in a queue that no worker serves",
+    "They will never start, even if their limits allow it.",
     "manage.py dhara_worker --backend {backend} --queues {queue}",
 )  # fmt: skip
 UNKNOWN_LIMIT = Trouble(
     "dhara.D101", Severity.WARNING,
-    "Tasks wait under a limit that no live worker has",
-    "The workers have other code. With the first release of django_dhara, they never start a held task.",
+    "Tasks are waiting under a limit that no live worker declares",
+    "The workers run different code. Workers of the first release of django_dhara never start a held task.",
     "Deploy this code to the workers of the queue {queue}.",
 )  # fmt: skip
 BEHIND = Trouble(
     "dhara.D102", Severity.WARNING,
     "Tasks have waited under a limit for more than an hour",
-    "They arrive faster than the limit lets them start, tasks that hang have its slots, or all workers are busy.",
-    "In the admin, open the limits of {function}, and see who has the slots.\n"
-    "Raise the number there. If the limits have room, start more workers.",
+    "They arrive faster than the limit lets them start, hanging tasks hold its slots, or all workers are busy.",
+    "In the admin, open the limits of {function}, and see which tasks hold the slots.\n"
+    "Raise the number there. If the limits are not reached, start more workers.",
 )  # fmt: skip
 FORGOTTEN = Trouble(
     "dhara.D103", Severity.WARNING,
     "A function or a limit has been paused for more than an hour",
-    "Tasks wait, and the pause has no end. It survives restarts and deployments.",
+    "Tasks are waiting, and the pause has no end time. It survives restarts and deployments.",
     "manage.py dhara_resume --backend {backend} {subject}",
 )  # fmt: skip
 BEHIND_DEAD = Trouble(
     "dhara.D104", Severity.WARNING,
-    "Tasks wait for dead tasks",
-    "Their flows do not go on. When the retention of the dead tasks ends, those that wait for them are canceled.",
-    "In the admin, read the errors of {function}. Retry its dead tasks, or discard them to cancel what waits.",
+    "Tasks are waiting for dead tasks",
+    "Their flows cannot continue. When the retention period of the dead tasks ends, the waiting tasks are canceled.",
+    "In the admin, read the errors of {function}. Retry its dead tasks, or discard them to cancel the waiting tasks.",
 )  # fmt: skip
 _TROUBLES = {
     "held_unserved": NOT_SERVED,

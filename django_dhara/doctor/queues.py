@@ -16,11 +16,12 @@ from django_dhara.worker.maintenance import retention
 
 UNKNOWN_FUNCTION = Trouble(
     "dhara.D080", Severity.WARNING,
-    "Tasks wait for a function that this code does not have",
-    "A worker with this code returns them to the queue each minute. Unless workers with other code serve them, which "
-    "the doctor cannot see, they wait forever.",
-    "Deploy the code that has the function, or keep its old name (docs/workers.md, Rename or remove a function).\n"
-    "Or cancel the tasks in the admin: {functions}.",
+    "Tasks are waiting for a function that this code does not have",
+    "A worker with this code returns them to the queue each minute. They wait forever unless another worker has the "
+    "function, which the doctor cannot check.",
+    "If the function was renamed or moved, add its old path to @task(aliases=[...]) "
+    "(docs/tasks.md#rename-or-move-a-function).\n"
+    "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
 )  # fmt: skip
 #: The functions of a sample: the first tasks of each queue and priority, the newest tasks, and suspects.
 _FUNCTIONS = f"""
@@ -55,7 +56,7 @@ def unknown_functions(case: BackendCase) -> Iterator[Finding]:
 
 NOT_SERVED = Trouble(
     "dhara.D081", Severity.ERROR,
-    "Tasks wait in a queue that no worker serves",
+    "Tasks are waiting in a queue that no worker serves",
     "They wait forever. A draining worker takes no new tasks.",
     "manage.py dhara_worker --backend {backend} --queues {queues}\n"
     "Without --queues, a worker serves all queues.",
@@ -71,7 +72,7 @@ def unserved_queues(case: BackendCase) -> Iterator[Finding]:
 
 PAUSED = Trouble(
     "dhara.D082", Severity.WARNING,
-    "Tasks wait in a paused queue",
+    "Tasks are waiting in a paused queue",
     "None of them runs until somebody resumes the queue. A pause survives restarts and deployments.",
     "django_dhara.resume({queue!r}, backend={backend!r})",
 )  # fmt: skip
@@ -86,7 +87,7 @@ def paused_queues(case: BackendCase) -> Iterator[Finding]:
 
 BACKLOG = Trouble(
     "dhara.D083", Severity.ERROR,
-    "Ready tasks wait for a long time",
+    "Ready tasks have been waiting for a long time",
     "Tasks arrive faster than the workers of this queue finish them, or some functions take too long.",
     "Start more workers for the queue, or give slow functions a queue of their own (docs/workers.md, How many "
     "workers).",
@@ -122,9 +123,9 @@ def suspects(case: BackendCase) -> Iterator[Finding]:
 
 DEAD_GROWING = Trouble(
     "dhara.D085", Severity.WARNING,
-    "Many more tasks die than usual",
-    "Their work is not done, and nothing tries it again. The query shows tasks that are DEAD now; some may have been "
-    "revived since.",
+    "Many more tasks than usual are dying",
+    "Their work is not done, and they are not retried automatically. The query shows tasks that are DEAD now; some "
+    "may have been revived since.",
     "SELECT function, error_class, count(*)\n"
     "FROM dhara_task\n"
     "WHERE state = 'DEAD' AND backend = '{backend}'\n"
@@ -142,7 +143,7 @@ def dead_letters(case: BackendCase) -> Iterator[Finding]:
         WHERE backend = %(backend)s AND dead > 0 AND start > statement_timestamp() - interval '25 hours'""")
     usual = row.before / 24
     if row.now >= case.limits.dead_count and row.now > case.limits.dead_factor * usual:
-        what = f"{row.now} deaths in the last hour, {usual:.3g} an hour in the day before"
+        what = f"{row.now} deaths in the last hour, compared with {usual:.3g} per hour in the 24 hours before"
         yield DEAD_GROWING.seen(what, backend=case.alias, now=row.now)
 
 
@@ -198,7 +199,7 @@ def abandoned_runs(case: BackendCase) -> Iterator[Finding]:
 NOT_PRUNED = Trouble(
     "dhara.D087", Severity.WARNING,
     "Finished tasks are not deleted in time",
-    "No worker prunes, or more tasks finish than are deleted. The table, its indexes and its backups grow.",
+    "No worker is pruning, or tasks finish faster than they are deleted. The table, its indexes and its backups grow.",
     "manage.py dhara_prune --backend {backend}\n"
     "Then start a worker without --no-prune.",
 )  # fmt: skip

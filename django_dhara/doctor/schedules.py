@@ -20,14 +20,15 @@ NO_FUNCTION = Trouble(
     "dhara.D091", Severity.ERROR,
     "A schedule is late, and this code does not have its function",
     _SLOTS,
-    "Deploy the code that has {function}, or keep its old name (docs/workers.md, Rename or remove a function).\n"
-    "Or remove the schedule:\n"
+    "If {function} was renamed or moved, add that path to @task(aliases=[...]) "
+    "(docs/tasks.md#rename-or-move-a-function).\n"
+    "Otherwise deploy the code that has the function, or remove the schedule:\n"
     "django_dhara.schedules.remove({name!r}, backend={backend!r})",
 )  # fmt: skip
 NOT_TAKEN = Trouble(
     "dhara.D092", Severity.ERROR,
     "A schedule is late, though workers are alive",
-    f"{_SLOTS} The workers may have other code, without the function.",
+    f"{_SLOTS} The workers may be running code that does not have the function.",
     "Deploy this code to the workers, and read their logs.",
 )  # fmt: skip
 FAILED = Trouble(
@@ -48,10 +49,10 @@ def late_schedules(case: BackendCase) -> Iterator[Finding]:
 
 SKIPPING = Trouble(
     "dhara.D093", Severity.WARNING,
-    "A schedule skips one slot after the other",
-    "Its last task has not ended: it runs, waits for its next attempt, or for a worker.",
+    "A schedule keeps skipping slots",
+    "Its previous task has not ended: it is running, or waiting for its next attempt or for a worker.",
     "In the admin, see what the tasks of {function} wait for.\n"
-    "If they take longer than the time between two slots, leave more time, or set overlap='allow'.",
+    "If they take longer than the time between two slots, space the slots further apart, or set overlap='allow'.",
 )  # fmt: skip
 
 
@@ -76,8 +77,8 @@ def dead_schedules(case: BackendCase) -> Iterator[Finding]:
 
 UNHEARD = Trouble(
     "dhara.D095", Severity.INFO,
-    "Nobody subscribes to a topic",
-    "It was published in the last day, and no task came of it. The name may be misspelt.",
+    "A topic has no subscribers",
+    "An event was published in the last day, but it created no task. The topic's name may be misspelled.",
     "Subscribe a function with @on({topic!r}), or stop publishing.",
 )  # fmt: skip
 

@@ -17,14 +17,14 @@ _OURS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) 
 
 WAITED_FOR = Trouble(
     "dhara.D030", Severity.ERROR,
-    "Migrations that workers need are not applied",
+    "Required migrations are not applied",
     "Workers of this version wait for them and run nothing.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 UNAPPLIED = Trouble(
     "dhara.D031", Severity.WARNING,
     "Migrations are not applied",
-    "Workers run without them, but pages of the admin and commands of this version may fail.",
+    "Workers run without them, but this version's admin pages and commands may fail.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
 
@@ -109,7 +109,7 @@ INDEX_INVALID = Trouble(
 INDEX_OTHER = INDEX_MISSING
 INDEX_FOREIGN = Trouble(
     "dhara.D040", Severity.INFO,
-    "The table of tasks has an additional index",
+    "The task table has an additional index",
     "Each task adds at least one entry to it, and vacuum reads it. If it contains lease_until, each renewal of a "
     "lease has to update all indexes.",
     "DROP INDEX CONCURRENTLY {name};\n"
@@ -261,7 +261,7 @@ NO_RIGHTS = Trouble(
 )  # fmt: skip
 REFERENCED = Trouble(
     "dhara.D048", Severity.WARNING,
-    "A foreign key refers to the table of tasks",
+    "A foreign key refers to the task table",
     "Writing a row with this key locks its task. A finished task cannot be deleted while a row refers to it, so "
     "pruning fails.",
     "ALTER TABLE {table} DROP CONSTRAINT {name};\n"
@@ -269,10 +269,10 @@ REFERENCED = Trouble(
 )  # fmt: skip
 TRIGGER = Trouble(
     "dhara.D049", Severity.INFO,
-    "The table of tasks has a trigger",
+    "The task table has a trigger",
     "It runs for each changed task, inside the claim or settle of about 1,000 tasks.",
     "DROP TRIGGER {name} ON {table};\n"
-    "Keep it if you need it. Signals of django_dhara cost less.",
+    "Keep it if you need it. The signals of django_dhara are cheaper.",
 )  # fmt: skip
 _TABLES = f"""
 SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_active(oid) AS hides,
@@ -289,9 +289,11 @@ def tables(case: Case) -> Iterator[Finding]:
         if row.is_unlogged:
             yield UNLOGGED.seen(f"{row.table} is UNLOGGED", table=row.table)
         if row.hides:
-            yield ROW_SECURITY.seen(f"row security is on for {row.table} and holds for {row.role}", table=row.table)
+            yield ROW_SECURITY.seen(f"row security is on for {row.table} and applies to {row.role}", table=row.table)
         if not row.may:
-            yield NO_RIGHTS.seen(f"{row.role} may not read and write {row.table}", table=row.table, role=row.role)
+            yield NO_RIGHTS.seen(
+                f"{row.role} lacks permission to read and write {row.table}", table=row.table, role=row.role
+            )
 
 
 def attachments(case: Case) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ END_OF_LIFE = {15: date(2027, 11, 11), 16: date(2028, 11, 9), 17: date(2029, 11,
 
 MAY_NOT_LOOK = Trouble(
     "dhara.D003", Severity.INFO,
-    "The role cannot see what other roles do",
+    "This role cannot see the sessions of other roles",
     "The doctor may miss sessions that hold an old snapshot, a lock or the notification queue.",
     "GRANT pg_read_all_stats TO {role};",
 )  # fmt: skip
@@ -63,14 +63,14 @@ def version(case: Case) -> Iterator[Finding]:
 
 NOT_DURABLE = Trouble(
     "dhara.D012", Severity.ERROR,
-    "A crash of the server can corrupt the database",
+    "A server crash can corrupt the database",
     "With fsync or full_page_writes off, a crash can leave pages on disk that are half old and half new.",
     "ALTER SYSTEM SET {name} = on;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
 ASYNCHRONOUS = Trouble(
     "dhara.D013", Severity.WARNING,
-    "A crash of the server can lose enqueued tasks",
+    "A server crash can lose enqueued tasks",
     "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the last half "
     "second.",
     "{undo}",
@@ -102,9 +102,9 @@ def autovacuum(case: Case) -> Iterator[Finding]:
 ISOLATION = Trouble(
     "dhara.D015", Severity.WARNING,
     "The default isolation level is above READ COMMITTED",
-    "Cancels, retries and enqueues with an idempotency key fail with a serialization error if they meet another "
-    "session, instead of waiting for it. The outcome of a function with atomic=True cannot be stored once its lease "
-    "has been renewed.",
+    "Cancels, retries and enqueues with an idempotency key fail with a serialization error if they conflict with "
+    "another session, instead of waiting for it. The outcome of a function with atomic=True cannot be stored once its "
+    "lease has been renewed.",
     "{undo}",
 )  # fmt: skip
 
@@ -118,9 +118,9 @@ def isolation(case: Case) -> Iterator[Finding]:
 
 SHORT_TIMEOUT = Trouble(
     "dhara.D016", Severity.WARNING,
-    "A timeout of the server is too short",
+    "A server timeout is too short",
     "An enqueue waits until its commit is on disk. A settle or a cancel waits for a row that another session has "
-    "locked. With so short a timeout they fail under load, and their retries add to the load.",
+    "locked. With such a short timeout they fail under load, and their retries add to the load.",
     "{undo}",
 )  # fmt: skip
 
@@ -134,7 +134,7 @@ def timeouts(case: Case) -> Iterator[Finding]:
 
 ENDS_SESSIONS = Trouble(
     "dhara.D017", Severity.WARNING,
-    "A timeout of the server ends runs or listening sessions",
+    "A server timeout ends runs or listening sessions",
     "transaction_timeout and idle_in_transaction_session_timeout end the transaction of a function with atomic=True "
     "whose own timeout is longer. idle_session_timeout ends the sessions that listen for new tasks. Until a worker "
     "has reconnected, it finds new tasks only by polling.",
@@ -180,15 +180,15 @@ def idle_limit(case: Case) -> Iterator[Finding]:
     value = float(case.settings["idle_in_transaction_session_timeout"])
     if value == 0 or value > _LONGEST_IDLE_MS:
         name = case.row("SELECT quote_ident(current_database()) AS name").name
-        limit = span(value / 1000) if value else "0, which is without limit"
+        limit = span(value / 1000) if value else "0 (no limit)"
         yield NO_IDLE_LIMIT.seen(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
 FEW_CONNECTIONS = Trouble(
     "dhara.D019", Severity.WARNING,
     "The workers may open more connections than the server allows",
-    "Each worker may open a connection for each of its threads or child processes, and three of its own. A few "
-    "more, which are not counted here, are rare: for the child processes that run suspects, and for the process "
+    "Each worker may open a connection for each of its threads or child processes, and three of its own. Occasionally "
+    "it opens a few more, which are not counted here: for the child processes that run suspects, and for the process "
     "that renews leases when the worker is blocked. Without a free connection workers wait, functions fail, and so "
     "does the site.",
     "Run fewer workers, lower --concurrency, or use a pooler (docs/database.md, PgBouncer).\n"
@@ -197,8 +197,8 @@ FEW_CONNECTIONS = Trouble(
 )  # fmt: skip
 CONNECTIONS_USED = Trouble(
     "dhara.D020", Severity.ERROR,
-    "Almost no connection is left",
-    "The server refuses further ones: enqueues fail in the site, and functions fail in workers.",
+    "Almost all connections are in use",
+    "Once they run out, the server refuses new connections: enqueues fail in the site, and functions fail in workers.",
     "End sessions that are idle, or use a pooler (docs/database.md, PgBouncer). This lists the sessions:\n"
     "SELECT usename, application_name, state, count(*)\n"
     "FROM pg_stat_activity\n"
@@ -244,7 +244,7 @@ def connection_count(case: Case) -> Iterator[Finding]:
 
 POOLED = Trouble(
     "dhara.D021", Severity.INFO,
-    "A pooler stands between Django and the server",
+    "Django connects through a connection pooler",
     "In transaction mode, workers use no prepared statements, cannot set timeouts on the server, and are not woken by"
     " new tasks unless LISTEN_DSN bypasses the pooler. dhara_migrate must bypass it, too.",
     "See docs/database.md, PgBouncer.\n"
@@ -254,7 +254,7 @@ POOLED = Trouble(
 
 def pooler(case: Case) -> Iterator[Finding]:
     if case.session.is_pooled:
-        yield POOLED.seen("the server has another process id than the connection was told")
+        yield POOLED.seen("the server's process id differs from the one reported when connecting")
 
 
 DEAF = Trouble(
@@ -301,7 +301,7 @@ def _receives(listening: Session, other: Session, alias: str) -> bool:
 
 NOTIFY_QUEUE = Trouble(
     "dhara.D024", Severity.WARNING,
-    "The notification queue fills up",
+    "The notification queue is filling up",
     "The server keeps all notifications while a listening session stays in a transaction. When the queue is full, "
     "tasks can still be enqueued, but wait until a worker polls, for up to POLL_SECONDS. Your own transactions that "
     "notify fail when they commit.",

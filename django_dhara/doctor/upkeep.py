@@ -10,7 +10,7 @@ from django_dhara.models import WAITING
 
 DEAD_ROWS = Trouble(
     "dhara.D050", Severity.WARNING,
-    "Autovacuum does not keep up",
+    "Autovacuum is not keeping up",
     "Claims have to skip dead rows, and the table grows. Either an old snapshot keeps vacuum from removing them "
     "(dhara.D060 to dhara.D063), or autovacuum is too slow.",
     "Run a vacuum. It says how many dead rows it could not remove, and why:\n"
@@ -105,8 +105,8 @@ def transaction_ids(case: Case) -> Iterator[Finding]:
 SNAPSHOT = Trouble(
     "dhara.D060", Severity.WARNING,
     "A session holds an old snapshot",
-    "Vacuum cannot remove rows that have died since. Most claims avoid them, but everything else that reads these "
-    "tables has to skip them.",
+    "Vacuum cannot remove rows that became dead after the snapshot was taken. Most claims avoid them, but everything "
+    "else that reads these tables has to skip them.",
     "SELECT pg_terminate_backend({pid});\n"
     "Do this only if nobody needs the session. Run reports and dumps on a standby.\n"
     "To end forgotten transactions of this role automatically:\n"
@@ -137,8 +137,8 @@ def snapshots(case: Case) -> Iterator[Finding]:
 PREPARED = Trouble(
     "dhara.D061", Severity.WARNING,
     "A prepared transaction was forgotten",
-    "It keeps its snapshot and its locks until somebody ends it, even after a restart. Vacuum cannot remove rows that"
-    " have died since.",
+    "It keeps its snapshot and its locks until somebody ends it, even after a restart. Vacuum cannot remove rows that "
+    "became dead after the snapshot was taken.",
     "ROLLBACK PREPARED {name};\n"
     "Use COMMIT PREPARED instead if its transaction manager says so.",
 )  # fmt: skip
@@ -192,13 +192,13 @@ def replication(case: Case) -> Iterator[Finding]:
     for row in found:
         if row.bytes > case.limits.slot_bytes or (not row.active and row.age > case.limits.xmin_age):
             slot = f"{row.name} ({row.kind}, {'active' if row.active else 'inactive'})"
-            what = f"{slot} keeps {size(row.bytes)} of WAL and rows of {row.age:,} transactions"
+            what = f"{slot} keeps {size(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
             yield SLOT.seen(what, name=row.name, quoted=row.quoted)
 
 
 LONG_WRITE = Trouble(
     "dhara.D064", Severity.WARNING,
-    "A transaction that wrote tasks stays open",
+    "A transaction that wrote tasks is still open",
     "Nobody else sees the tasks that it enqueued. Claims skip the rows that it changed, and a cancel or a settle of "
     "such a row waits.",
     "SELECT pg_terminate_backend({pid});\n"
@@ -206,7 +206,7 @@ LONG_WRITE = Trouble(
 )  # fmt: skip
 TABLE_LOCK = Trouble(
     "dhara.D065", Severity.ERROR,
-    "A session locks a whole table, or waits to",
+    "A session holds or is waiting for a lock on a whole table",
     "Every enqueue, claim and settle waits for it. Usual causes are a migration, VACUUM FULL, and CREATE INDEX "
     "without CONCURRENTLY.",
     "SELECT pg_terminate_backend({pid});\n"

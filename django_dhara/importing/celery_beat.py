@@ -21,7 +21,7 @@ from django_dhara.importing.translation import Needless, Repeat, Stays, Translat
 from django_dhara.recurrence import Recurrence
 from django_dhara.timing import utc
 
-_IN_CODE = "Workers run this entry of beat_schedule by themselves."
+_IN_CODE = "Workers run this entry of beat_schedule automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
 #: The options that a task of `contrib.celery` keeps. Any other task keeps only its queue.
 _KEPT = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
@@ -70,7 +70,7 @@ def _zone_of(row: Any) -> str | tzinfo:
 
 def _check_is_needed(row: Any) -> None:
     if row.task == "celery.backend_cleanup":
-        raise Needless("Workers prune results by themselves.")
+        raise Needless("Workers prune results automatically.")
     if row.name in running_entries():
         raise Needless(_IN_CODE) if row.enabled else Stays(f"{_IN_CODE} It is disabled here: remove it there.")
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
@@ -135,7 +135,7 @@ def _traps(times: Any) -> Iterator[str]:
     if len(times.minute) == 60 and len(times.hour) < 24:
         yield "It runs every minute of its hours, as in Celery. For one run in each, set the minute."
     if len(times.day_of_month) < 31 and len(times.day_of_week) < 7:
-        yield "Day of month and day of week must both fit, as in Celery: 1#2 is the second Monday."
+        yield "Day of month and day of week must both match, as in Celery: 1#2 is the second Monday."
 
 
 def _entry(entry: Any) -> Translation:

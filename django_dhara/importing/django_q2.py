@@ -57,7 +57,9 @@ def _verified(payload: str) -> Any:
     try:
         return signing.loads(payload, salt=_setting("name", "default"), serializer=_Pickles)  # type: ignore[arg-type]
     except signing.BadSignature:
-        raise Stays("Its signature is wrong. Use the SECRET_KEY and Q_CLUSTER['name'] that it was made with.") from None
+        raise Stays(
+            "Its signature is wrong. Use the SECRET_KEY and Q_CLUSTER['name'] that it was signed with."
+        ) from None
     except Exception as error:
         raise Stays(f"It cannot be unpickled ({type(error).__name__}: {error}). Let the cluster run it.") from error
 
@@ -120,7 +122,7 @@ def _arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
         named = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
         return args if isinstance(args, tuple) else (args,), dict(*map(ast.literal_eval, call.args), **named)
     except (AttributeError, SyntaxError, TypeError, ValueError):
-        raise Stays("Its arguments are no Python literals. Write them like 1, 'a' and x=1.") from None
+        raise Stays("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
 
 
 def _repeat(row: Any, notes: list[str]) -> Repeat:
@@ -129,12 +131,12 @@ def _repeat(row: Any, notes: list[str]) -> Repeat:
     if when.line:
         first = first.replace(second=0, microsecond=0)
     if (second := when.after(first)) and second < utc(timezone.now()):
-        notes.append("It has missed several runs. Only the newest is made up.")
+        notes.append("It has missed several runs. Only the most recent one will run.")
     if row.repeats > MAX_REPEATS:
         raise Stays(f"It has {row.repeats} repeats. Set them to -1, or to at most {MAX_REPEATS}.")
     if row.repeats > 0:
         when = replace(when, end=max(islice(when.upcoming(first), row.repeats - 1), default=first))
-        notes.append(f"In place of {row.repeats} repeats it has an end: {when.end:%Y-%m-%d %H:%M} UTC.")
+        notes.append(f"Its {row.repeats} repeats become an end time: {when.end:%Y-%m-%d %H:%M} UTC.")
     name = row.name if row.name and not row.has_namesake else f"{row.name or row.func} {row.id}"
     return Repeat(name, when, first)
 

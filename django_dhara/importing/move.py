@@ -110,7 +110,7 @@ class Move:
         call, most = Call(found.task, tuple(found.args), found.kwargs), self.backend.settings.max_payload_bytes
         wanted = definition(repeat.name, self.owner, repeat.when, call, max_bytes=most)
         if self._schedules(repeat.name).exists():
-            raise Stays("Dhara has a schedule with its name already. If they differ, rename one of them.")
+            raise Stays("Dhara already has a schedule with this name. If they differ, rename one of them.")
         self.report.add("schedule", row.id, f"{repeat.name}: {_described(found.task)}", [_times(repeat), *found.notes])
         return wanted, repeat
 

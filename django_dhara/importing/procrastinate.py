@@ -28,7 +28,7 @@ def _translate(row: Any) -> Translation:
 
 def _check_lock(row: Any, task: Task) -> None:
     if not any(isinstance(limit, Limit) and limit.number == 1 for limit in task.limits):
-        raise Stays(f"It has a lock. Give {row.task_name} limits=Limit(1, per=..., fifo=True) in its place.")
+        raise Stays(f"It has a lock. Give {row.task_name} limits=Limit(1, per=..., fifo=True) instead.")
     if row.is_blocked:
         raise Stays("A running job has its lock. Import again when that job has ended.")
 

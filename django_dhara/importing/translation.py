@@ -59,7 +59,10 @@ def find(name: str) -> Task:
     try:
         task = registry.resolve(name)
     except UnknownFunction:
-        raise Stays(f"No task is called {name}. Give the function @task, or a task aliases=[{name!r}].") from None
+        raise Stays(
+            f"No task is called {name}. Decorate the function with @task, or add aliases=[{name!r}] to an existing "
+            "task."
+        ) from None
     except Exception as error:
         raise Stays(f"The module of {name} cannot be imported: {type(error).__name__}: {error}") from error
     if not isinstance(task, Task) or not isinstance(task.get_backend(), DharaBackend):

@@ -81,7 +81,7 @@ class Undo:
             if task.their_id in returning:
                 self.report.add("task", task.id, task.function)
             else:
-                self.report.add("stays", task.id, "Its old row is gone or cannot wait again. Let Dhara run it.")
+                self.report.add("stays", task.id, "Its old row was deleted or cannot be requeued. Let Dhara run it.")
         if self.applies:
             self._execute(_RETURN.format(table=table, assignments=table.give_back), {"id": sql.array([*returning])})
             cancel_all(self._execute, [task.id for task in tasks if task.their_id in returning], wait=True)

@@ -73,7 +73,7 @@ def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | N
         if not seconds:
             return
         if seconds > patience:
-            raise TimeoutError(f"The rate {rate.name!r} has no token within {timeout:g} s.")
+            raise TimeoutError(f"The rate {rate.name!r} will not have a token available within {timeout:g} s.")
         yield seconds
 
 

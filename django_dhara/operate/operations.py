@@ -72,7 +72,7 @@ def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
     found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
     for call in found:
         if not isinstance(call, Call):
-            raise TypeError(f"{place} takes calls made by task.bind(...), not {type(call).__name__}.")
+            raise TypeError(f"{place} takes calls created with task.bind(...), not {type(call).__name__}.")
     return found
 
 

@@ -91,7 +91,7 @@ def _options(task: DjangoTask) -> dict[str, Any]:
     own = registry.known(task.module_path)
     _check_repeatable(task)
     if getattr(task, "unique", None) is not getattr(own, "unique", None):
-        raise ScheduleError("a schedule keeps to the `unique` of its function: set it on @task.")
+        raise ScheduleError("a schedule uses the `unique` option of its function: set it on @task.")
     given = {name: getattr(task, name, None) for name in OPTIONS}
     if given["metadata"]:
         given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
@@ -221,7 +221,7 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
     execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
     names, source = [each.name for each in definitions], definitions[0].source
     for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
-        raise ScheduleError(f"there is a schedule {name!r} already, made by the {other.lower()}: use another name.")
+        raise ScheduleError(f"a schedule named {name!r} already exists (source: {other.lower()}): use another name.")
     if source == "PROGRAM":
         owners.record(execute, backend, names, by_api=by_api)
 

@@ -60,7 +60,7 @@ def readable(text: str) -> datetime:
     """
     when = datetime.fromisoformat(text)
     if when.tzinfo is None or not READABLE[0] <= when <= READABLE[1]:
-        raise ValueError("no time with an offset that a column can have")
+        raise ValueError("not a time with a UTC offset that the database can store")
     return when.astimezone(UTC)
 
 

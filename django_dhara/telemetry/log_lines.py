@@ -117,7 +117,7 @@ class Event:
         """
         left_out = _throttle.due((self.name, about)) if self.is_heard else None
         if left_out:
-            text = f"{self.text} (%(left_out)d more of these since the last line)"
+            text = f"{self.text} (%(left_out)d similar messages were suppressed)"
             self._write(text, {**values, "left_out": left_out}, exc_info, 1)
         elif left_out is not None:
             self._write(self.text, values, exc_info, 1)
@@ -172,7 +172,7 @@ def _of_workers(name: str, level: int, text: str, *more: str) -> Event:
 RUN_FAILED = _of_tasks(
     "run.failed",
     INFO,
-    "Task %(task_id)s (%(function)s) failed in attempt %(attempt)d: %(error_class)s: %(error_message)s; %(then)s",
+    "Task %(task_id)s (%(function)s) failed on attempt %(attempt)d: %(error_class)s: %(error_message)s; %(then)s",
     *_RUN,
     *_ERROR,
     "delay",
@@ -180,21 +180,21 @@ RUN_FAILED = _of_tasks(
 RUNS_FAILED = _of_tasks(
     "run.failed.repeated",
     INFO,
-    "%(function)s failed in the same way again, runs: %(count)d; %(error_class)s, fingerprint %(fingerprint)s",
+    "%(function)s failed %(count)d more time(s) with the same error: %(error_class)s, fingerprint %(fingerprint)s",
 )
-TASK_CANCELED = _of_tasks("task.canceled", INFO, "Task %(task_id)s (%(function)s) is canceled", *_RUN)
+TASK_CANCELED = _of_tasks("task.canceled", INFO, "Task %(task_id)s (%(function)s) was canceled", *_RUN)
 TASK_RESCUED = _of_tasks(
     "task.rescued",
     WARNING,
-    "Rescued task %(task_id)s (%(function)s) of a lost worker: now %(state)s",
+    "Rescued task %(task_id)s (%(function)s) from a lost worker: now %(state)s",
     "queue",
     "outcome",
 )
 LEASE_LOST = _of_tasks(
     "lease.lost",
     WARNING,
-    "Lease lost: task %(task_id)s (%(function)s), lease %(lease)d; another worker may run it, and the outcome of "
-    "this run is not written",
+    "Lease lost: task %(task_id)s (%(function)s), lease %(lease)d; another worker may run it, and the outcome of this "
+    "run will not be saved",
     "queue",
 )
 #: Records of Django's own receivers, which get a name and fields from `log_receivers.py`.
@@ -208,13 +208,15 @@ TASK_DEAD = Event("task.dead", ERROR, "Task id=… path=… state=FAILED", _djan
 RUN_ENDED = _of_workers(
     "run.ended",
     DEBUG,
-    "Task %(task_id)s (%(function)s) of %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s, "
-    "now %(state)s",
+    "Task %(task_id)s (%(function)s) in queue %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s, now "
+    "%(state)s",
     "worker_id",
     *_ERROR,
 )
 RESULT_CHANGED = _of_workers("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")
-BACKOFF_FAILED = _of_workers("run.backoff_failed", ERROR, "The backoff of %(function)s failed; the default was used")
+BACKOFF_FAILED = _of_workers(
+    "run.backoff_failed", ERROR, "The backoff policy of %(function)s failed; the default was used"
+)
 CHECKPOINTS_LOST = _of_workers(
     "run.checkpoints_lost",
     WARNING,
@@ -234,7 +236,7 @@ LOOP_BLOCKED = _of_workers(
     "run.blocks_loop",
     WARNING,
     "%(function)s (task %(task_id)s) has blocked the event loop for %(duration).1f s: no other `async def` function "
-    "runs meanwhile. Await, or make it a plain function.",
+    "can run in the meantime. Await its slow calls, or make it a plain function.",
     "queue",
 )
 LOOP_STOPPED = _of_workers(
@@ -256,9 +258,7 @@ TOKEN_LOST = _of_workers("rate.token_lost", WARNING, "A token of the rate '%(rat
 TASK_UNREADABLE = _of_workers(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )
-STRAYS_RETURNED = _of_workers(
-    "claim.strays", INFO, "%(count)d tasks of a claim whose answer was lost return to the queue"
-)
+STRAYS_RETURNED = _of_workers("claim.strays", INFO, "Requeued %(count)d tasks after a claim got no response")
 RECEIVER_FAILED = _of_workers("receiver.failed", ERROR, "A receiver of task_started raised an exception")
 CELERY_RECEIVER_FAILED = _of_tasks("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
 CELERY_HOOK_FAILED = _of_tasks("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
@@ -280,11 +280,11 @@ TRACER_FAILED = _of_workers("tracer.failed", ERROR, "A tracer raised an exceptio
 RECEIVERS_SLOW = _of_workers(
     "receivers.slow",
     WARNING,
-    "%(count)d signals wait for their receivers, which are slower than the functions. The worker claims nothing more "
-    "until they have caught up.",
+    "%(count)d signals are queued because their receivers are slower than the functions. The worker claims no more "
+    "tasks until the receivers have caught up.",
 )
 ANNOUNCEMENT_FAILED = _of_workers(
-    "announcement.failed", ERROR, "A signal could not be sent, or a log record not written"
+    "announcement.failed", ERROR, "A signal could not be sent, or a log record could not be written"
 )
 
 # ------------------------------------------------------------------------------------------------------------ workers
@@ -293,7 +293,7 @@ WORKER_STARTED = _of_workers("worker.started", INFO, "%(introduction)s", "worker
 QUEUE_UNKNOWN = _of_workers(
     "worker.queue_unknown",
     WARNING,
-    "Worker %(worker)s names queue '%(queue)s', which no task, function or setting uses. Is it misspelt?",
+    "Worker %(worker)s was given the queue '%(queue)s', which no task, function or setting uses. Is it misspelled?",
 )
 CHECK_WARNS = _of_workers("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
 METRICS_SERVED = _of_workers("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
@@ -301,22 +301,22 @@ WORKER_STOPPED = _of_workers("worker.stopped", INFO, "Worker %(worker)s stopped.
 WORKER_DRAINS = _of_workers(
     "worker.drains",
     INFO,
-    "Worker %(worker)s drains: %(running)d functions are running and have %(seconds)g s; a second signal interrupts "
-    "them at once",
+    "Worker %(worker)s is draining: %(running)d running function(s) have %(seconds)g s to finish; a second signal "
+    "interrupts them at once",
 )
-WORKER_RELEASES = _of_workers("worker.releases", WARNING, "Worker %(worker)s releases %(running)d running tasks")
+WORKER_RELEASES = _of_workers("worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running tasks")
 CHILDREN_LATE = _of_workers(
     "worker.children_late",
     WARNING,
-    "Worker %(worker)s can run functions in %(ready)d of its %(processes)d child processes: the others have been "
-    "starting for seconds, and may hang while they import the settings, an app or its tasks",
+    "Worker %(worker)s can run functions in %(ready)d of its %(processes)d child processes: the others are still "
+    "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
 )
-WORKER_FAILS = _of_workers("worker.fails", ERROR, "Worker %(worker)s stops: %(reason)s")
+WORKER_FAILS = _of_workers("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
 WORKER_DIED = _of_workers("worker.died", ERROR, "The control loop of worker %(worker)s has died")
 THREAD_DIED = _of_workers("worker.thread_died", ERROR, "Thread %(thread)s has died")
 WORKER_SUMMARY = _of_workers("worker.summary", INFO, "Worker %(worker)s settled %(settled)d runs, %(failed)d failed")
 METRICS_FAILED = _of_tasks(
-    "metrics.failed", WARNING, "The metrics lack the %(part)s in database '%(database)s': %(reason)s"
+    "metrics.failed", WARNING, "Could not collect metrics for the %(part)s in database '%(database)s': %(reason)s"
 )
 HEARTBEAT_FAILED = _of_workers(
     "worker.heartbeat_failed", WARNING, "The heartbeat file %(path)s cannot be written: %(reason)s"
@@ -329,7 +329,7 @@ STANDIN_FAILED = _of_workers(
 SUSPECTS_TOGETHER = _of_workers(
     "worker.suspects_together",
     WARNING,
-    "Tasks that were running when a worker died run together with others here, not in a process of their own: "
+    "Tasks that were running when a worker died will run alongside other tasks instead of in their own process: "
     "%(reason)s",
 )
 LEAVE_FAILED = _of_workers(
@@ -341,8 +341,8 @@ OUTCOMES_UNWRITTEN = _of_workers(
 
 # ----------------------------------------------------------------------------------------------------------- database
 
-DATABASE_AWAY = _of_workers("database.away", WARNING, "Worker %(worker)s waits for the database: %(reason)s")
-DATABASE_LOST = _of_workers("database.lost", WARNING, "Worker %(worker)s has lost the database: %(reason)s")
+DATABASE_AWAY = _of_workers("database.away", WARNING, "Worker %(worker)s is waiting for the database: %(reason)s")
+DATABASE_LOST = _of_workers("database.lost", WARNING, "Worker %(worker)s has lost the database connection: %(reason)s")
 DATABASE_BACK = _of_workers("database.back", WARNING, "Worker %(worker)s is connected to the database again")
 MIGRATIONS_MISSING = _of_workers(
     "database.migrations_missing",
@@ -350,12 +350,14 @@ MIGRATIONS_MISSING = _of_workers(
     "Waiting for migrations of dhara: %(migrations)s. Run `manage.py migrate`.",
     "worker",
 )
-STATEMENT_BUSY = _of_workers("statement.busy", INFO, "Worker %(worker)s tries again: %(reason)s")
+STATEMENT_BUSY = _of_workers("statement.busy", INFO, "Worker %(worker)s will try again: %(reason)s")
 STATEMENT_FAILED = _of_workers("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
-SERVICE_WAITS = _of_workers("service.waits", WARNING, "%(service)s tries again: %(reason)s")
-SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "A schedule of the code is not written: %(reason)s")
+SERVICE_WAITS = _of_workers("service.waits", WARNING, "%(service)s will try again: %(reason)s")
+SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "Could not save a schedule declared in code: %(reason)s")
 SCHEDULE_REPLACED = _of_workers(
-    "schedule.replaced", WARNING, "Schedule %(schedule)s is declared in code, and replaces the one made through the API"
+    "schedule.replaced",
+    WARNING,
+    "Schedule %(schedule)s is declared in code and replaces the one created through the API",
 )
 SCHEDULE_MISLEADING = _of_tasks(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
@@ -364,33 +366,33 @@ SCHEDULE_BROKEN = _of_workers(
     "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and will be tried again: %(reason)s"
 )
 LISTEN_WAITS = _of_workers("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
-LISTEN_LOST = _of_workers("listen.lost", WARNING, "The listening session was lost and is opened again: %(reason)s")
+LISTEN_LOST = _of_workers("listen.lost", WARNING, "The listening session was lost and will be reopened: %(reason)s")
 LISTEN_DEAF = _of_workers(
     "listen.deaf",
     WARNING,
-    "LISTEN receives nothing on this connection, as behind a pooler in transaction mode. New tasks are found by "
-    "polling. Set LISTEN_DSN to a direct connection to get wake-ups.",
+    "LISTEN receives nothing on this connection, which is typical of a pooler in transaction mode. New tasks are "
+    "found by polling. Set LISTEN_DSN to a direct connection to get wake-ups.",
 )
 
 # ---------------------------------------------------------------------------------------------- the HTTP API, arguments
 
 API_CHANGED = Event(
-    "api.changed", INFO, "%(caller)s: %(verb)s of %(what)s by the API: %(answer)s", _api, ("task_id", "count")
+    "api.changed", INFO, "%(caller)s: %(verb)s of %(what)s via the API: %(answer)s", _api, ("task_id", "count")
 )
 API_BULK_BEGUN = Event(
-    "api.bulk_begun", INFO, "%(caller)s: began bulk change %(change_id)s by the API: %(verb)s of %(search)s", _api
+    "api.bulk_begun", INFO, "%(caller)s: began bulk change %(change_id)s via the API: %(verb)s of %(search)s", _api
 )
-API_BULK_STOPPED = Event("api.bulk_stopped", INFO, "%(caller)s: stopped bulk change %(change_id)s by the API", _api)
+API_BULK_STOPPED = Event("api.bulk_stopped", INFO, "%(caller)s: stopped bulk change %(change_id)s via the API", _api)
 API_QUEUE_CHANGED = Event(
-    "api.queue_changed", INFO, "%(caller)s: %(verb)s queue %(queue)s by the API", _api, ("backend",)
+    "api.queue_changed", INFO, "%(caller)s: %(verb)s queue %(queue)s via the API", _api, ("backend",)
 )
 API_SCHEDULE_CHANGED = Event(
-    "api.schedule_changed", INFO, "%(caller)s: %(verb)s schedule %(schedule)s by the API", _api, ("backend",)
+    "api.schedule_changed", INFO, "%(caller)s: %(verb)s schedule %(schedule)s via the API", _api, ("backend",)
 )
-API_LIMIT_CHANGED = Event("api.limit_changed", INFO, "%(caller)s: %(verb)s %(what)s by the API", _api, ("backend",))
+API_LIMIT_CHANGED = Event("api.limit_changed", INFO, "%(caller)s: %(verb)s %(what)s via the API", _api, ("backend",))
 API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API answers 503: %(reason)s", _api)
 API_TOKENS_UNCOUNTED = Event(
-    "api.tokens_uncounted", WARNING, "Wrong tokens are not counted: the cache raised %(error_class)s", _api
+    "api.tokens_uncounted", WARNING, "Invalid tokens are not being counted: the cache raised %(error_class)s", _api
 )
 ARGUMENTS_HIDDEN = Event(
     "arguments.hidden",

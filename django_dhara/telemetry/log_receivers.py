@@ -42,7 +42,7 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
         "error_message": error.message,
         "fingerprint": error.fingerprint,
         "delay": delay,
-        "then": "it will not run again" if delay is None else f"it runs again in {delay:.1f} s",
+        "then": "it will not run again" if delay is None else f"it will run again in {delay:.1f} s",
     }
     log_lines.RUN_FAILED.log(**{**signals.facts.get(), **fields})
 

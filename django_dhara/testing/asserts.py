@@ -63,8 +63,8 @@ def assert_enqueued(
     if not found if times is None else len(found) != times:
         wanted = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_call(_path(task), args, kwargs, queue)} should have been enqueued {wanted}, but was {len(found)} "
-            f"times. {_list_enqueued(task, backend)}"
+            f"{_call(_path(task), args, kwargs, queue)} should have been enqueued {wanted}, but was enqueued "
+            f"{len(found)} times. {_list_enqueued(task, backend)}"
         )
     return found
 

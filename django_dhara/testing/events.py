@@ -36,7 +36,7 @@ def assert_published(topic: str | Topic, /, *, times: int | None = None, **argum
     if not count if times is None else count != times:
         wanted = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_event(_name(topic), arguments)} should have been published {wanted}, but was {count} times. "
+            f"{_event(_name(topic), arguments)} should have been published {wanted}, but was published {count} times. "
             f"{_list_published(topic)}"
         )
 
@@ -50,7 +50,7 @@ def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
     __tracebackhide__ = True
     if count := _count(topic, arguments):
         raise AssertionError(
-            f"{_event(_name(topic), arguments)} should not have been published, but was {count} times. "
+            f"{_event(_name(topic), arguments)} should not have been published, but was published {count} times. "
             f"{_list_published(topic)}"
         )
 

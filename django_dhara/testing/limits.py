@@ -37,7 +37,9 @@ def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None,
     keys = keys_of(check(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
     if not any(_matches(each, limit, key) for each in keys):
         found = ", ".join(map(_shown, keys)) or "none"
-        raise AssertionError(f"This call of {task.module_path} should be under {_named(limit, key)}. It has: {found}.")
+        raise AssertionError(
+            f"This call of {task.module_path} should be under {_named(limit, key)}. Its limits are: {found}."
+        )
 
 
 @contextmanager
@@ -67,7 +69,7 @@ def assert_throttles(
     if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
         time = "" if wanted is None else f" for {wanted:g} s"
         found = ", ".join(f"{_shown(each)} for {delay:g} s" for each, delay in seen) or "nothing"
-        raise AssertionError(f"The block should have throttled {_named(limit, key)}{time}. It has throttled {found}.")
+        raise AssertionError(f"The block should have throttled {_named(limit, key)}{time}. It throttled {found}.")
 
 
 def _matches(found: str, limit: AnyLimit | str | None, key: object) -> bool:

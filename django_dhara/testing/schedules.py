@@ -44,7 +44,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     found = _matching(everything, schedule)
     if len(found) != 1:
         names = ", ".join(repr(each.name) for each in found or everything) or "none"
-        problem = "has several schedules; fire one by its name" if found else "has no schedule; there are"
+        problem = "has several schedules; fire one by its name" if found else "has no schedule; the known schedules are"
         raise ScheduleError(f"{_path(schedule)!r} {problem}: {names}.")
     slot = found[0].next_slot()
     if slot is None:

@@ -113,7 +113,7 @@ class Claiming:
             except Busy:
                 pass
         if not is_read:
-            self._report_unreadable(claimed, "it takes too long")
+            self._report_unreadable(claimed, "reading it takes too long")
             ending = Ending(claimed.id, claimed.lease, HandedBack(PUT_OFF_SECONDS), None)
             lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
         self._reading = None

@@ -53,10 +53,10 @@ def database(execute: Execute, alias: str) -> Iterator[Finding]:
         Exception: whatever `execute` raises; see `unreachable`.
     """
     [(recovering,)] = execute(_DATABASE, {})
-    reason = f"database '{alias}' is a standby and only reads" if recovering else f"database '{alias}' answers"
+    reason = f"database '{alias}' is a read-only standby" if recovering else f"database '{alias}' answers"
     yield Finding("database", not recovering, reason)
     missing = registration.missing_migrations(execute)
-    reason = f"missing: {', '.join(missing)}" if missing else "all that are needed are applied"
+    reason = f"missing: {', '.join(missing)}" if missing else "all required migrations are applied"
     yield Finding("migrations", not missing, f"migrations of database '{alias}': {reason}")
 
 
@@ -104,21 +104,23 @@ def worker(execute: Execute, backends: list[str], wanted: Wanted) -> Finding:
     """
     rows = execute(_WORKERS, {"backends": backends, **wanted._asdict()})
     if not rows:
-        what = f" that is {wanted.who}" if wanted.who else ""
+        what = f" matching {wanted.who}" if wanted.who else ""
         served = f" that serves queue '{wanted.queue}'" if wanted.queue else ""
-        return Finding("worker", False, f"there is no worker{what}{served} of {' or '.join(backends)}")
+        return Finding("worker", False, f"there is no worker{what}{served} for backend {' or '.join(backends)}")
     [(name, silent, lease, has_stopped, drains, slots)] = rows
     limit = lease if wanted.max_age is None else wanted.max_age
     if has_stopped:
         return Finding("worker", False, f"worker {name} has stopped")
     if silent > limit:
         return Finding(
-            "worker", False, f"worker {name} has given no sign of life for {silent:.0f} s (limit {limit:g} s)"
+            "worker", False, f"worker {name} has not sent a heartbeat for {silent:.0f} s (limit {limit:g} s)"
         )
     if not slots:
-        return Finding("worker", False, f"worker {name} lives, but its child processes do not start: it runs nothing")
-    state = "drains" if drains else "lives"
-    return Finding("worker", True, f"worker {name} {state}, last sign of life {max(silent, 0):.0f} s ago")
+        return Finding(
+            "worker", False, f"worker {name} is alive, but cannot run tasks: its child processes do not start"
+        )
+    state = "is draining" if drains else "is alive"
+    return Finding("worker", True, f"worker {name} {state}, last heartbeat {max(silent, 0):.0f} s ago")
 
 
 #: An expired lease is rescued within one sweep. After an outage, or while its worker sends heartbeats, it takes up to
@@ -135,7 +137,10 @@ def reaper(execute: Execute, backend: DharaBackend) -> Finding:
     """Check that the tasks of lost workers are rescued."""
     seconds = 2 * (backend.settings.lease_seconds + backend.settings.sweep_seconds)
     if execute(_OVERDUE, {"backend": backend.alias, "seconds": seconds}):
-        reason = f"the tasks of lost workers of '{backend.alias}' are not rescued: does a worker or dhara_reaper run?"
+        reason = (
+            f"the tasks of lost workers of '{backend.alias}' are not being rescued: is a worker or dhara_reaper "
+            "running?"
+        )
         return Finding("reaper", False, reason)
     return Finding("reaper", True, f"no task of '{backend.alias}' has been lost for more than {seconds:g} s")
 

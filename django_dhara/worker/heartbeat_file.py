@@ -63,7 +63,7 @@ class HeartbeatFile:
         """
         if self._path is not None:
             if not self._is_free(self._path):
-                raise ValueError("the path exists already, and is no heartbeat file")
+                raise ValueError("the path already exists and is not a heartbeat file")
             self._write()
 
     def _is_free(self, path: Path) -> bool:

@@ -282,7 +282,7 @@ class Worker:
         if self._claimed.abandoned > self.options.max_abandoned:
             self.fail(f"{self._claimed.abandoned} overdue functions could not be stopped")
         if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_PATIENCE_SECONDS:
-            self.fail("the database is away or not migrated, and a burst does not wait for it")
+            self.fail("the database is unavailable or not migrated, and a --burst worker does not wait for it")
         if self._claimed.is_stuck:
             self.fail("an overdue function blocks the event loop")
 

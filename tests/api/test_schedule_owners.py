@@ -113,7 +113,7 @@ def test_the_code_replaces_a_schedule_of_the_api_that_has_its_name(sender, monke
 def test_the_code_does_not_replace_a_schedule_of_the_program(db, monkeypatch):
     schedules.set(ADD, every(hours=1), add.bind(1))
     declare(monkeypatch)
-    with pytest.raises(ScheduleError, match="made by the program"):
+    with pytest.raises(ScheduleError, match="source: program"):
         define.write_declared(sql.on("default"), "default")
 
 

@@ -137,7 +137,7 @@ def test_a_schedule_belongs_to_the_backend_of_its_function(api):
 def test_schedules_of_others_cannot_be_set(api):
     schedules.set("report", every(hours=1), add.bind(1))
     Schedule.objects.update(source="ADMIN")
-    assert "made by the admin" in problem(put(api, every=60), 409, "name")["detail"]
+    assert "source: admin" in problem(put(api, every=60), 409, "name")["detail"]
 
 
 def test_pause_resume_run_and_remove(api):

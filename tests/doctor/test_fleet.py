@@ -136,6 +136,7 @@ def test_functions_that_this_code_does_not_have(patient, worker):
     finding = patient.has("dhara.D080")
     assert "shop.tasks.gone (" in finding.what
     assert "count" not in finding.what
+    assert "aliases=" in finding.do
 
 
 def test_a_queue_that_nobody_serves(patient, worker, waits):
@@ -187,7 +188,9 @@ def test_dead_letters_grow(patient):
     moved = """INSERT INTO dhara_quarter (start, backend, queue, function, dead, run_histogram, wait_histogram)
         SELECT minute, backend, queue, function, dead, '{}', '{}' FROM dhara_minute WHERE dead = 24"""
     patient.does(moved, "DELETE FROM dhara_minute WHERE dead = 24")  # as a worker rolls it up
-    assert patient.has("dhara.D085").what == "12 deaths in the last hour, 1 an hour in the day before"
+    assert (
+        patient.has("dhara.D085").what == "12 deaths in the last hour, compared with 1 per hour in the 24 hours before"
+    )
     patient.does(MINUTE.format(3, 0, 2400))
     assert patient.is_well()
 

@@ -50,7 +50,10 @@ def test_the_preview_says_everything_and_changes_nothing(theirs):
         "procrastinate_jobs",
         "2 tasks  tests.moving.tables.mail, queue default, priority 100",
         "Priorities beyond 100 become 100.",
-        "1 row stays  No task is called shop.pdf. Give the function @task, or a task aliases=['shop.pdf'].",
+        (
+            "1 row stays  No task is called shop.pdf. Decorate the function with @task, or add aliases=['shop.pdf'] "
+            "to an existing task."
+        ),
         "id 2",
         "",
         "With --apply this moves 2 tasks to Dhara; 1 row stays.",
@@ -84,7 +87,7 @@ def test_a_row_moves_once_even_if_its_task_was_pruned(theirs):
     [
         ({"args": '{"cc": 1}'}, "unexpected keyword argument 'cc'"),
         ({"args": "[1]"}, "make them a list and a dictionary"),
-        ({"queue_name": "a,b"}, "has a comma"),
+        ({"queue_name": "a,b"}, "must not contain a comma"),
         ({"task_name": "os.getcwd"}, "No task is called os.getcwd"),
         ({"task_name": "two\nlines"}, "No task is called two\\nlines."),
         ({"scheduled_at": "3000-01-01"}, "within the next hundred years"),

@@ -68,8 +68,8 @@ def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, setti
         (ORMQ, {"payload": signed(chain=[("next",)])}, "part of a chain"),
         (ORMQ, {"payload": signed(args=(FIRST,))}, "datetime"),
         (ORMQ, {"payload": signed(dumps=lambda _: b"?")}, "cannot be unpickled"),
-        (SCHEDULES, {"args": "len('a')"}, "no Python literals"),
-        (SCHEDULES, {"kwargs": "to=len('a')"}, "no Python literals"),
+        (SCHEDULES, {"args": "len('a')"}, "not Python literals"),
+        (SCHEDULES, {"kwargs": "to=len('a')"}, "not Python literals"),
         (SCHEDULES, {"hook": "shop.done"}, "has a hook"),
         (SCHEDULES, {"intended_date_kwarg": "to"}, "context.slot"),
         (SCHEDULES, {"schedule_type": "C", "cron": "* * * * * 5"}, "6 fields"),
@@ -126,7 +126,7 @@ def test_an_edited_schedule_is_not_overwritten_even_if_theirs_is_switched_on_aga
     schedules.set("news", cron("0 9 * * *"), mail.bind())
     assert "Nothing to move." in apply("--owner", "program")
     sql(f"UPDATE {SCHEDULES} SET repeats = -1")
-    assert "a schedule with its name already" in apply("--owner", "program")
+    assert "already has a schedule with this name" in apply("--owner", "program")
     assert Schedule.objects.get().cron == "0 9 * * *"
 
 

@@ -179,7 +179,7 @@ def test_code_that_is_older_than_the_tables_may_be_let_pass(planted, database):
         planted.path(name).unlink()
     assert "garden.0002_size was applied and is now gone" in only_line(planted.run(code=1))
     planted.run("--check", code=1)
-    assert "Applied by newer code than this: garden.0002_size, garden.0003_name." in planted.run("--allow-newer")
+    assert "Applied by a newer version of the code: garden.0002_size, garden.0003_name." in planted.run("--allow-newer")
     planted.run("--check", DHARA_MIGRATE_ALLOW_NEWER="1")
     assert set(kept(database)) == {"0001_initial", "0002_size", "0003_name"}
     # Not if it has something to apply, nor if something older is missing.

@@ -286,7 +286,7 @@ def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
     database.rows("UPDATE dhara_task SET queue = %s", "q\nERROR forged: a queue\x1b[31m")
     worker = crew.start()
     until(lambda: database.states(*tasks) == ["DEAD", "COMPLETED"])
-    worker.says("failed in attempt 1", "was stored as null", "state=FAILED")
+    worker.says("failed on attempt 1", "was stored as null", "state=FAILED")
     # What follows that last line is the traceback, as Python's logging writes it for Django.
     log = worker.log.partition(f"ERROR {DJANGOS_LOGGER}")[0]
     assert log.count("forged: a message") == log.count("forged: a class") == 1, "it was not logged at all"

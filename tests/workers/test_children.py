@@ -156,7 +156,7 @@ def test_a_drain_waits_for_the_function_and_children_end_with_the_worker(worker,
     task = database.add("hold", "held", str(tmp_path / "go"))
     child = where(database, "held")
     os.killpg(worker.pid, signal.SIGINT)  # Ctrl-C in a terminal
-    worker.says("drains")
+    worker.says("is draining")
     os.kill(child, signal.SIGTERM)  # systemd tells all processes of a service
     for_as_long_as(0.5, lambda: database.states(task) == ["RUNNING"])
     (tmp_path / "go").touch()

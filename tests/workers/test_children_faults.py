@@ -185,7 +185,7 @@ def test_a_child_that_dies_after_its_commit_has_done_its_work(crew, database):
     assert (row["failures"], database.history(task)) == (0, [])
     assert database.rows("SELECT text FROM app_note") == [("kept",)]
     assert worker.stop() == 0
-    assert "failed in attempt" not in worker.log
+    assert "failed on attempt" not in worker.log
     assert database.rows("SELECT sum(completed), sum(failed + interrupted) FROM dhara_minute") == [(2, 0)]
 
 

@@ -80,7 +80,7 @@ def test_a_queue_that_nothing_knows_is_doubted_at_each_start(crew, database):
         worker = crew.run("dhara_worker", "--burst", *flags)
         assert worker.ends(30) == 0
         assert "'emials'" in worker.log
-        assert worker.log.count("misspelt") == 1
+        assert worker.log.count("misspelled") == 1
 
 
 def test_a_burst_of_an_empty_queue_ends_at_once(crew, database):
@@ -135,7 +135,7 @@ def test_a_burst_does_not_wait_for_a_database_that_is_away(crew):
     """Nobody watches a burst, so it fails, and its caller sees the exit code."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
     assert burst.ends(40) == 1
-    burst.says("a burst does not wait for it")
+    burst.says("a --burst worker does not wait for it")
 
 
 @pytest.mark.slow

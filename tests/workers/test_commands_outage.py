@@ -25,7 +25,7 @@ OF_THEIR_OWN = {
     "dhara_health": {"away": (1, "does not answer"), "bare": (1, "missing")},
     "dhara_migrate": {"away": (1, "cannot be reached"), "bare": (1, "is not applied")},
     "dhara_top": {"away": (2, "needs a terminal"), "bare": (2, "needs a terminal")},
-    "dhara_worker": {"away": (1, "waits for the database"), "bare": (1, "migrate")},
+    "dhara_worker": {"away": (1, "is waiting for the database"), "bare": (1, "migrate")},
 }
 SAID = {"away": (1, "cannot be reached"), "bare": (1, "run `manage.py migrate`")}
 

@@ -55,7 +55,7 @@ def test_a_thread_that_dies_takes_the_process_with_it(crew, database, breaks, pa
     breaks(part)
     task = database.add(name, *args)
     assert worker.ends(15) == 1
-    worker.says("has died", f"tests.app.vandal.Broken: {part}", "stops: its thread")
+    worker.says("has died", f"tests.app.vandal.Broken: {part}", "is stopping: its thread")
     crew.start()
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.value("SELECT sum(lost + failures) FROM dhara_task") == 0

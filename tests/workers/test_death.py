@@ -297,7 +297,7 @@ def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, databas
     worker = crew.start("--concurrency", "60", "--no-reap", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=6)
     until(lambda: database.effects() == 60)
     with slow_renewals(database, 0.035):  # all of them in 2.1 s; a statement has 1.44 s
-        worker.says("tries again: canceling statement due to statement timeout")
+        worker.says("will try again: canceling statement due to statement timeout")
         # That one costs so much time that some may come late once; without any success all would be over for good.
         for_as_long_as(12.0, lambda: database.value("SELECT min(lease_until) > now() - interval '2 s' FROM dhara_task"))
     (tmp_path / "go").touch()
@@ -310,7 +310,7 @@ def test_a_worker_that_comes_to_renewing_late_loses_nothing(crew, database, tmp_
     reaper = crew.run("dhara_reaper", DHARA_LEASE_SECONDS=2)
     until(lambda: database.effects() == 60)
     with slow_renewals(database, 0.02):  # all of them in 1.2 s; a statement has 0.48 s
-        worker.says("tries again: canceling statement due to statement timeout")
+        worker.says("will try again: canceling statement due to statement timeout")
         until(lambda: database.value("SELECT min(lease_until) < now() FROM dhara_task"))  # there is something to take
         for_as_long_as(6.0, lambda: database.value("SELECT sum(lost) FROM dhara_task") == 0)
     (tmp_path / "go").touch()
@@ -326,7 +326,7 @@ def test_a_worker_gives_signs_of_life_while_the_tasks_are_locked(crew, database,
     until(lambda: database.effects() == 1)
     with database.connection.transaction():
         database.rows("LOCK TABLE dhara_task")
-        worker.says("tries again")
+        worker.says("will try again")
         age = "SELECT extract(epoch FROM clock_timestamp() - max(heartbeat_at)) FROM dhara_worker"
         for_as_long_as(4.0, lambda: database.value(age) < 2.0)
     (tmp_path / "go").touch()
@@ -372,7 +372,7 @@ def test_a_full_disk_is_not_a_death(crew, database, tmp_path):  # A19
     reaper = crew.start("--queues", "idle")
     with disk_full(database):
         until(lambda: database.value("SELECT lease_until < now() FROM dhara_task"))
-        reaper.says("has lost the database: no room")
+        reaper.says("has lost the database connection: no room")
         os.kill(owner.pid, signal.SIGSTOP)  # there is room for the reaper first
     spared = "SELECT lease_until > now() OR state <> 'RUNNING' FROM dhara_task"
     until(lambda: database.value(spared))

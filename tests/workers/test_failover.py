@@ -109,7 +109,7 @@ def test_a_worker_before_a_standby_waits_quietly_for_its_promotion(pair, tmp_pat
     until(lambda: primary.database.states(task) == ["COMPLETED"])
     assert finds.stop() == 0
     waits = crew.run("dhara_worker", **between(standby.parameters))
-    waits.says("waits for the database: the server is a standby and only reads")
+    waits.says("is waiting for the database: the server is a read-only standby")
     for_as_long_as(4.0, lambda: waits.lives)
     assert waits.log.count("standby") == 1
     assert waits.cpu_seconds < 5

@@ -225,7 +225,7 @@ def test_a_backoff_that_answers_nonsense_does_not_lose_the_task(crew, database, 
     worker = crew.start()
     task = database.add("fail_with_backoff", answer, max_attempts=2)
     until(lambda: database.task(task)["failures"] == 1)
-    worker.says("The backoff of tests.app.tasks.fail_with_backoff failed")
+    worker.says("The backoff policy of tests.app.tasks.fail_with_backoff failed")
     row = database.task(task)
     assert row["state"] in ("PENDING", "RUNNING", "DEAD")
     assert database.value("SELECT run_at < now() + interval '32 days' FROM dhara_task")

@@ -34,13 +34,13 @@ def is_fresh(path, seconds):
 def test_health_answers_in_one_line(crew):
     assert ask(crew) == (
         0,
-        "ok: database 'default' answers; migrations of database 'default': all that are needed are applied",
+        "ok: database 'default' answers; migrations of database 'default': all required migrations are applied",
     )
     code, line = ask(crew, "--worker", "--format", "json")
     assert code == 1
     told = json.loads(line)
     assert told["status"] == "failed"
-    assert {"name": "worker", "status": "failed", "reason": "there is no worker of default"} in told["checks"]
+    assert {"name": "worker", "status": "failed", "reason": "there is no worker for backend default"} in told["checks"]
 
 
 def test_an_idle_worker_is_well_and_one_that_stands_still_is_not(crew, database, tmp_path):
@@ -57,7 +57,7 @@ def test_an_idle_worker_is_well_and_one_that_stands_still_is_not(crew, database,
         until(lambda: database.value("SELECT now() - heartbeat_at > interval '3 s' FROM dhara_worker"))
         until(lambda: not is_fresh(file, 4))
         code, line = ask(crew, *who)
-        assert (code, "has given no sign of life for" in line) == (1, True)
+        assert (code, "has not sent a heartbeat for" in line) == (1, True)
         code, line = ask(crew, "--heartbeat-file", str(file), "--max-age", "3")
         assert (code, line.startswith("failed: the control loop last ran")) == (1, True)
     until(lambda: is_fresh(file, 3))
@@ -147,7 +147,7 @@ def test_what_is_no_heartbeat_file_is_left_alone(tmp_path, kind):
     }
     make[kind]()
     before = path.lstat()
-    with pytest.raises(ValueError, match="no heartbeat file"):
+    with pytest.raises(ValueError, match="not a heartbeat file"):
         HeartbeatFile(str(path)).begin()
     assert path.lstat()[:8] == before[:8]
     assert sorted(tmp_path.iterdir()) == [path, other]

@@ -230,7 +230,7 @@ def test_timeouts_of_the_role_do_not_end_the_worker(crew, database):  # I13
     worker = crew.start()
     with database.connection.transaction():
         database.rows("LOCK dhara_task IN ACCESS EXCLUSIVE MODE")
-        worker.says("tries again: canceling statement due to lock timeout")
+        worker.says("will try again: canceling statement due to lock timeout")
     task = database.add("count", "after")
     until(lambda: database.states(task) == ["COMPLETED"])
     assert worker.stop() == 0

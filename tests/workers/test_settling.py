@@ -89,7 +89,7 @@ def test_a_settle_that_is_refused_for_a_passing_reason_is_written_later(crew, da
     until(lambda: database.states(task, after) == ["COMPLETED"] * 2, 10)
     assert tries() == 5
     assert [database.effects(name) for name in ("first", "second")] == [1, 1]
-    worker.says("tries again: refused by the test")
+    worker.says("will try again: refused by the test")
 
 
 def test_a_settle_that_waits_for_a_lock_frees_the_slot(crew, database, tmp_path):  # B02
@@ -113,7 +113,7 @@ def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, data
     with database.connection.transaction():
         database.rows("LOCK dhara_task IN ACCESS EXCLUSIVE MODE")
         other = type(database)(**database.parameters)
-        worker.says("tries again: canceling statement due to statement timeout")
+        worker.says("will try again: canceling statement due to statement timeout")
         for_as_long_as(2.0, lambda: len(other.sessions("dhara worker%")) == 1)
         other.close()
     after = database.add("count", "after")
@@ -161,7 +161,7 @@ def test_a_listener_whose_session_is_ended_listens_again(crew, database):  # B07
     database.terminate("dhara listen%")
     again = until(lambda: database.sessions("dhara listen%"), 5)
     assert not first & again
-    worker.says("The listening session was lost and is opened again")
+    worker.says("The listening session was lost and will be reopened")
     assert pickup(database, "after") < 2
 
 
@@ -231,7 +231,7 @@ def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, mome
     long = database.add("doze", "long", 12.0) if moment == "busy" else None
     until(lambda: moment == "idle" or database.effects("long") == 1)
     proxy.freeze()
-    worker.says("has lost the database: no answer within 0.6 s")
+    worker.says("has lost the database connection: no answer within 0.6 s")
     for_as_long_as(6.0, lambda: worker.lives)
     proxy.thaw()
     worker.says("is connected to the database again")
@@ -244,7 +244,7 @@ def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, mome
 def test_a_worker_that_starts_before_the_database_waits_for_it(server_crew, server):  # B12
     server.stop()
     worker = server_crew.run("dhara_worker", "--poll-interval", "30")
-    worker.says("waits for the database")
+    worker.says("is waiting for the database")
     for_as_long_as(1.0, lambda: worker.lives)
     server.start()
     database = server.connect()

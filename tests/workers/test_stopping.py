@@ -78,7 +78,7 @@ def test_what_outlives_the_drain_is_handed_back_and_starts_elsewhere(crew, datab
     begun = time.monotonic()
     worker.signal(signal.SIGTERM)
     if signals == 2:
-        worker.says("drains: 1 functions are running")
+        worker.says("is draining: 1 running function")
         worker.signal(signal.SIGTERM)
     until(lambda: database.effects("held") == 2, 1 + 5 * 2)
     assert worker.ends() == 0
@@ -124,7 +124,7 @@ def test_a_command_to_drain_is_no_second_signal(crew, database, times):  # C03
     until(lambda: database.effects("once") == 1)
     for _ in range(times):
         database.rows("INSERT INTO dhara_command (worker_id, verb) VALUES (%s, 'DRAIN')", crew.id_of(worker))
-    worker.says("drains: 1 functions are running")
+    worker.says("is draining: 1 running function")
     worker.signal(signal.SIGTERM)
     assert worker.ends() == 0
     assert (database.states(task), database.task(task)["interrupted"]) == (["COMPLETED"], 0)

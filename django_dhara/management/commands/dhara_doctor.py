@@ -42,7 +42,7 @@ class Command(flags.Command):
             read=flags.one_of("text", "json"), default="text", metavar="text|json",
         )  # fmt: skip
         flags.add(
-            parser, "--fail-on", "DHARA_DOCTOR_FAIL_ON", "The least severity that sets the exit code. Default: error.",
+            parser, "--fail-on", "DHARA_DOCTOR_FAIL_ON", "The lowest severity that sets the exit code. Default: error.",
             read=flags.one_of("warning", "error"), default="error", metavar="warning|error",
         )  # fmt: skip
 

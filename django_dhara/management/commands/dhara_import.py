@@ -25,21 +25,23 @@ class Command(flags.Command):
         flags.one_line_errors(parser)
         parser.add_argument("source", type=flags.one_of(*SOURCES), help=f"One of {', '.join(SOURCES)}.")
         flags.add_backend(parser)
-        parser.add_argument("--apply", action="store_true", help="Do it, in one transaction.")
+        parser.add_argument("--apply", action="store_true", help="Perform the move, in one transaction.")
         parser.add_argument("--undo", action="store_true", help="Move imported schedules and waiting tasks back.")
         parser.add_argument(
             "--owner", type=flags.one_of("admin", "program"), default="admin",
-            help="Who edits the imported schedules: admin (the default), or program, by schedules.set().",
+            help="Where the imported schedules can be edited: admin (the default), or program, with schedules.set().",
         )  # fmt: skip
         parser.add_argument(
-            "--beat-stopped", action="store_true", help="Confirm that beat is stopped. celery-beat needs it to apply."
+            "--beat-stopped",
+            action="store_true",
+            help="Confirm that beat is stopped. Required to use --apply with celery-beat.",
         )
 
     def handle(self, *args: Any, source: str, apply: bool, undo: bool, **given: Any) -> None:
         if source == "celery-beat" and apply and not undo and not given["beat_stopped"]:
             raise CommandError(
-                "A running beat takes no locks and records its runs late, so a slot could run twice. "
-                "Stop it, then add --beat-stopped. Celery's workers may go on."
+                "A running beat takes no locks and records its runs late, so a slot could run twice. Stop it, then "
+                "add --beat-stopped. Celery's workers can keep running."
             )
         backend = flags.backend(given["backend"])
         database = backend.settings.database

@@ -45,7 +45,7 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add(
             parser, "--dsn", "DHARA_MIGRATE_DSN",
-            "Connect to this address, to bypass a pooler. What it does not contain is taken from DATABASES.",
+            "Connect to this address, to bypass a pooler. Missing parameters are taken from DATABASES.",
             default="",
         )  # fmt: skip
         flags.add(
@@ -119,7 +119,7 @@ class Command(flags.Command):
         """Migrations that may differ: those that the user accepts, and those that newer code has applied."""
         newer = history.newer if given["allow_newer"] else []
         if newer and not unapplied(connection):
-            self._print(f"Applied by newer code than this: {', '.join(map(str, newer))}.")
+            self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer))}.")
             return [*given["accept"], *newer]
         return list(given["accept"])
 

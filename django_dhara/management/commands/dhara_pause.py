@@ -26,22 +26,24 @@ from django_dhara.stats import limits
 
 class Command(flags.Command):
     help = (
-        "Pause queues, a function, a limit or a key, also across restarts: workers start no more of their tasks. "
-        "Running tasks continue."
+        "Pause queues, a function, a limit or a key: workers start no more of their tasks. Running tasks continue. "
+        "The pause survives restarts."
     )
 
     change: Callable[..., bool] = staticmethod(operations.pause)
     changed = "Queue {} is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (
-        "Warning: no task, function, worker or setting uses a queue {}. Is it misspelt? `manage.py dhara_resume` "
+        "Warning: no task, function, worker or setting uses a queue {}. Is it misspelled? `manage.py dhara_resume` "
         "removes it from the list of queues."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         self.add_subjects(parser)
-        parser.add_argument("--reason", metavar="TEXT", help="Shown with each task that waits. Not for queues.")
-        about = "When the pause ends by itself, such as 30m, 2h or 2030-01-31T08:00. Not for queues."
+        parser.add_argument(
+            "--reason", metavar="TEXT", help="Shown with each waiting task. Cannot be used with queues."
+        )
+        about = "When the pause ends automatically, such as 30m, 2h or 2030-01-31T08:00. Cannot be used with queues."
         parser.add_argument("--until", type=_end, metavar="END", help=about)
 
     def add_subjects(self, parser: CommandParser) -> None:
@@ -67,12 +69,12 @@ class Command(flags.Command):
         """Change a function, a limit or a key. Returns the rest of a sentence about it."""
         if overrides.pause(subject, given["reason"], given["until"]):
             return "is paused. To undo this, run `manage.py dhara_resume`."
-        return "is already paused, and has the new reason and end."
+        return "is already paused. Its reason and end time were updated."
 
     def _change_subject(self, name: str, subject: Subject, given: dict[str, Any]) -> None:
         self.stdout.write(f"{visible(name)} {self.override(subject, given)}")
         if subject.is_function and (task := registry.known(subject.name)) and task.backend != subject.backend:
-            told = f"Warning: that holds for backend {subject.backend}. Did you mean --backend {task.backend}?"
+            told = f"Warning: this applies to backend {subject.backend}. Did you mean --backend {task.backend}?"
             self.stderr.write(told, self.style.WARNING)
 
     def _change_queues(self, backend: DharaBackend, queues: list[str]) -> None:
@@ -97,9 +99,9 @@ def _check_options(given: dict[str, Any]) -> None:
     if "key" in named and "limit" not in named:
         raise CommandError("--key needs --limit.", returncode=2)
     if len(named & {"queues", "function", "limit"}) != 1:
-        raise CommandError("Name either queues, or --function, or --limit.", returncode=2)
+        raise CommandError("Specify one of: queue names, --function or --limit.", returncode=2)
     if "queues" in named and named & {"reason", "until"}:
-        raise CommandError("The pause of a queue has no --reason or --until: leave them out.", returncode=2)
+        raise CommandError("--reason and --until cannot be used when pausing a queue: leave them out.", returncode=2)
 
 
 def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
@@ -111,7 +113,9 @@ def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject
             _check_function(backend, path)
         return f"Function {path}", Subject(database, backend.alias, path, is_function=True)
     if name not in known:
-        raise CommandError(f"--limit {name}: there is no such limit. There are: {', '.join(sorted(known)) or 'none'}.")
+        raise CommandError(
+            f"--limit {name}: there is no such limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+        )
     if key is None:
         return f"Limit {name}", Subject(database, backend.alias, name)
     if not known[name].rule.per:

@@ -17,7 +17,10 @@ _RETENTION = ("completed", "canceled", "dead", "keyed")
 
 
 class Command(flags.Command):
-    help = "Delete finished tasks, events, keys and other records whose retention is over. Workers do this by default."
+    help = (
+        "Delete finished tasks, events, keys and other records whose retention period has ended. Workers do this by "
+        "default."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)

@@ -16,12 +16,17 @@ from django_dhara.worker.maintenance import Reaper, serve
 
 
 class Command(flags.Command):
-    help = "Rescue tasks of lost workers. Workers do this by default; use it to run it separately, or from cron."
+    help = (
+        "Rescue tasks of lost workers. Workers do this by default; use this command to do it in a separate process, or "
+        "from cron."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)
         flags.add_backend(parser)
-        flags.add_switch(parser, "--once", "DHARA_ONCE", "Rescue once and exit. After an outage this takes a lease.")
+        flags.add_switch(
+            parser, "--once", "DHARA_ONCE", "Rescue once and exit. After an outage this waits for one lease period."
+        )
 
     def handle(self, *args: Any, **given: Any) -> None:
         backend = flags.backend(given["backend"])

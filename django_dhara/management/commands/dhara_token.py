@@ -43,7 +43,7 @@ class Command(flags.Command):
             "--days",
             type=_days,
             metavar="DAYS",
-            help="How long it is valid. Default: for ever.",
+            help="How long it is valid. Default: forever.",
         )
         listing = verbs.add_parser("list", help="List all tokens, without their secrets.")
         flags.one_line_errors(listing)

@@ -31,7 +31,8 @@ from django_dhara.worker.scheduler import Scheduler
 class Command(flags.Command):
     help = (
         "Run tasks until SIGTERM or SIGINT. Running functions then have --drain-timeout to finish; a second signal "
-        "releases their tasks at once. Exit code: 0 after a clean end, 2 if an option cannot be read, 1 otherwise."
+        "releases their tasks at once. Exit code: 0 after a clean shutdown, 2 if an option cannot be read, 1 "
+        "otherwise."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -48,11 +49,18 @@ class Command(flags.Command):
         flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for plain functions.")
         flags.add_option(parser, "--processes", "processes", "Number of child processes to use instead of threads.")
         flags.add_option(
-            parser, "--max-tasks-per-child", "max_tasks_per_child", "Replace a child process after this many; 0: never."
+            parser,
+            "--max-tasks-per-child",
+            "max_tasks_per_child",
+            "Replace a child process after this many tasks; 0: never.",
         )
-        flags.add_option(parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions at once.")
+        flags.add_option(
+            parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
+        )
         flags.add_option(parser, "--poll-interval", "poll_seconds", "Pause between two polls of an empty queue.")
-        flags.add_option(parser, "--drain-timeout", "drain_seconds", "Time for running functions after a signal.")
+        flags.add_option(
+            parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
+        )
         flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
         flags.add(
             parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.count, metavar="N"
@@ -83,7 +91,8 @@ class Command(flags.Command):
         flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
         flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also start the tasks of schedules.", default=True)
         flags.add_switch(
-            parser, "--reload", "DHARA_RELOAD", "Restart when code changes. Default: with DEBUG, but not with --burst.",
+            parser, "--reload", "DHARA_RELOAD",
+            "Restart when code changes. Default: on if DEBUG is set, except with --burst.",
             default=None,
         )  # fmt: skip
 
