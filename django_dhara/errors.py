@@ -86,7 +86,7 @@ class ArgumentsError(DharaError, TypeError):
 
 
 class IdempotencyConflict(DharaError, ValueError):
-    """A task of the same function has this idempotency key, but other arguments. Nothing was enqueued.
+    """A task of the same function has this idempotency key, but different arguments. Nothing was enqueued.
 
     Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ.
 
@@ -112,7 +112,7 @@ class IsolationError(DharaError):
 
 
 class ScheduleError(DharaError, ValueError):
-    """A schedule that cannot be; the message names the value and what it must be."""
+    """A schedule is not valid. The message names the value and what it must be."""
 
 
 class UnknownFunction(DharaError, LookupError):
@@ -128,11 +128,11 @@ class NotCommitted(DharaError):
 
 
 class WaitTimeout(DharaError, TimeoutError):
-    """The task has not ended within the timeout of `wait()`. It is not canceled by that."""
+    """The task has not ended within the timeout of `wait()`. This does not cancel it."""
 
 
 class TaskFailed(DharaError):
-    """The task of a `wait()` is DEAD or CANCELED. Its result has the `errors` and the `reason`."""
+    """The task that `wait()` was waiting for is DEAD or CANCELED. Its result has the `errors` and the `reason`."""
 
 
 class Cancel(DharaError):
@@ -172,7 +172,7 @@ class SoftTimeout(DharaError):
 
 
 class Recorded(DharaError):
-    """The history records it for a run that did not return or raise by itself."""
+    """An error that is recorded in the history of a run whose function neither returned nor raised."""
 
 
 class WorkerLost(Recorded):

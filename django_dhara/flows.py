@@ -36,7 +36,7 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
         steps: calls from `task.bind(...)`. A list of calls is one step, whose tasks run side by side.
 
     Returns:
-        The result of the last step; its results if it is a list.
+        The result of the last step, or a list of results if that step is a list.
     """
     from django_dhara.backend import DharaBackend  # its import reads the settings
 
@@ -125,9 +125,9 @@ WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = given.id AND kind <> 'W
 
 
 class Flow:
-    """All tasks that are connected by waiting for each other, directly or through others.
+    """A group of tasks that are connected by dependencies, directly or indirectly.
 
-    Each method reads the flow anew. It raises Django's TaskResultDoesNotExist if no task of it is left.
+    Each method reads the flow again, and raises Django's TaskResultDoesNotExist if none of its tasks is left.
 
     Args:
         member: any of its tasks: the result of `enqueue`, or its id.
@@ -146,7 +146,7 @@ class Flow:
         return dict.fromkeys(State.values, 0) | dict(backend.count_flow(self.id))
 
     def cancel(self) -> int:
-        """Cancel all tasks that have not ended, also those that wait for an end or a failure. Returns their number."""
+        """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns their number."""
         if transaction.get_autocommit(using=self._database):
             return self._cancel(keeps_locks=False)
         while True:
@@ -165,7 +165,7 @@ class Flow:
         return count
 
     def revive(self) -> int:
-        """Retry its dead and canceled tasks, and return how many. Each task that is yet to run waits for them again."""
+        """Retry its dead and canceled tasks, and return how many. Tasks that have not run yet wait for them again."""
         from django_dhara.lifecycle.change import HAS_NO_COPY
         from django_dhara.lifecycle.release import wait_again
 

@@ -63,7 +63,7 @@ class AnyLimit:
         return "key" if name == "<lambda>" else name
 
     def throttle(self, seconds: float | timedelta | str, key: object = None, *, backend: str = "default") -> None:
-        """Hold a named limit back for `seconds`, in all workers. It takes effect at once, also in a transaction.
+        """Throttle a named limit for `seconds`, in all workers. It takes effect at once, even in a transaction.
 
         Args:
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
@@ -82,13 +82,15 @@ class AnyLimit:
 
 
 class Limit(AnyLimit):
-    """At most `number` tasks run at once, over all workers.
+    """At most `number` tasks run at once, across all workers.
 
     Args:
-        number: without it, the keys of `per` only take turns.
-        per: the number holds for each value of this argument. A callable gets the arguments and returns the value.
-        name: functions whose limits have the same name share the slots. By default it is made of the function's path.
-        fifo: tasks start in the order of their enqueue. None passes one that waits for its retry or its time.
+        number: the maximum. If it is omitted, there is no maximum, and the keys of `per` only take turns.
+        per: the limit applies separately to each value of this argument. It can also be a callable that takes the
+            arguments and returns the value.
+        name: functions whose limits have the same name share the slots. The default is based on the function's path.
+        fifo: tasks start in the order in which they were enqueued. No task overtakes one that is waiting for a retry or
+            for its scheduled time.
 
     Raises:
         ValueError: a value is not valid.
@@ -101,11 +103,12 @@ class Limit(AnyLimit):
 
 
 class Rate(AnyLimit):
-    """`number` tasks start in `seconds`, evenly spaced, over all workers.
+    """`number` tasks start per `seconds`, evenly spaced, across all workers.
 
     Args:
         seconds: a number or a timedelta.
-        burst: how many may start at once after a quiet time. By default one, or those of 50 ms if that is more.
+        burst: how many tasks may start at once after an idle period. The default is one, or as many as the rate allows
+            in 50 ms if that is more.
         per, name: as for `Limit`.
 
     Raises:
@@ -128,7 +131,7 @@ class Rate(AnyLimit):
 
         Args:
             key: the value of `per`, if the rate has it.
-            timeout: seconds or a timedelta. None: no limit.
+            timeout: seconds or a timedelta. None waits without a limit.
 
         Raises:
             TimeoutError: there will be no token within `timeout`.
@@ -208,11 +211,12 @@ def _named(task: DjangoTask, given: object) -> AnyLimit:
 
 
 def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
-    """Give a limit or a rate another number, in place of the one in the code. Tasks that run continue.
+    """Override the number that the code declares for a limit or a rate. Running tasks continue.
 
     Args:
         limit: a named limit, or its name.
-        key: only for this value of `per`, such as one customer. It wins over a number for the whole limit.
+        key: override it only for this value of `per`, such as one customer. This takes precedence over an override of
+            the whole limit.
 
     Returns:
         False if that number was set already.
@@ -226,7 +230,7 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
 
 
 def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
-    """Take back what `set()` did with the same `limit` and `key`. Returns False if no number was set."""
+    """Undo `set()` for the same `limit` and `key`. Returns False if no number was set."""
     from django_dhara.limiting import overrides
 
     return overrides.reset(_of_limit(limit, key, backend))
@@ -240,16 +244,16 @@ def pause(
     until: datetime | timedelta | float | None = None,
     backend: str = "default",
 ) -> bool:
-    """Let no more tasks of a function, a limit or a key start. Tasks that run continue.
+    """Pause a function, a limit or a key, so that no more of its tasks start. Running tasks continue.
 
     Args:
-        what: a task, which needs no limits for this; a named limit; or the name of a limit.
-        key: only this value of the limit's `per`.
-        reason: shown with each task that waits because of it.
-        until: when the pause ends by itself: a datetime, or seconds or a timedelta from now.
+        what: a task (with or without limits), a named limit, or the name of a limit.
+        key: pause only this value of the limit's `per`.
+        reason: shown with each task that waits because of the pause.
+        until: when the pause ends automatically: a datetime, or seconds or a timedelta from now.
 
     Returns:
-        False if it was paused already. It then gets the new reason and end.
+        False if it was already paused. In that case its reason and end time are updated.
 
     Raises:
         ValueError: there is no such limit, or a value is not valid.
@@ -260,7 +264,7 @@ def pause(
 
 
 def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
-    """End what `pause()` began with the same `what` and `key`. Returns False if it was not paused."""
+    """Undo `pause()` for the same `what` and `key`. Returns False if it was not paused."""
     from django_dhara.limiting import overrides
 
     return overrides.resume(_subject(what, key, backend))

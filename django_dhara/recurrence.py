@@ -31,7 +31,7 @@ _EPOCH, _MOMENT = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recurrence:
-    """When a task runs again and again. Create it with `cron()` or `every()`."""
+    """The times at which a task recurs. Create it with `cron()` or `every()`."""
 
     #: The cron line; empty: an interval.
     line: str = ""
@@ -125,7 +125,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
 
     Args:
         line: up to 1,000 characters. It may start with `CRON_TZ=Europe/Berlin` and end with a comment.
-        tz: the time zone, such as "Europe/Berlin". Default: TIME_ZONE of the settings. A fixed time runs once on the
+        tz: the time zone, such as "Europe/Berlin". Default: the TIME_ZONE setting. A fixed time runs once on the
             days on which clocks change.
         options: see `Options`.
 
@@ -154,10 +154,10 @@ def every(
     seconds: float = 0,
     **options: Unpack[Options],
 ) -> Recurrence:
-    """Run at equal distances, such as `every(minutes=5)`: at 0, 5, 10 … minutes past the hour.
+    """Run at a fixed interval, such as `every(minutes=5)`: at 0, 5, 10 … minutes past the hour.
 
     Args:
-        interval: seconds or a timedelta, in place of `days`, `hours`, `minutes` and `seconds`. At least a second.
+        interval: seconds or a timedelta, instead of `days`, `hours`, `minutes` and `seconds`. At least a second.
         options: see `Options`.
 
     Raises:

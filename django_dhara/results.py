@@ -73,8 +73,8 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     progress: Any = field(default=None, compare=False)
     #: The number of attempts: failed and lost runs, and the current or successful one.
     counted: int = field(default=0, compare=False)
-    #: Why it is CANCELED: it has expired, raised `Cancel`, or waited in vain. None if somebody has asked for it.
-    #: A COMPLETED task has one if its result could not be stored, and a DEAD one if it was discarded.
+    #: Why the task is CANCELED: it expired, raised `Cancel`, or its `when` cannot be met. None if canceled on request.
+    #: A COMPLETED task has a reason if its result could not be stored, and a DEAD task if it was discarded.
     reason: str | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:
@@ -85,11 +85,11 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
     @property
     def return_value(self) -> Any:
-        """What the function has returned.
+        """The function's return value.
 
         Raises:
             ValueError: (as in Django) the task has not succeeded.
-            ResultMissing: it has, but the value could not be stored. This is a ValueError, too.
+            ResultMissing: the task has succeeded, but the value could not be stored. This is a ValueError, too.
         """
         if self.state == State.COMPLETED and self.reason:
             raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
@@ -105,23 +105,23 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
     @property
     def flow(self) -> Flow:
-        """This task, and all that are connected with it by waiting."""
+        """This task and all tasks that are connected to it by dependencies."""
         from django_dhara.flows import Flow
 
         return Flow(self)
 
     def waits_for(self) -> str | None:
-        """Read what the task waits for right now, such as "5 of 5 slots of pdf taken". None if it is not HELD."""
+        """Return what the task is waiting for, such as "5 of 5 slots of pdf taken", or None if it is not HELD."""
         text = backend_of(self.task).waits_for(UUID(self.id))
         return None if text is None else plain(text)
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
         """Wait until the task and its parts have ended, refresh this result, and return the function's value.
 
-        It uses a database connection of its own while it waits.
+        It uses a separate database connection while it waits.
 
         Args:
-            timeout: in seconds, or a timedelta. None: no limit.
+            timeout: in seconds, or a timedelta. None waits without a limit.
 
         Raises:
             WaitTimeout: the task has not ended in time.

@@ -26,9 +26,9 @@ __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"
 
 
 def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
-    """Make a schedule, or change the one with this name. Nothing starts by that.
+    """Create a schedule, or update the one with this name. This does not start a task.
 
-    A schedule whose times stay the same keeps its next slot; else it continues with the first slot from now.
+    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the first slot from now.
     If the cron line is one that is often misread, a warning in the log says what it means.
 
     Args:
@@ -37,7 +37,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
         call: from `task.bind(...)`.
 
     Raises:
-        ScheduleError: the name belongs to a schedule of the code or of the admin, or a value is not valid.
+        ScheduleError: the name belongs to a schedule declared in code or created in the admin, or a value is not valid.
         ArgumentsError, PayloadError: as in `enqueue`.
     """
     from django_dhara.scheduling.define import define, definition
@@ -68,17 +68,17 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
 
 
 def remove(name: str, *, backend: str = "default") -> bool:
-    """End a schedule. Its tasks stay. Returns False if there is none."""
+    """Remove a schedule. Its tasks are kept. Returns False if there is no such schedule."""
     return _changed("remove", name, backend)
 
 
 def pause(name: str, *, backend: str = "default") -> bool:
-    """Start nothing until `resume`. Returns False if there is none, or if it is paused."""
+    """Pause a schedule until `resume()`. Returns False if it does not exist or is already paused."""
     return _changed("pause", name, backend)
 
 
 def resume(name: str, *, backend: str = "default") -> bool:
-    """Continue with the first slot from now. Returns False if there is none, or if it is not paused."""
+    """Resume a schedule with the first slot from now. Returns False if it does not exist or is not paused."""
     return _changed("resume", name, backend)
 
 

@@ -39,7 +39,7 @@ class Task(DjangoTask):
     None means the value in the backend's OPTIONS.
     """
 
-    #: Number of failed runs after which the task is DEAD. If it is 1, so is the default of `max_lost`.
+    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
     max_attempts: int | None = field(default=None, compare=False)
     #: `backoff(exception, task_result)` returns the time until the next attempt, or None for no retry. See `retry`.
     backoff: Backoff | None = field(default=None, compare=False)
@@ -57,19 +57,19 @@ class Task(DjangoTask):
     idempotency_key: str | None = field(default=None, compare=False)
     #: `run_after` as a timedelta. It counts from the enqueue, by the database's clock. Zero if there is none.
     delay: timedelta | None = field(default=None, compare=False)
-    #: When it runs again and again, by `cron()` or `every()`. Several need names.
+    #: Recurring schedules, from `cron()` or `every()`. If there are several, each needs a name.
     schedule: Sequence[Recurrence] = field(default=(), compare=False)
-    #: Does a call that finds its like waiting add no task? See `Unique`.
+    #: If set, no new task is added while an equal one is waiting. See `Unique`.
     unique: Unique | None = field(default=None, compare=False)
     #: How many of its tasks run at once, and how often they start; see `Limit` and `Rate`.
     limits: Sequence[AnyLimit] = field(default=(), compare=False)
     #: The tasks that it waits for.
     after: After | None = field(default=None, compare=False)
-    #: How they must end: "succeeded" (also None), "dead" or "ended".
+    #: How the tasks in `after` must end: "succeeded" (the same as None), "dead" or "ended".
     when: When | None = field(default=None, compare=False)
-    #: If it has not started by then, it is CANCELED. A timedelta counts from the enqueue.
+    #: The task is CANCELED if it has not started by this time. A timedelta counts from the enqueue.
     expires: datetime | timedelta | None = field(default=None, compare=False)
-    #: The `name` of `@task`, which rows have instead of the function's path.
+    #: The `name` given to `@task`, which is stored in rows instead of the function's path.
     stored_name: str | None = field(default=None, compare=False)
     #: Earlier names or paths. Rows that have one of them run this function.
     aliases: Sequence[str] = field(default=(), compare=False)
@@ -101,7 +101,7 @@ class Task(DjangoTask):
 
     @property
     def module_path(self) -> str:
-        """What rows, logs and the admin call the function: its dotted path, unless `@task` has given it a name."""
+        """The function's name in rows, logs and the admin: its dotted path, unless `@task` has given it a name."""
         return self.stored_name or f"{self.func.__module__}.{self.func.__qualname__}"
 
     def get_backend(self) -> Any:
@@ -126,18 +126,19 @@ class Task(DjangoTask):
         when: When | None = None,
         expires: datetime | timedelta | float | None = None,
     ) -> Task:
-        """Return a copy with other options. None leaves an option as it is.
+        """Return a copy with other options. None leaves an option unchanged.
 
         Args:
             run_after: the earliest time to run, as an aware datetime, or as seconds or a timedelta from the enqueue.
             idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
-                call returns that task and adds none. A finished task exists for at least RETAIN_KEYED_SECONDS.
-                Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)` differ. A UUID or an
-                integer is stored as text.
+                call returns that task instead of adding a new one. A finished task exists for at least
+                RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
+                differ. A UUID or an integer is stored as text.
             timeout, soft_timeout: seconds or a timedelta.
-            unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
-            after: the tasks to wait for: a result, its id, what `enqueue_many` has returned, or a list of these.
-            when: "succeeded", the default: all of them have. "ended": all have ended, in any way. "dead": one is DEAD.
+            unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
+            after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.
+            when: the condition on the tasks in `after`. "succeeded" (the default): all have succeeded. "ended": all
+                have ended, in any state. "dead": at least one is DEAD.
             expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a
                 timedelta from the enqueue.
 
@@ -265,14 +266,14 @@ def task(
         priority: -100 to 100; larger runs sooner.
         backend: an alias in TASKS.
         takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
-        name: what rows call the function, instead of its path. It can then be moved or renamed.
+        name: the name to store in rows instead of the dotted path, so that the function can be moved or renamed.
         aliases: earlier names or paths, which waiting tasks may still have.
         max_attempts, max_lost, atomic: see `Task`.
         backoff: the wait before each retry, as seconds or a timedelta, or a policy from `retry`.
         timeout, soft_timeout: seconds or a timedelta; see `Task`.
-        schedule: when it runs again and again: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
+        schedule: a recurring schedule: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
             cron line, seconds or a timedelta also work.
-        unique: such as `Unique("product_id")`: a call that finds its like waiting adds no task.
+        unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
         limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
 
     Raises:

@@ -66,11 +66,11 @@ _kept: dict[str, Topic] = {}
 
 @dataclass(frozen=True, slots=True)
 class Topic:
-    """What subscribers subscribe to. A plain name will do, unless events are to be kept.
+    """A topic that functions can subscribe to. A plain name is enough, unless you want to keep its events.
 
     Args:
         name: such as "order.placed".
-        keep: how long events are kept with their arguments, so that a new subscriber can have them; see `replay`.
+        keep: how long events are kept with their arguments, so that a new subscriber can receive them; see `replay`.
             Seconds or a timedelta.
         backend: the alias in TASKS that stores them.
     """
@@ -95,8 +95,8 @@ _subscribers: dict[str, dict[str, Task]] = {}
 def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callable[..., Any] | Task], Task]:
     """Subscribe a function to a topic, or to the end of another task.
 
-    The decorated function becomes a task, unless it is one with options of its own. It gets the arguments of the event
-    by name, or the result of the task that has ended.
+    The decorated function becomes a task, unless it already is one, with its own options. It receives the event's
+    arguments as keyword arguments, or the result of the task that has ended.
 
     Args:
         what: the topic, or the task whose calls it follows.
@@ -158,10 +158,10 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     """Enqueue one task for each subscriber, in the caller's transaction.
 
     Args:
-        arguments: of the subscribers' functions.
+        arguments: the keyword arguments for the subscribers.
 
     Returns:
-        The results of the tasks. It is no error if nobody subscribes; the admin shows it.
+        The results of the tasks. It is not an error if the topic has no subscribers; the admin shows it.
 
     Raises:
         ArgumentsError: a subscriber does not take these arguments. Nothing was published.
@@ -231,11 +231,11 @@ SELECT EXISTS (
 def replay(
     topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
 ) -> int:
-    """Enqueue a subscriber's tasks for kept events that it has not had: because it is new, or was mended.
+    """Enqueue a subscriber's tasks for kept events that it has not received, because it is new or has been fixed.
 
-    Each event reaches a subscriber once, also if several processes replay. The transactions that were open at the
-    start may have published an event that cannot be seen yet, so this waits for their end first. Run it when no process
-    with the code from before the subscription is left.
+    Each event reaches a subscriber once, even if several processes replay at once. Transactions that are open at the
+    start may have published events that are not visible yet, so this first waits for them to end. Run it only after all
+    processes have the code with the new subscription.
 
     Args:
         since: only events since this datetime. Seconds or a timedelta count back from now.

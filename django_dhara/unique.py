@@ -16,18 +16,18 @@ MAX_BYTES = 50_000_000
 
 
 class Unique:
-    """At most one task of a function waits, or one for each value of the arguments that are named.
+    """Allow at most one waiting task per function, or per value of the named arguments.
 
         @task(unique=Unique("product_id"))
         def reindex(product_id): ...
 
-    An enqueue that meets its like returns it, with `duplicate=True`.
+    If an equal task is already waiting, `enqueue()` returns that task, with `duplicate=True`.
 
     Args:
-        arguments: names of the function's parameters. None: whatever its arguments are.
-        until: "started": a task counts until it starts. "ended": until it has ended.
-        replace: the task that waits gets the arguments and the time of the new call. With `run_after` this is a
-            debounce: it runs when nobody has called for that long.
+        arguments: names of the function's parameters. Without any, all calls of the function count as equal.
+        until: how long a task prevents duplicates: until it has "started", or until it has "ended".
+        replace: the waiting task gets the arguments and the time of the new call. With `run_after` this is a
+            debounce: the task runs once there has been no call for that long.
         max_wait: with `replace`, the longest delay since the first call, in seconds or as a timedelta.
 
     Raises:

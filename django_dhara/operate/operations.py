@@ -42,7 +42,8 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
 
     Args:
         calls: from `task.bind(...)` or `Call(task, args, kwargs)`, all for the same backend.
-        after, when: as in `Task.using`, for all calls. If there are no calls, who waits for them waits for `after`.
+        after, when: as in `Task.using`, for all calls. If `calls` is empty, a task that waits for the results waits for
+            `after` instead.
 
     Returns:
         The results, in the order of `calls`.
@@ -98,7 +99,7 @@ def cancel(task: Any, *, backend: str = "default") -> Answer | list[Answer]:
     """Cancel a task, or many. Tasks that wait for their success are canceled, too.
 
     Args:
-        task: its id, or the result of `enqueue`. For a list of them there is a list of answers, in which a task that
+        task: its id, or the result of `enqueue`. Pass a list to get a list of answers, in which a task that
             no longer exists is "finished".
 
     Returns:
@@ -123,7 +124,7 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
         task: its id, or the result of `enqueue`.
 
     Returns:
-        False if the task is in another state. Nothing was changed then.
+        False if the task is in another state, in which case nothing is changed.
 
     Raises:
         TaskResultDoesNotExist: (Django's) there is no such task.
@@ -335,7 +336,7 @@ def pause(queue: str, *, backend: str = "default") -> bool:
 def resume(queue: str, *, backend: str = "default") -> bool:
     """Resume a paused queue, and wake the workers. This also works if the queue has been removed from QUEUES.
 
-    A queue that nothing else uses, such as a misspelt one, then disappears from all lists.
+    A queue that nothing else uses, such as a misspelled one, then disappears from all lists.
 
     Returns:
         False if the queue was not paused.

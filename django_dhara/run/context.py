@@ -40,7 +40,7 @@ class Context(TaskContext):
 
     @property
     def attempt(self) -> int:
-        """1 in the first run. Failed and lost runs count; snoozed and interrupted ones do not."""
+        """The attempt number, starting at 1. Failed and lost runs count; snoozed and interrupted ones do not."""
         return self._run.claim.attempt
 
     @property
@@ -60,7 +60,7 @@ class Context(TaskContext):
 
     @property
     def canceled(self) -> bool:
-        """True if the function should stop: the task was canceled, or this run has lost it or exceeded its timeout.
+        """True if the function should stop: the task was canceled, or this run lost its lease or timed out.
 
         Long functions should check this and return early.
         """
@@ -83,13 +83,13 @@ class Context(TaskContext):
 
     @property
     def slot(self) -> datetime | None:
-        """When a schedule was due that has started this task, such as 3:00 also if it runs later. Else None."""
+        """The scheduled time of this task, such as 3:00, even if it runs later. None if no schedule started it."""
         found = self._slot()
         return found and in_django_time(found.slot, self._run.options.database)
 
     @property
     def previous_slot(self) -> datetime | None:
-        """The slot of the schedule's last task before this one. A report over the time between the two has no gap.
+        """The slot of the schedule's previous task. Reports that cover `previous_slot` to `slot` leave no gaps.
 
         None in the first task of a schedule.
         """
@@ -109,7 +109,7 @@ class Context(TaskContext):
         return json.loads(text) if text else None
 
     def save_checkpoint(self, value: Any) -> None:
-        """Store how far the work has come, for the next attempt.
+        """Save the function's position in its work, so that the next attempt can continue from there.
 
         Inside a transaction the checkpoint commits or rolls back with it. Otherwise it is stored before this returns.
 
@@ -117,7 +117,8 @@ class Context(TaskContext):
 
         Raises:
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
-            LeaseLost: this run has lost the task, and another may have it: stop. A commit can raise it, too.
+            LeaseLost: this run has lost the task, which another run may now own. The function should stop. A commit can
+                raise it, too.
         """
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         checkpoints.save(self._run, text)
@@ -128,9 +129,9 @@ class Context(TaskContext):
         await sync_to_async(self.save_checkpoint)(value)  # on the thread that has the transactions
 
     def progress(self, value: Any) -> None:
-        """Report how far the function is, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
+        """Report the function's progress, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
 
-        Of several values in that time only the last is stored.
+        If several values are reported within that time, only the last one is stored.
 
         Raises:
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
@@ -141,7 +142,7 @@ class Context(TaskContext):
         soft_timeout.raise_if_due()
 
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
-        """Enqueue calls as parts of this task: whoever waits for it, now or later, waits for them too.
+        """Enqueue calls as parts of this task. Anything that waits for this task, now or later, also waits for them.
 
         A retry adds them again, unless the task is atomic or they have idempotency keys.
 
@@ -161,10 +162,10 @@ class Context(TaskContext):
         return await sync_to_async(self.add)(calls)
 
     def throttle(self, seconds: float | timedelta | str) -> None:
-        """Let no task with this one's key start for `seconds`, in any worker; for example after a 429.
+        """Stop tasks with the same limit key from starting for `seconds`, in all workers; for example after a 429.
 
-        It holds back the task's rates, or else its limits; of these only the ones with `per`, if there are any. The run
-        continues: raise `Snooze` to repeat it.
+        This throttles the task's rates or, if it has none, its other limits. If some of those have `per`, only they are
+        throttled. The current run continues: raise `Snooze` to repeat it.
 
         Args:
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.

@@ -20,7 +20,7 @@ SHOWN = 20
 
 
 def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = None) -> list[TaskResult]:
-    """Return the tasks that this test can see, in the order of their enqueue, including those that have run.
+    """Return the tasks that this test can see, in the order they were enqueued, including those that have run.
 
     Args:
         task: include only this function, given as its task or its dotted path.
@@ -77,7 +77,9 @@ def assert_not_enqueued(
     backend: str | None = None,
     **kwargs: Any,
 ) -> None:
-    """Assert that `task` was not enqueued, with these arguments if there are any. Without `task`: that nothing was.
+    """Assert that `task` was not enqueued, with these arguments if there are any.
+
+    Without `task`, assert that nothing was enqueued.
 
     Raises:
         AssertionError: the message lists what was enqueued.

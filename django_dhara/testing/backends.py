@@ -247,12 +247,12 @@ class ManualBackend(MemoryBackend):
 
 
 class InlineBackend(MemoryBackend):
-    """Runs each call at its enqueue, before `enqueue()` returns.
+    """Runs each call immediately, before `enqueue()` returns.
 
     It does not wait: `run_after` is ignored, and a task that fails or snoozes runs again immediately, until it succeeds
     or has no attempts left. Exceptions are stored in the result, not raised.
 
-    A task after others runs as soon as they allow it. Limits hold nothing back.
+    A task with `after` runs as soon as its condition is met. Limits are not enforced.
     """
 
     def _commit(self, block: _Block) -> None:

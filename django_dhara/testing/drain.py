@@ -94,7 +94,7 @@ def run_all(
 
     Args:
         queues: run only tasks on these queues; by default all.
-        backend: the alias in TASKS of our real backend or of a `ManualBackend`.
+        backend: the alias in TASKS of a `DharaBackend` or of a `ManualBackend`.
         max_runs: the number of runs after which to give up.
         include_scheduled: also run scheduled tasks, retries and snoozed tasks, in the order of their times.
         at: also run what is due at this time, or within these seconds or this timedelta. Only the times in the rows

@@ -61,17 +61,17 @@ def fire_all(
     since: datetime | None = None,
     backend: str | None = None,
 ) -> list[Fired]:
-    """Enqueue the tasks of all slots up to a time, as if each task ended before the next slot. Jitter is left out.
+    """Enqueue the tasks of all slots up to a time, as if each task ended before the next slot. Jitter is ignored.
 
     Args:
         schedule: take only the slots of this function, or of the schedule with this name.
-        until: the time of the last possible slot, or its distance from `since` in seconds or as a timedelta.
-        since: go to this time first, in the past or in the future. By default each schedule continues after its last
-            slot, or from now.
+        until: the time of the last possible slot, or its offset from `since` in seconds or as a timedelta.
+        since: start from this time, which may be in the past or in the future. By default each schedule continues after
+            its last slot, or from now.
         backend: the alias in TASKS; by default that of the function, or "default".
 
     Returns:
-        Each slot with its task, in the order of time. `run_all()` runs the tasks.
+        Each slot with its task, in chronological order. `run_all()` runs the tasks.
 
     Raises:
         ScheduleError: a schedule has more than 10,000 slots in that time.
@@ -88,7 +88,7 @@ def fire_all(
 def assert_scheduled(
     task: DjangoTask | str, when: Recurrence | None = None, /, *args: Any, backend: str | None = None, **kwargs: Any
 ) -> None:
-    """Assert that `task` has a schedule: in the code, or made by the program or in the admin.
+    """Assert that `task` has a schedule, whether declared in code, set by the program or created in the admin.
 
     Args:
         when: the times and the other options, from `cron()` or `every()`.
