@@ -111,7 +111,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return Flow(self)
 
     def waits_for(self) -> str | None:
-        """Return what the task is waiting for, such as "5 of 5 slots of pdf taken", or None if it is not HELD."""
+        """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use", or None if it is not HELD."""
         text = backend_of(self.task).waits_for(UUID(self.id))
         return None if text is None else plain(text)
 

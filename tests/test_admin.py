@@ -131,10 +131,10 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
 @pytest.mark.parametrize(
     ("state", "columns", "sentence"),
     [
-        (State.PENDING, {}, "Ready: waits for a worker of queue default."),
+        (State.PENDING, {}, "Ready: waiting for a worker on queue default."),
         (State.PENDING, {"run_at": ahead(350)}, "Scheduled: runs in 5 min"),
-        (State.PENDING, {"run_at": ahead(40), "failures": 1}, "Waits for its retry: attempt 2 of 5 in 40 s"),
-        (State.PENDING, {"failures": 1}, "Ready for attempt 2 of 5: waits for a worker of queue default"),
+        (State.PENDING, {"run_at": ahead(40), "failures": 1}, "Waiting for a retry: attempt 2 of 5 is due in 40 s"),
+        (State.PENDING, {"failures": 1}, "Ready for attempt 2 of 5: waiting for a worker on queue default"),
         (State.PENDING, {"run_at": ahead(40), "snoozed": 1}, "Snoozed: runs again in 40 s"),
         (State.RUNNING, {"attempted_at": ago(180)}, "Running on w1 box7:4711 for 3 min, attempt 1 of 5."),
         (State.RUNNING, {"lease_until": ahead(110)}, "Its lease ends in 1 min"),
@@ -220,7 +220,7 @@ def test_a_function_a_queue_or_a_backend_that_is_unknown_here_is_shown_and_never
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["other"]}}
     task = a_task(State.DEAD, function="tests.app.explosive.run", queue="gone", backend="removed")
     assert "tests.app.explosive.run" in shown(client.get(LIST))
-    assert "TASKS of this project has no backend removed" in shown(client.get(page_of(task)))
+    assert "The backend removed is not in this project's TASKS setting" in shown(client.get(page_of(task)))
     act(client, "retry", [task])
     client.post(button("cancel", task))
     assert fresh(task).state == State.CANCELED
@@ -258,7 +258,7 @@ def test_an_id_that_is_gone_or_none_leads_back_to_the_list(client):
     for address in (f"{LIST}{uuid4()}/change/", f"{LIST}x%00y/change/"):
         response = client.get(address, follow=True)
         assert response.redirect_chain == [(LIST, 302)]
-        assert "There is no task" in messages(response)[0]
+        assert "does not exist" in messages(response)[0]
 
 
 # Nobody edits
@@ -384,12 +384,12 @@ def test_a_button_of_what_is_gone_leads_back_to_the_list_and_says_so(db):
         response = client.post(f"{LIST}{gone}/{verb}/", follow=True)
         assert (response.redirect_chain, messages(response)) == (
             [(LIST, 302)],
-            [f"There is no task {gone} (any more)."],
+            [f"Task {gone} does not exist. It may have been deleted."],
         )
     for verb in ("drain", "stacks"):
         response = client.post(f"/admin/dhara/worker/{gone}/{verb}/", follow=True)
         assert response.redirect_chain == [("/admin/dhara/worker/", 302)]
-        assert messages(response)[0].startswith(f"There is no worker {gone} (any more)")
+        assert messages(response)[0].startswith(f"Worker {gone} does not exist")
 
 
 def test_a_bulk_action_asks_first_and_changes_nothing_before_the_answer(client):
@@ -434,7 +434,7 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         ("retry", {"refused": 2}, "0 retried, 2 were neither dead nor canceled."),
         ("retry", {"busy": 2}, "0 retried, 2 are being changed right now: try again."),
         ("retry", {"revived": 50_012}, "50,012 retried."),
-        ("run_now", {"hastened": 1, "refused": 2}, "1 due now, 2 did not wait for a later time."),
+        ("run_now", {"hastened": 1, "refused": 2}, "1 due now, 2 were not scheduled for later."),
         ("snooze", {"snoozed": 3}, "3 snoozed."),
         ("change_queue", {"moved": 1}, "1 moved."),
         ("delete_finished", {"deleted": 2, "refused": 1}, "2 deleted, 1 had not finished, or other tasks need it."),
@@ -491,7 +491,7 @@ def test_a_task_that_is_neither_dead_nor_canceled_is_not_retried(client, state):
 def test_run_now_makes_a_scheduled_task_due(client):
     task = a_task(run_at=ahead(3600))
     assert messages(act(client, "run_now", [task])) == ["1 due now."]
-    assert "Ready: waits" in shown(client.get(page_of(task)))
+    assert "Ready: waiting" in shown(client.get(page_of(task)))
 
 
 def test_500_rows_of_mixed_states_are_changed_and_counted_by_reason(client):
@@ -544,7 +544,7 @@ def test_the_list_of_workers_tells_who_lives_and_what_each_runs(client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
-    line = r"✓ Alive reported \d+ s ago w1 box7:4711 0\.1\.0, up 2 h email, default 1/10 send \d+ s ago 0 runs –"
+    line = r"✓ Alive last seen \d+ s ago w1 box7:4711 0\.1\.0, up 2 h email, default 1/10 send \d+ s ago 0 runs –"
     assert re.search(line, shown(response))
     assert page_of(task) in response.content.decode()
     assert "shop.tasks.send" in shown(client.get(f"/admin/dhara/worker/{worker.pk}/change/"))
@@ -798,7 +798,7 @@ def test_every_page_has_its_trail_as_djangos_own_pages_have(db):
             "/admin/dhara/token/", {"_selected_action": str(token.pk), "action": "revoke"}
         ),
         ("Tokens", "Add a token"): client.get("/admin/dhara/token/add/"),
-        ("Tokens", "A new token"): client.post("/admin/dhara/token/add/", {"name": "shop", "scopes": ["read"]}),
+        ("Tokens", "New token"): client.post("/admin/dhara/token/add/", {"name": "shop", "scopes": ["read"]}),
     }
     django, _words = trail(client.get("/admin/auth/user/"))
     for words, response in pages.items():

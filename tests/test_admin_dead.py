@@ -129,7 +129,7 @@ def test_beyond_the_cap_each_function_has_its_share_and_the_page_says_so(client,
     found = grouping.letters("default")
     assert {group.function: group.count for group in found.groups} == {"a.loud": 5, "z.quiet": 1}
     assert found.is_cut
-    assert "So the counts are too low" in shown(client.get(DEAD))
+    assert "The counts are too low" in shown(client.get(DEAD))
     [chosen] = grouping.letters("default", function="a.loud").groups
     assert chosen.count == 10
     assert "more than 10 dead tasks" in shown(client.get(group_of(Task.objects.filter(function="a.loud").first())))
@@ -207,7 +207,7 @@ def test_a_group_that_is_gone_says_so(client):
     task = a_dead()
     address = group_of(task)
     Task.objects.all().delete()
-    assert "There are none (any more)." in shown(client.get(address))
+    assert "There are no tasks in this group." in shown(client.get(address))
 
 
 def test_hostile_names_run_nothing_and_turn_nothing_around(client):

@@ -50,7 +50,7 @@ def test_the_list_has_topics_with_events_and_those_with_subscribers(client, subs
     assert [(row["day"], len(row["subscribers"])) for row in rows] == [("0", 1), ("0", 0), ("3", 1)]
     body = shown(client.get(LIST))
     assert "never.published tests.app.tasks.add – 0" in body
-    assert "nobody.listens ! Nobody subscribes 2 d 7 h ago 0" in body
+    assert "nobody.listens ! No subscribers 2 d 7 h ago 0" in body
 
 
 def test_the_page_shows_subscribers_and_the_tasks_of_each_event(client):
@@ -72,7 +72,7 @@ def test_the_page_shows_subscribers_and_the_tasks_of_each_event(client):
 def test_a_topic_that_nobody_subscribes_to_says_so(client):
     publish("nobody.listens")
     body = shown(client.get(page_of("nobody.listens")))
-    assert "Nobody subscribes: its events start no tasks." in body
+    assert "This topic has no subscribers, so its events start no tasks." in body
 
 
 def test_text_of_users_stays_text(client):
@@ -134,7 +134,7 @@ def test_a_module_that_cannot_be_imported_is_named_and_the_events_are_shown(clie
         body = shown(client.get(address))
         assert "a module cannot be imported" in body
         assert "SyntaxError: odd" in body
-        assert "Nobody subscribes" not in body
+        assert "No subscribers" not in body
 
 
 # Replay
@@ -158,7 +158,9 @@ def test_a_new_subscriber_gets_the_events_that_it_has_not_had(late, client):
     assert not Task.objects.exists()
     late["confirmed"] = "yes"
     assert messages(client.post(address, late, follow=True)) == ["2 events sent."]
-    assert messages(client.post(address, late, follow=True)) == ["This subscriber has had all of these events."]
+    assert messages(client.post(address, late, follow=True)) == [
+        "This subscriber has already received all of these events."
+    ]
     assert {task.function for task in Task.objects.all()} == {late["subscriber"]}
     assert Task.objects.count() == 2
     assert LogEntry.objects.get().change_message == "Sent 2 events to tests.app.tasks.enqueue_another."
@@ -173,7 +175,7 @@ def test_it_works_where_requests_are_transactions(late, client, monkeypatch):
 def test_too_many_events_are_refused(late, client, monkeypatch):
     monkeypatch.setattr(event_admin, "REPLAYED", 1)
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
-    assert told[0].startswith("Nothing was sent: these are more than 1 events.")
+    assert told[0].startswith("Nothing was sent, because there are more than 1 events.")
     assert not Task.objects.exists()
 
 
@@ -197,7 +199,7 @@ def test_it_does_not_wait_long_for_an_open_transaction(late, client, other_sessi
         publish("nobody.listens")
         told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
         cursor.execute("ROLLBACK")
-    assert told[0].startswith("Nothing was sent: a transaction has been open")
+    assert told[0].startswith("Nothing was sent, because a transaction has been open")
     assert not Task.objects.exists()
 
 
@@ -241,4 +243,4 @@ def test_a_task_names_its_event(client):
 def test_a_task_names_the_task_whose_end_has_started_it(client):
     ended = a_task(State.DEAD)
     task = a_task(parent_id=ended.pk, payload={"args": [], "kwargs": {}, "ended": str(ended.pk)})
-    assert "Started by the end of tests.app.tasks.add" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))
+    assert "Triggered by tests.app.tasks.add" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))

@@ -105,7 +105,7 @@ def test_a_queue_whose_tasks_wait_for_long_is_behind(client):
     a_worker()
     a_task(queue="mail", run_at=ago(90))
     assert "mail ▾ Behind" in shown(client.get(LIST))
-    assert "It is behind: its oldest ready task has been waiting for" in shown(client.get(queue_page("mail")))
+    assert "This queue is behind: its oldest ready task has been waiting for" in shown(client.get(queue_page("mail")))
 
 
 def test_suspects_stand_beside_the_ready_ones(client):
@@ -152,7 +152,13 @@ def test_the_page_of_a_queue_tells_all_of_it(client):
     an_afternoon()
     a_crew()
     body = shown(client.get(queue_page("email")))
-    for told in ("3 live workers serve it.", "Ready 60", "shop.orders.tasks.send_receipt", "box7:4001", "p50 / p95"):
+    for told in (
+        "3 live workers serve this queue.",
+        "Ready 60",
+        "shop.orders.tasks.send_receipt",
+        "box7:4001",
+        "p50 / p95",
+    ):
         assert told in body
     assert client.get(queue_page("email")).content.decode().count("dhara-plot") == 3
 
@@ -160,7 +166,7 @@ def test_the_page_of_a_queue_tells_all_of_it(client):
 def test_a_queue_that_nobody_knows_has_no_page(client):
     for key in ("default:nobody", "nonsense", "default:", "gone%3A:x"):
         response = client.get(f"{LIST}{quote(key)}/change/", follow=True)
-        assert "There is no queue" in messages(response)[0]
+        assert "does not exist" in messages(response)[0]
 
 
 @pytest.mark.parametrize("queue", ["a/b", "a:b", "ü_3A", "100%", "a b?c=d#e", NASTY, "x" * 255])
@@ -196,7 +202,7 @@ def test_a_pause_tells_since_when_and_by_whom(client):
 
 def test_a_second_click_changes_nothing_and_leaves_no_entry(client):
     a_task(queue="mail")
-    for expected in ("Queue mail is paused: workers claim no more tasks from it.", "Queue mail was paused already."):
+    for expected in ("Queue mail is paused: workers claim no more tasks from it.", "Queue mail was already paused."):
         assert messages(client.post(queue_page("mail", verb="pause"), follow=True)) == [expected]
     for expected in ("Queue mail is resumed.", "Queue mail was not paused."):
         assert messages(client.post(queue_page("mail", verb="resume"), follow=True)) == [expected]
@@ -207,7 +213,7 @@ def test_a_queue_that_nothing_else_knows_is_forgotten_when_it_is_resumed(client)
     operations.pause("mial")
     response = client.post(queue_page("mial", verb="resume"), follow=True)
     assert response.redirect_chain[-1][0].partition("?")[0] == LIST
-    assert messages(response) == ["Queue mial is resumed. It is no longer listed, since nothing else uses it."]
+    assert messages(response) == ["Queue mial was resumed. It is no longer listed, because nothing else uses it."]
     assert not Queue.objects.exists()
     assert LogEntry.objects.get().change_message == "Resumed."
 
@@ -279,10 +285,10 @@ def test_a_pause_says_since_when_and_by_whom_wherever_it_is_told(client):
     client.post(queue_page("mail", verb="pause"))
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
         assert re.search(rf"paused for \d+ s by {client.user.username}[:.]", shown(client.get(address))), address
-    assert re.search(rf"1 task is waiting\. since \d+ s by {client.user.username}", shown(client.get("/admin/dhara/")))
+    assert re.search(rf"1 task is waiting\. for \d+ s by {client.user.username}", shown(client.get("/admin/dhara/")))
     Task.objects.all().delete()
     overview = shown(client.get("/admin/dhara/"))
-    assert re.search(rf"mail is paused\. None of its tasks is due\. since \d+ s by {client.user.username}", overview)
+    assert re.search(rf"mail is paused\. None of its tasks is due\. for \d+ s by {client.user.username}", overview)
     assert "its tasks wait" not in shown(client.get("/admin/dhara/task/"))
 
 
@@ -314,7 +320,12 @@ def test_the_list_of_workers_tells_slots_memory_and_what_was_settled(client):
     assert "200.3\xa0MB" in body or "200.3 MB" in body
     assert "42 runs 2 failed" in body
     page = shown(client.get(worker_page(worker)))
-    for told in ("It is alive: it reported", "Slots busy 2/2 +1", "42 runs 2 failed", "Memory 200.3"):
+    for told in (
+        "This worker is alive. Its last heartbeat was",
+        "Busy slots 2/2 +1",
+        "42 runs 2 failed",
+        "Memory 200.3",
+    ):
         assert told in page
 
 
@@ -322,10 +333,10 @@ def test_the_list_of_workers_tells_slots_memory_and_what_was_settled(client):
     ("columns", "status", "says"),
     [
         ({"heartbeat_at": ago(31)}, None, "longer than its lease of 30 s. It has died"),
-        ({"draining_at": ago(3)}, None, "It is draining: it claims"),
-        ({"heartbeat_at": ago(301)}, "lost", "It is lost: it has not reported for 5 min"),
-        ({"heartbeat_at": ago(301)}, "lost_lately", "It is lost: it has not reported for 5 min"),
-        ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "It shut down normally 5 min ago"),
+        ({"draining_at": ago(3)}, None, "This worker is draining: it claims"),
+        ({"heartbeat_at": ago(301)}, "lost", "This worker is lost: it has sent no heartbeat for 5 min"),
+        ({"heartbeat_at": ago(301)}, "lost_lately", "This worker is lost: it has sent no heartbeat for 5 min"),
+        ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "This worker shut down normally 5 min ago"),
     ],
 )
 def test_who_is_gone_stands_behind_a_filter(client, columns, status, says):
@@ -373,7 +384,7 @@ def test_the_overview_leads_to_exactly_the_workers_of_which_it_speaks(client):
         assert f'href="{address}"' in body
         assert sorted(one.pid for one in client.get(address).context["cl"].result_list) == pids
     seen = shown(client.get("/admin/dhara/"))
-    assert "1 worker is late and has not reported for longer than its lease: w1." in seen
+    assert "1 worker is late and has sent no heartbeat for longer than its lease: w1." in seen
     assert "2 workers are lost" in seen
 
 
@@ -411,7 +422,7 @@ def test_selected_workers_are_drained_after_a_question(client):
 def test_stacks_are_shown_by_what_threads_do_the_same(client):
     worker = a_worker()
     assert messages(client.post(worker_page(worker, "stacks"), follow=True)) == [
-        "The worker was asked. Its answer will appear below."
+        "The request was sent. The worker's answer will appear below."
     ]
     answer = {f"idle {n}": "in get" for n in range(5)} | {"busy 9": f"in shrink\nin {NASTY}\n" + "x" * 9000}
     Command.objects.update(answer=answer, answered_at=ago(3))

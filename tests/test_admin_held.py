@@ -67,8 +67,8 @@ def test_searches_find_held_tasks_behind_any_number_of_others(db, monkeypatch):
 def test_a_queue_with_only_held_tasks_is_on_all_pages(client):
     a_task("HELD", queue="pdf", line="pdf\n")
     a_task("HELD", queue="pdf", awaits="ended")
-    assert "Held 2 1 after other tasks, 1 in line" in shown(client.get("/admin/dhara/"))
-    assert "Queue pdf has tasks in line, but no live worker" in shown(client.get("/admin/dhara/queue/"))
+    assert "Held 2 1 waiting for other tasks, 1 under a limit or pause" in shown(client.get("/admin/dhara/"))
+    assert "Queue pdf has tasks waiting under a limit, but no live worker" in shown(client.get("/admin/dhara/queue/"))
     assert "Held 2" in shown(client.get("/admin/dhara/queue/default_3Apdf/change/"))
     assert "after other tasks" in shown(client.get(f"{LIST}?state=HELD&queue=pdf"))
 
@@ -76,12 +76,12 @@ def test_a_queue_with_only_held_tasks_is_on_all_pages(client):
 def test_a_task_says_why_it_waits_or_was_canceled_unless_that_is_redacted(client, settings):
     ended = find_nothing.enqueue()
     later = echo.enqueue(ended)
-    assert "Waits for other tasks to succeed: 0 of 1 done." in shown(client.get(at(later, "live")))
+    assert "Waiting for other tasks to succeed: 0 of 1 done." in shown(client.get(at(later, "live")))
     run_all()
     a_task("RUNNING", line="ledger\t<b>acme\n")
     held = book.using(expires=timedelta(days=1)).enqueue("<b>acme", 1)
     page = shown(client.get(at(held)))
-    for words in ("1 of 1 slots of ledger for <b>acme taken", "Limit ledger <b>acme", "Expires in", "Snooze…"):
+    for words in ("ledger for <b>acme has 1 of 1 slots in use", "Limit ledger <b>acme", "Expires in", "Snooze…"):
         assert words in page
     assert "Show flow" not in page
     assert b"/limit/default_3Aledger/change/" in client.get(at(held)).content
@@ -126,7 +126,7 @@ def test_tasks_side_by_side_are_one_box_from_wherever_one_looks(client, small_bo
             ("charge", "Pending", []),
             ("echo", f"2 of {size} done", [1]),
             ("total", f"0 of {size} done", [2]),
-            ("echo", "Held · on any end", [3]),
+            ("echo", "Held · on any outcome", [3]),
         ]
 
 

@@ -70,25 +70,25 @@ def test_the_pages_show_what_is_in_force_and_link_who_runs_and_waits(client):
 
 def test_a_rate_shows_its_period_and_the_next_token_of_each_key(client):
     rules.declare(here, "default", {"uneven": rules.Declared(rules.Rule(1, 90.0), [])})
-    assert "Next token now 1 in 90 s" in shown(client.get(LIST))
+    assert "Next start allowed now 1 per 90 s" in shown(client.get(LIST))
     call.enqueue("acme")
     taken()
     here("UPDATE dhara_limit_key SET tokens = -6500", {})
     API.throttle(650, "rude")
     body = shown(client.get(page_of("api")))
-    assert "acme ● No token Next token in 10 min 10 in 1 s" in body
+    assert "acme ● Rate limit reached Next start allowed in 10 min 10 per second" in body
     assert "rude ▾ Throttled Throttled for 10 min more." in body
 
 
 def test_a_number_for_a_key_holds_until_it_is_taken_back(client):
     enqueue_many([book.bind(7, 0), book.bind(8, 0)] * 3)
-    assert press(client, page_of("ledger", "number"), key="7", number=2) == ["The number of ledger for 7 is now 2."]
+    assert press(client, page_of("ledger", "number"), key="7", number=2) == ["The limit ledger for 7 is now 2."]
     assert len(taken()) == 3
     assert "already" in press(client, page_of("ledger", "number"), key="7", number=2)[0]
-    for told in ("is taken back", "was not changed"):
+    for told in ("was reset", "had no override to reset"):
         assert told in press(client, page_of("ledger", "reset"), override=Override.objects.get().pk)[0]
     assert Override.objects.get().number is None
-    assert logged() == ["Set the number to 2. Key: 7", "Took the number back. Key: 7"]
+    assert logged() == ["Set the limit to 2. Key: 7", "Reset the limit. Key: 7"]
 
 
 def test_a_limit_is_paused_with_a_reason_and_an_end(client):
@@ -97,12 +97,14 @@ def test_a_limit_is_paused_with_a_reason_and_an_end(client):
     row = Override.objects.get()
     assert (row.paused_until - row.paused_at, row.reason, taken()) == (timedelta(hours=2), "new fonts", [])
     assert "new fonts" in page.context["limit"]["note"]
-    assert "new reason and end" in press(client, page_of("pdf", "pause"), until="2090-01-01 08:00+01:00")[0]
+    assert (
+        "Updated the reason and end time" in press(client, page_of("pdf", "pause"), until="2090-01-01 08:00+01:00")[0]
+    )
     assert Override.objects.get().paused_until == datetime(2090, 1, 1, 7, tzinfo=UTC)
     client.get(page_of("pdf", "resume"), follow=True)
     assert taken() == []
-    assert press(client, page_of("pdf", "resume")) == ["The pause of pdf has ended."]
-    assert press(client, page_of("pdf", "resume")) == ["There was no pause of pdf."]
+    assert press(client, page_of("pdf", "resume")) == ["Resumed pdf."]
+    assert press(client, page_of("pdf", "resume")) == ["pdf was not paused."]
     assert (len(taken()), len(logged())) == (1, 3)
 
 
@@ -112,7 +114,7 @@ def test_any_function_is_paused_and_is_resumed_even_if_the_code_has_lost_it(clie
     assert [row["id"] for row in page.context["paused"]] == [ADD]
     assert messages(client.get(LogEntry.objects.get().get_admin_url(), follow=True)) == []
     Override.objects.filter(is_function=True).update(name="shop.gone")
-    assert press(client, f"{LIST}resume/", function="default:shop.gone") == ["The pause of shop.gone has ended."]
+    assert press(client, f"{LIST}resume/", function="default:shop.gone") == ["Resumed shop.gone."]
 
 
 def test_bad_input_is_explained_and_changes_nothing(client):
@@ -120,14 +122,14 @@ def test_bad_input_is_explained_and_changes_nothing(client):
     limits.set(LEDGER, 5)
     before = list(Override.objects.values())
     for address, data, told in (
-        (page_of("pdf", "number"), {"number": 0}, "use a pause"),
+        (page_of("pdf", "number"), {"number": 0}, "pause the limit"),
         (page_of("pdf", "number"), {"number": 10**10}, "less than or equal"),
         (page_of("pdf", "number"), {"number": 3, "key": "7"}, "has no keys"),
         (page_of("api", "pause"), {"key": "\0"}, "Null characters"),
         (page_of("api", "pause"), {"reason": "a\x1bb"}, "control character"),
         *((page_of("api", "pause"), {"until": end}, f"{end} is neither") for end in ("0s", "2001-01-01", "999999999w")),
-        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "Nothing is set"),
-        (page_of("pfd", "pause"), {}, "There is no limit default:pfd"),
+        (page_of("ledger", "reset"), {"override": Override.objects.get(name="api").pk}, "no longer changed or paused"),
+        (page_of("pfd", "pause"), {}, "Limit default:pfd does not exist"),
         (f"{LIST}pause/", {"function": "default:os.system"}, "Select a valid choice"),
     ):
         response = client.post(address, data, follow=True)
@@ -152,7 +154,7 @@ def test_redaction_hides_keys_which_can_still_be_resumed(client, settings):
     guessed = client.get(page_of("ledger"), {"key": "wrong"})
     resumed = client.post(page_of("ledger", "resume"), {"override": Override.objects.get().pk}, follow=True)
     assert len(guessed.context["waiters"]) == 1
-    assert messages(resumed) == ["The pause of ledger for a hidden key has ended."]
+    assert messages(resumed) == ["Resumed ledger for a hidden key."]
     assert "secret" not in guessed.text + resumed.text + logged()[-1]
 
 

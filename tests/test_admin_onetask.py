@@ -52,9 +52,9 @@ def test_own_frames_stand_alone_and_those_of_libraries_are_folded():
     found = tracebacks.pieces(TRACE, "orders.tasks.send_receipt")
     assert [(piece.kind, piece.summary) for piece in found] == [
         ("text", ""),
-        ("foreign", "1 frame of django_dhara"),
+        ("foreign", "1 frame in django_dhara"),
         ("own", ""),
-        ("foreign", "2 frames of smtplib, sentry_sdk"),
+        ("foreign", "2 frames in smtplib, sentry_sdk"),
         ("text", ""),
     ]
     assert "\n".join(piece.text for piece in found) == TRACE.rstrip("\n")
@@ -122,7 +122,7 @@ def test_the_page_shows_a_traceback_in_pieces(client):
     an_attempt(task, traceback=TRACE, message="<script>alert(1)</script>")
     body = client.get(page_of(task)).content.decode()
     assert re.search(r'<pre class="dhara-own">  File &quot;/srv/shop/orders/tasks.py', body)
-    assert "<summary>2 frames of smtplib, sentry_sdk</summary>" in body
+    assert "<summary>2 frames in smtplib, sentry_sdk</summary>" in body
     assert "<script>alert" not in body
 
 
@@ -277,8 +277,8 @@ def test_the_page_says_where_it_can_go(client, state, columns, targets):
 
 @pytest.mark.fast
 def test_a_last_attempt_cannot_be_retried():
-    assert "an error, and no attempt is left" in str(_ways(a_task_like(failures=4)))
-    assert "an error, and no attempt is left" not in str(_ways(a_task_like(failures=3)))
+    assert "an error, and no attempts are left" in str(_ways(a_task_like(failures=4)))
+    assert "an error, and no attempts are left" not in str(_ways(a_task_like(failures=3)))
 
 
 def a_task_like(**columns):
@@ -351,7 +351,7 @@ def test_the_worker_of_a_running_task_is_asked_for_its_stack(client):
     command = Command.objects.get()
     assert (command.verb, command.worker_id) == ("STACKS", WORKER)
     assert command.argument == {"task": str(task.pk), "lease": 7}
-    assert "Its worker was asked" in shown(response)
+    assert "Waiting for the worker to answer" in shown(response)
     answer = {"where": "thread", "stack": TRACE}
     Command.objects.update(answer=answer, answered_at=Now())
     for answered in (client.get(page_of(task), {"stack": command.pk}), fragment(client, task)):
@@ -368,10 +368,10 @@ def fragment(client, task):
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        ({"problem": "silent"}, "C code that holds the interpreter"),
+        ({"problem": "silent"}, "C code that holds the GIL"),
         ({"problem": "not started"}, "has not started the function yet"),
         ({"problem": "ended"}, "has just ended"),
-        ({"problem": "not running here"}, "no longer runs it"),
+        ({"problem": "not running here"}, "no longer running this task"),
         ({"problem": "<b>else"}, "<b>else"),
         ("this worker does not know", "this worker does not know"),
         ({"MainThread 1": "line of the loop", "dhara-run 2": "line of the task"}, "line of the task"),
@@ -426,7 +426,7 @@ def test_a_log_that_cannot_be_read_in_time_is_left_out(transactional_db, other_s
         cursor.execute("LOCK TABLE django_admin_log")
     seen = shown(client.get(page_of(task)))
     other_session.rollback()
-    assert "The actions of users took too long to read" in seen
+    assert "User actions took too long to read" in seen
     assert "could not be read in time" not in shown(client.get(page_of(task)))
 
 

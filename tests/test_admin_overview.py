@@ -91,7 +91,7 @@ def test_every_range_has_its_charts_and_a_wrong_one_is_the_hour(client, afternoo
 def test_an_empty_database_needs_nobody_and_draws_its_charts(client):
     seen = shown(client.get(OVERVIEW))
     assert "Nothing. All queues are served, and no function is failing." in seen
-    assert "nothing waits" in seen
+    assert "nothing is waiting" in seen
 
 
 def test_ready_tasks_of_paused_queues_are_not_nothing(client):
@@ -99,7 +99,7 @@ def test_ready_tasks_of_paused_queues_are_not_nothing(client):
     Queue.objects.create(backend="default", name="mail", paused_at=ago(60))
     seen = shown(client.get(OVERVIEW))
     assert "Ready 1 all in paused queues" in seen
-    assert "nothing waits" not in seen
+    assert "nothing is waiting" not in seen
 
 
 def test_dead_tasks_and_deaths_are_two_words(client):
@@ -107,8 +107,8 @@ def test_dead_tasks_and_deaths_are_two_words(client):
     a_minute(1, failed=9, dead=3)
     a_task("DEAD", failures=1, finished_at=ago(60), function=MAIL)
     seen = shown(client.get(OVERVIEW))
-    assert f"1 task that died in the last hour is dead now: {MAIL} 1." in seen
-    assert "Dead now 1 3 deaths in the last hour" in seen
+    assert f"1 task died in the last hour: {MAIL} 1." in seen
+    assert "Dead tasks 1 3 deaths in the last hour" in seen
     assert "Deaths" in seen[seen.index("By function") :]
     assert "· 3 deaths" in client.get(OVERVIEW).content.decode()
 
@@ -116,7 +116,7 @@ def test_dead_tasks_and_deaths_are_two_words(client):
 def test_a_function_does_not_fail_since_before_it_is_known_to(client):
     """Of an aggregate of a day ago only the hour is known."""
     a_minute(7, failed=9)
-    assert re.search(r"failed: 9 of 9 runs .*? since (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
+    assert re.search(r"failed: 9 of 9 runs .*? for (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
 
 
 def test_who_may_not_see_tasks_or_workers_sees_neither(afternoon):
@@ -350,4 +350,4 @@ def test_counts_that_stopped_say_so_for_each_function(client, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.trouble.DEPTH_LIMIT", 2)
     for _ in range(2):
         a_task("DEAD", function="shop.charge", failures=5, error_class="builtins.KeyError")
-    assert "2+ tasks that died in the last hour are dead now: shop.charge 2+." in shown(client.get(OVERVIEW))
+    assert "2+ tasks died in the last hour: shop.charge 2+." in shown(client.get(OVERVIEW))

@@ -193,7 +193,7 @@ def test_pages_work_with_and_without_time_zones(client, settings, use_tz):
     assert [run.here for run in response.context["runs"]] == [""] * 5
     assert "Enqueued deleted" in shown(response) or "Enqueued –" in shown(response)
     posted = client.post(ADD, a_form(start_0="2030-01-01", start_1="00:00:00"), follow=True)
-    assert "is saved" in messages(posted)[0]
+    assert "was saved" in messages(posted)[0]
 
 
 # Buttons and actions
@@ -204,7 +204,7 @@ def test_buttons_pause_resume_run_and_delete(client):
     assert messages(client.post(page_of(schedule, "pause"), follow=True)) == ["Schedule report is paused."]
     assert schedules.get("report").paused_at
     told = messages(client.post(page_of(schedule, "resume"), follow=True))
-    assert told == ["Schedule report is resumed. It continues with its next time."]
+    assert told == ["Schedule report was resumed. It will run at its next scheduled time."]
     assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["Schedule report has started a task."]
     assert Task.objects.get().function == add.module_path
     Schedule.objects.update(source="ADMIN")
@@ -228,7 +228,7 @@ def test_what_code_or_program_would_write_again_cannot_be_deleted_unless_its_fun
 
 def test_a_schedule_without_its_function_is_not_run(client):
     schedule = a_schedule(function="tests.app.tasks.gone")
-    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["1 schedule stays as it is."]
+    assert messages(client.post(page_of(schedule, "run"), follow=True)) == ["1 schedule was not changed."]
     assert not Task.objects.exists()
 
 
@@ -256,7 +256,7 @@ def test_actions_of_the_list_change_what_is_selected(client):
         return client.post(LIST, {"action": action, "_selected_action": selected, **more}, follow=True)
 
     assert messages(act("pause")) == ["2 schedules paused."]
-    assert messages(act("pause")) == ["2 schedules stay as they are."]
+    assert messages(act("pause")) == ["2 schedules were not changed."]
     assert messages(act("resume")) == ["2 schedules resumed."]
     assert "Run 2 schedules now?" in shown(act("run_now"))
     assert messages(act("run_now", confirmed="yes")) == ["2 tasks started."]
@@ -274,14 +274,14 @@ def a_form(**fields):
 
 
 def test_a_schedule_is_made_and_edited(client):
-    assert messages(client.post(ADD, a_form(queue="mail", priority="5"), follow=True)) == ["Schedule mine is saved."]
+    assert messages(client.post(ADD, a_form(queue="mail", priority="5"), follow=True)) == ["Schedule mine was saved."]
     made = schedules.get("mine")
     assert (made.source, made.payload) == ("ADMIN", {"args": [1], "kwargs": {"b": 3}})
     assert made.options == {"queue_name": "mail", "priority": 5}
     form = client.get(page_of(made, "edit")).context["form"]
     assert form.initial["queue"] == "mail"
     changes = a_form(name="yours", revision=made.revision, cron="", interval_0="1.5", interval_1="hours")
-    assert messages(client.post(page_of(made, "edit"), changes, follow=True)) == ["Schedule yours is saved."]
+    assert messages(client.post(page_of(made, "edit"), changes, follow=True)) == ["Schedule yours was saved."]
     edited = Schedule.objects.get()
     assert (edited.pk, edited.name, edited.every_seconds, edited.options) == (made.pk, "yours", 5400, {})
     assert not Task.objects.exists()
@@ -308,16 +308,16 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
     [
         ({"name": ""}, "name", "required"),
         ({"function": "os.system"}, "function", "not one of the available"),
-        ({"args": "[1"}, "args", "no JSON"),
-        ({"args": "{}"}, "args", "Write a list"),
+        ({"args": "[1"}, "args", "Not valid JSON"),
+        ({"args": "{}"}, "args", "Enter a list"),
         ({"args": "[" * 100_000}, "args", ""),
-        ({"kwargs": "[]"}, "kwargs", "Write an object"),
+        ({"kwargs": "[]"}, "kwargs", "Enter an object"),
         ({"kwargs": '{"c": 1}'}, "args", "unexpected keyword"),
         ({"args": "[1, 2, 3]", "kwargs": ""}, "args", "too many positional"),
         ({"cron": "0 25 * * *"}, "cron", "is not a cron line"),
         ({"cron": "0 0 30 2 *"}, "cron", "bad day-of-month"),
-        ({"cron": ""}, "cron", "not both"),
-        ({"interval_0": "5"}, "cron", "not both"),
+        ({"cron": ""}, "cron", "either a cron expression or an interval"),
+        ({"interval_0": "5"}, "cron", "either a cron expression or an interval"),
         ({"cron": "", "interval_0": "0.1", "interval_1": "seconds"}, "interval", "between a second and"),
         ({"time_zone": "Mars/Base"}, "time_zone", "no time zone"),
         ({"missed": "3"}, "overlap", "side by side"),
@@ -355,7 +355,7 @@ def test_two_people_who_edit_at_once_do_not_overwrite_each_other(client):
     for cron_line, status in ("0 4 * * *", 302), ("0 5 * * *", 200):
         response = client.post(page_of(made, "edit"), a_form(cron=cron_line, revision=made.revision))
         assert response.status_code == status
-    assert "Somebody has changed this schedule" in shown(response)
+    assert "Someone else has changed this schedule" in shown(response)
     assert schedules.get("mine").cron == "0 4 * * *"
 
 
@@ -365,7 +365,7 @@ def test_a_name_belongs_to_one_schedule(client):
     made = schedules.get("mine")
     for address, fields in (ADD, {}), (ADD, {"name": "taken"}), (page_of(made, "edit"), {"name": "taken"}):
         response = client.post(address, a_form(**fields, cron="1 1 1 1 *", revision=made.revision))
-        assert response.context["form"].errors["name"] == ["There is a schedule with this name already."]
+        assert response.context["form"].errors["name"] == ["A schedule with this name already exists."]
     assert Schedule.objects.filter(cron="1 1 1 1 *").count() == 0
 
 
@@ -376,7 +376,7 @@ def test_a_name_that_somebody_takes_meanwhile_is_refused(client, monkeypatch):
 
     monkeypatch.setattr(editing, "define", after_another)
     response = client.post(ADD, a_form())
-    assert response.context["form"].errors["name"] == ["There is a schedule with this name already."]
+    assert response.context["form"].errors["name"] == ["A schedule with this name already exists."]
 
 
 def test_only_schedules_of_the_admin_are_edited(client):

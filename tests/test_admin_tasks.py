@@ -320,8 +320,8 @@ def test_a_search_through_a_part_says_which_and_goes_on_from_there(client, monke
     seen = shown(response)
     assert "No task matches. The newest 2 tasks were searched, back to" in seen
     assert "without queue:default" in seen
-    while "Look further back" in links(response):
-        response = client.get(LIST + links(response)["Look further back"])
+    while "Search further back" in links(response):
+        response = client.get(LIST + links(response)["Search further back"])
     assert functions(response) == ["shop.f0"]
     assert tasks
 
@@ -506,7 +506,9 @@ def test_all_that_match_are_asked_for_first(client):
     assert "Retry 4 tasks?" in seen
     assert "All tasks that match state:dead now" in seen
     assert not BulkChange.objects.exists()
-    assert "All tasks, since there is no search." in shown(client.post(LIST, {"action": "retry", "select_across": "1"}))
+    assert "All tasks, because you have not entered a search." in shown(
+        client.post(LIST, {"action": "retry", "select_across": "1"})
+    )
 
 
 @pytest.mark.parametrize(
@@ -651,7 +653,7 @@ def test_a_step_and_a_stop_take_the_right_of_the_verb_a_post_and_a_token(client)
         assert is_not_pressed(client, address(view, change), address("change", change))
         assert client.post(reverse(f"admin:dhara_bulkchange_{view}", args=[uuid4()])).status_code == 403
     seen = shown(looker.get(url))
-    assert "continues while a user with the permission for it has this page open" in seen
+    assert "continues only while a user with the required permission has this page open" in seen
     assert "Continue" not in seen
     assert a_client("view_worker").get(url).status_code == 403
     assert Task.objects.get().state == State.DEAD
@@ -686,7 +688,7 @@ def test_a_search_that_is_too_slow_for_a_step_says_so(client, monkeypatch):
     assert "cannot continue" in messages(response)[0]
     answer = client.post(address("step", change), headers={"accept": "application/json"})
     assert answer.status_code == 409
-    assert "It cannot continue, since its search takes too long." in answer.json()["told"]
+    assert "This bulk change cannot continue, because its search takes too long." in answer.json()["told"]
     assert messages(client.get(LIST)) == [], "it is told once"
 
 
@@ -705,14 +707,14 @@ def test_nobody_searches_by_arguments_while_the_project_redacts_them(client, set
     for query in (asked, "?q=-payload.card:4111", "?field=payload.card&value=4111"):
         response = client.get(LIST + query)
         assert response.context["cl"].result_list == []
-        assert "this project redacts them" in shown(response)
+        assert "they are redacted" in shown(response)
         data = {"action": "retry", "select_across": "1", "confirmed": "yes"}
         assert client.post(LIST + query, data).status_code == 400
     assert "payload" not in shown(client.get(LIST))
     # One that began before cannot continue, and can be stopped.
     assert "In progress" in shown(client.get(url))
     assert "its search is no longer allowed" in messages(client.post(address("step", change), follow=True))[0]
-    assert "It was stopped." in shown(client.post(address("stop", change), follow=True))
+    assert "This bulk change was stopped." in shown(client.post(address("stop", change), follow=True))
     assert row(task) == before
 
 

@@ -50,11 +50,11 @@ def without_tables():
     ("columns", "has_worker", "remedy"),
     [
         ({}, False, "No worker is alive: start one."),
-        ({}, True, "Workers are alive: see in their logs whether they have tests.app.tasks.add."),
+        ({}, True, "Workers are running. Check their logs to see whether they have tests.app.tasks.add."),
         (
             {"function": "shop.tasks.gone"},
             True,
-            "This code does not have shop.tasks.gone: deploy it, or remove the schedule.",
+            "shop.tasks.gone does not exist in this code: deploy it, or remove the schedule.",
         ),
     ],
 )
@@ -97,7 +97,7 @@ def test_a_schedule_is_told_when_its_last_tasks_are_dead(db, states, is_told):
 
 def test_a_topic_without_subscribers_is_told_for_a_day(db):
     publish("order.lost", order=1)
-    assert told()["unheard"].startswith("Nobody subscribes to order.lost. ")
+    assert told()["unheard"].startswith("Topic order.lost has no subscribers. ")
     Event.objects.update(published_at=ago(90_000))
     assert told() == {}
 

@@ -82,7 +82,7 @@ def test_a_task_is_behind_dead_ones_until_they_are_retried(members):
         add.using(after=first, when=when).enqueue(2)
     Task.objects.filter(id__in=[first[0].id, first[1].id]).update(state="DEAD", finished_at=ago(5))
     sweep_all(here)
-    assert told()["upstream_dead"].endswith("add hold up their flows: retry or discard them. 1 task is held.")
+    assert told()["upstream_dead"].endswith("add are blocking their flows: retry or discard them. 1 task is held.")
     revive(first[0].id)
     assert gauges()["dhara_tasks_behind_dead",] == 1
     revive(first[1].id)

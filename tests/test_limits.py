@@ -67,7 +67,7 @@ def test_functions_share_the_slots_of_a_name():
     assert (last.state, last.status) == ("HELD", "READY")
     first = taken()
     assert (len(first), taken()) == (2, [])
-    assert last.waits_for() == "2 of 2 slots of pdf taken"
+    assert last.waits_for() == "pdf has 2 of 2 slots in use"
     end(first[:1])
     assert [str(claim.id) for claim in taken()] == [last.id]
     assert last.waits_for() is None
@@ -144,7 +144,7 @@ def test_what_cannot_start_has_no_slot():
     enqueue_many([render.bind("free")] * 2)
     assert [each.waits_for() for each in results[:3]] == [
         "the queue shut is paused",
-        "its turn, or a free worker",
+        "waiting for its turn or a free worker",
         "due in 1 h",
     ]
     assert arguments(taken(left_out=[preview.module_path])) == [["free"]] * 2
@@ -313,7 +313,7 @@ def each_minute(): ...
 def test_a_rate_has_its_burst_and_no_more_after_any_break():
     *_, last = enqueue_many([each_minute.bind()] * 20)
     assert (len(taken()), len(taken())) == (3, 0)  # each call is a worker that has just started
-    assert last.waits_for().startswith("next token of slow in ")
+    assert last.waits_for().startswith("slow allows the next start in ")
     pass_seconds(125)
     assert len(taken()) == 2
     pause("default")

@@ -150,7 +150,7 @@ def test_with_fifo_a_task_for_later_holds_up_only_its_key():
     later, behind, other = enqueue_many([post.using(run_after=HOUR).bind(1, ""), post.bind(1, ""), post.bind(2, "")])
     run_all()
     assert states(later, behind, other) == ["HELD", "HELD", "COMPLETED"]
-    assert (later.waits_for()[:6], behind.waits_for()) == ("due in", "its turn, or a free worker")
+    assert (later.waits_for()[:6], behind.waits_for()) == ("due in", "waiting for its turn or a free worker")
 
 
 @only("Inline")

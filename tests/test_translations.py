@@ -117,7 +117,7 @@ def test_there_are_german_and_french():
 @pytest.mark.parametrize(
     ("language", "words"),
     [
-        ("de", ["Braucht Aufmerksamkeit", "Die Queue", "ist im Rückstand", "Durchsatz", "Aufgaben"]),
+        ("de", ["Handlungsbedarf", "Die Queue", "ist im Rückstand", "Durchsatz", "Aufgaben"]),
         ("fr", ["Demande une intervention", "La file", "a du retard", "Débit", "Tâches"]),
     ],
 )

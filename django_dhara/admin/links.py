@@ -70,7 +70,7 @@ class Links:
             **dict.fromkeys(("dead", "upstream_dead"), (self.dead(**function), _("Dead tasks"))),
             "behind": (self.ready(**queue), _("Ready tasks")),
             "suspects": (self.tasks(**{"is": "suspect"}), _("Suspects")),
-            "retries": (self.tasks(**{"is": "retrying"}), _("Waiting retries")),
+            "retries": (self.tasks(**{"is": "retrying"}), _("Pending retries")),
             "paused": (self.queues(), _("Queues")),
             "snapshot": ("", ""),
             "late": (self.workers(status="late"), _("Late workers")),

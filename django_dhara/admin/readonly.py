@@ -121,7 +121,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         except databases.TooSlow:
             if not request.GET:
                 raise
-        message = _("That took more than %g seconds and was stopped. Choose a state, or search by id.") % PATIENCE
+        message = _("The query was canceled after %g seconds. Choose a state, or search by id.") % PATIENCE
         self.message_user(request, message, messages.ERROR)
         return HttpResponseRedirect(request.path)
 
@@ -131,4 +131,4 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             for key in request.POST.getlist(ACTION_CHECKBOX_NAME):
                 self.opts.pk.to_python(key)
         except ValidationError as error:
-            raise BadRequest("Not an id.") from error
+            raise BadRequest("Invalid id.") from error

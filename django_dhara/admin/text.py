@@ -155,7 +155,7 @@ def _line(depth: int) -> str:
 
 
 def no_task(id_: object) -> str:
-    return _("There is no task %s (any more).") % visible(id_)
+    return _("Task %s does not exist. It may have been deleted.") % visible(id_)
 
 
 def allowed(task: Any) -> int:

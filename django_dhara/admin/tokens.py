@@ -53,13 +53,15 @@ class TokenForm(forms.Form):
     name = forms.CharField(
         label=gettext_lazy("Name"),
         max_length=tokens.MAX_NAME_LENGTH,
-        help_text=gettext_lazy("Who or what uses it."),
+        help_text=gettext_lazy("The person or service that will use this token."),
     )
     scopes = forms.MultipleChoiceField(label=gettext_lazy("Scopes"), widget=forms.CheckboxSelectMultiple)
     queues = forms.CharField(
         label=gettext_lazy("Queues"),
         required=False,
-        help_text=gettext_lazy("The only queues that it may use, separated by commas. Empty: all."),
+        help_text=gettext_lazy(
+            "The queues that this token may use, separated by commas. Leave empty to allow all queues."
+        ),
     )
     expires_at = forms.SplitDateTimeField(label=gettext_lazy("Expires at"), required=False, widget=AdminSplitDateTime)
 
@@ -133,9 +135,9 @@ class TokenAdmin(ReadOnlyAdmin):
         when = moment(token.expires_at, token.now) if token.expires_at else _("never")
         return _captioned(_("expires"), when)
 
-    @admin.display(description=gettext_lazy("used"))
+    @admin.display(description=gettext_lazy("last used"))
     def used_(self, token: Any) -> SafeString:
-        return _captioned(_("used"), moment(token.used_at, token.now) if token.used_at else _("never"))
+        return _captioned(_("last used"), moment(token.used_at, token.now) if token.used_at else _("never"))
 
     @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
     def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
@@ -164,8 +166,8 @@ class TokenAdmin(ReadOnlyAdmin):
         made = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
         if made is None:
             return self._answer(request, "add", _("Add a token"), form=form, scopes=scopes)
-        self.log_addition(request, made[0], "Made.")
-        return self._answer(request, "made", _("A new token"), token=made[0], secret=made[1])
+        self.log_addition(request, made[0], "Added.")
+        return self._answer(request, "made", _("New token"), token=made[0], secret=made[1])
 
     def _answer(self, request: HttpRequest, template: str, title: str, **more: Any) -> HttpResponse:
         request.current_app = self.admin_site.name

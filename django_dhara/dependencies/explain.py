@@ -50,7 +50,7 @@ def waits_for(database: str, id_: UUID) -> str | None:
         found.insert(0, _("the queue %(name)s is paused") % {"name": isolated(task["queue"])})
     if task["run_at"] > task["now"]:
         found.insert(0, _("due in %(time)s") % {"time": span((task["run_at"] - task["now"]).total_seconds())})
-    return ", ".join(found) or _("its turn, or a free worker")
+    return ", ".join(found) or _("waiting for its turn or a free worker")
 
 
 def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:

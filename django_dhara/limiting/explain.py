@@ -29,9 +29,9 @@ def of_key(key: str, room: Room) -> str:
     if room.throttled_seconds:
         return _("%(limit)s is throttled for %(time)s") % {"limit": shown, "time": span(room.throttled_seconds)}
     if room.rule.seconds:
-        return _("next token of %(limit)s in %(time)s") % {"limit": shown, "time": span(room.opens_in)}
+        return _("%(limit)s allows the next start in %(time)s") % {"limit": shown, "time": span(room.opens_in)}
     counts = {"taken": grouped(room.running), "slots": grouped(room.number or 0)}
-    return _("%(taken)s of %(slots)s slots of %(limit)s taken") % {**counts, "limit": shown}
+    return _("%(limit)s has %(taken)s of %(slots)s slots in use") % {**counts, "limit": shown}
 
 
 def of_pause(name: str, pause: Pause) -> str:

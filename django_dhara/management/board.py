@@ -77,7 +77,7 @@ def _numbers(overview: Overview) -> Iterator[str]:
             "workers": len(overview.alive),
         }
     if standing and (standing.in_line or standing.awaiting):
-        yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s after other tasks") % {
+        yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
             "in_line": capped(standing.in_line, COUNT_LIMIT),
             "awaiting": capped(standing.awaiting, COUNT_LIMIT),
         }
@@ -112,13 +112,13 @@ def _until(overview: Overview, when: datetime) -> int:
 
 
 def _attention(overview: Overview) -> list[Line]:
-    found = [Line(_("Not read, because it would take more than a second: %s") % ", ".join(overview.slow), "harm")]
+    found = [Line(_("Skipped, because reading took too long: %s") % ", ".join(overview.slow), "harm")]
     found = found if overview.slow else []
     for item in overview.attention:
         since = f" ({_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
         kind = "harm" if item.level == "harm" else ""
         found.append(Line(f"{_SIGNS[item.level]} {plain(item.sentence)}{since}", kind))
-    return found or [Line(_("Nothing needs a person."))]
+    return found or [Line(_("Nothing needs attention."))]
 
 
 def _age(overview: Overview, since: datetime) -> str:

@@ -190,13 +190,13 @@ def meant(word: str) -> str:
 
 def _check_word(value: Value) -> Value:
     if not value.text:
-        raise _Wrong(_("There is no word here."))
+        raise _Wrong(_("Expected a word here."))
     return value
 
 
 def _check_text(value: Value) -> Value:
     if not value.text:
-        raise _Wrong(_("There is no value behind the colon."))
+        raise _Wrong(_("Expected a value after the colon."))
     return value
 
 
@@ -204,7 +204,7 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
     def check(value: Value) -> Value:
         word = _check_text(value).text.lower()
         if word not in choices:
-            message = _("There is no “%(word)s”; there are: %(choices)s.")
+            message = _("“%(word)s” is not a valid value. Choose from: %(choices)s.")
             near = meant(word) or "".join(f"{field}:{near}" for near in get_close_matches(word, choices, 1))
             raise _Wrong(message % {"word": value.text, "choices": ", ".join(choices)}, f"{field}:{value.text}", near)
         return Value(word)
@@ -214,10 +214,10 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
 
 def _check_number(value: Value) -> Value:
     if not _NUMBER.fullmatch(value.text):
-        raise _Wrong(_("“%s” is no number: write 5, >=5, <5 or 1..5.") % value.text)
+        raise _Wrong(_("“%s” is not a number. Use 5, >=5, <5 or 1..5.") % value.text)
     low, dots, high = value.text.partition("..")
     if dots and int(low) > int(high):
-        message = _("No number is in “%(given)s”: write the smaller one first, %(instead)s.")
+        message = _("The range “%(given)s” is empty. Put the smaller number first: %(instead)s.")
         raise _Wrong(message % {"given": value.text, "instead": f"{high}..{low}"})
     return Value(value.text)
 
@@ -226,14 +226,14 @@ def _check_time(value: Value) -> Value:
     try:
         moment(value.text, datetime.now(UTC))
     except ValueError:
-        message = _("“%s” is no time: write 2h or 3d for so long ago, today, 14:00, 2026-11-30 or 2026-11-30T14:00.")
+        message = _("“%s” is not a valid time. Use 2h or 3d (ago), today, 14:00, 2026-11-30 or 2026-11-30T14:00.")
         raise _Wrong(message % value.text) from None
     return value
 
 
 def _check_id(value: Value) -> Value:
     if not is_id(value.text):
-        raise _Wrong(_("“%s” is no id, nor at least the first four digits of one.") % value.text)
+        raise _Wrong(_("“%s” is not a valid id. Enter at least its first four digits.") % value.text)
     return Value(value.text.lower())
 
 
@@ -241,7 +241,7 @@ def _check_whole_id(value: Value) -> Value:
     try:
         return Value(str(UUID(value.text)))
     except ValueError:
-        raise _Wrong(_("“%s” is no id: all of it is needed here.") % value.text) from None
+        raise _Wrong(_("“%s” is not a valid id. This field needs the complete id.") % value.text) from None
 
 
 def is_id(text: str) -> bool:
@@ -260,34 +260,36 @@ FIELDS: Mapping[str, Field] = {
     "function": Field(
         _check_text,
         "function:send_receipt",
-        gettext_lazy("its path, or the end of it after a dot; * stands for anything"),
+        gettext_lazy("the function's path, or the part after a dot; * matches anything"),
     ),
-    "queue": Field(_check_text, "-queue:email", gettext_lazy("its name; a minus says not")),
-    "error": Field(_check_text, "error:Timeout", gettext_lazy("a part of the class of the last error; any or none")),
+    "queue": Field(_check_text, "-queue:email", gettext_lazy("the queue's name; a leading minus excludes it")),
+    "error": Field(_check_text, "error:Timeout", gettext_lazy("part of the last error's class name, or any or none")),
     "after": Field(_check_time, "after:2h", gettext_lazy("enqueued after: 30m, 2h, 3d ago, 14:00, today, 2026-11-30")),
     "before": Field(_check_time, "before:2026-11-30", gettext_lazy("enqueued before")),
     "finished_after": Field(_check_time, "finished_after:30m", gettext_lazy("ended after")),
     "finished_before": Field(_check_time, "finished_before:14:00", gettext_lazy("ended before")),
     "priority": Field(_check_number, "priority:>=10", gettext_lazy("a number, <, <=, >, >=, or 1..5")),
-    "attempts": Field(_check_number, "attempts:>2", gettext_lazy("as the list counts them")),
+    "attempts": Field(_check_number, "attempts:>2", gettext_lazy("the number of attempts, as shown in the list")),
     "worker": Field(_check_text, "worker:box7", gettext_lazy("an id or its beginning, a name, a host, or host:pid")),
     "is": Field(
         _check_choice("is", KINDS),
         "is:scheduled",
         gettext_lazy(
-            "ready, scheduled, retrying, suspect (a worker died with it), late (its lease ran out), stopping, "
-            "awaiting (other tasks), in_line (under a limit)"
+            "ready, scheduled, retrying, suspect (was running when a worker died), late (its lease expired), "
+            "stopping, awaiting (other tasks), in_line (under a limit)"
         ),
     ),
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
-    "id": Field(_check_id, "id:018f", gettext_lazy("its first four digits or more")),
+    "id": Field(_check_id, "id:018f", gettext_lazy("at least the first four digits of the id")),
     "parent": Field(_check_whole_id, "parent:018f2c3a-…", gettext_lazy("the id of the task that enqueued it")),
     "backend": Field(_check_text, "backend:default", gettext_lazy("an alias in TASKS")),
     "fingerprint": Field(
-        _check_text, "fingerprint:9f3a", gettext_lazy("equal for errors of one class and place; its beginning will do")
+        _check_text,
+        "fingerprint:9f3a",
+        gettext_lazy("identifies errors with the same class and location; a prefix is enough"),
     ),
     _ANY_PAYLOAD: Field(
-        _check_text, "payload.order_id:42", gettext_lazy("an argument by its name or place, and further in by dots")
+        _check_text, "payload.order_id:42", gettext_lazy("an argument by name or position; use dots for nested values")
     ),
 }
 _SINGLE = {"after", "before", "finished_after", "finished_before"}
@@ -304,7 +306,7 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     """
     most = MAX_KEPT if is_kept else MAX_LENGTH
     if len(text) > most:
-        message = _("A search has at most %(most)s characters, this one has %(length)s.")
+        message = _("A search can have at most %(most)s characters. This one has %(length)s.")
         raise SearchError(text, [Problem(0, "", message % {"most": most, "length": len(text)})])
     terms: list[Term] = []
     problems: list[Problem] = []
@@ -313,7 +315,7 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
         if term and term not in terms:
             terms.append(term)
     if len(terms) > MAX_TERMS:
-        problems.append(Problem(0, "", _("A search has at most %s terms.") % MAX_TERMS))
+        problems.append(Problem(0, "", _("A search can have at most %s terms.") % MAX_TERMS))
     if problems:
         raise SearchError(text, problems)
     return Search(tuple(terms))
@@ -349,20 +351,20 @@ def _term(word: _Word, problems: list[Problem]) -> Term | None:
 def _split(text: str) -> tuple[str, str, str]:
     """Split a word into the field, the colon and the rest. A bare word has no field and no colon."""
     if "\x00" in text:
-        raise _Wrong(_("A search has no NUL characters in it."))
+        raise _Wrong(_("A search cannot contain NUL characters."))
     match = _NAME.match(text)
     if match and text[match.end() : match.end() + 1] == ":":
         name = match.group()
         return (name if name.startswith(PAYLOAD) else name.lower()), ":", text[match.end() + 1 :]
     if ":" in text and not text.startswith('"'):
-        raise _Wrong(_("What stands before a colon is no field. In quotes it is a word."))
+        raise _Wrong(_("The text before the colon is not a field name. Use quotes to search for the text itself."))
     return "", "", text
 
 
 def _field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
-            raise _Wrong(_("Nobody can search by arguments: this project redacts them, and an answer would tell."))
+            raise _Wrong(_("You cannot search by arguments: they are redacted, and the results would reveal them."))
         return FIELDS[_ANY_PAYLOAD]
     if name in FIELDS and name != _ANY_PAYLOAD:
         return FIELDS[name]
@@ -370,7 +372,7 @@ def _field(name: str) -> Field:
     if near:
         message = _("There is no field “%(name)s”. Did you mean %(near)s?") % {"name": name, "near": near[0]}
         raise _Wrong(message, name, near[0] if near[0] != _ANY_PAYLOAD else "")
-    message = _("There is no field “%(name)s”; there are: %(fields)s. In quotes it is a word.")
+    message = _("There is no field “%(name)s”. The fields are: %(fields)s. Use quotes to search for the text itself.")
     raise _Wrong(message % {"name": name, "fields": ", ".join(FIELDS)})
 
 
@@ -389,7 +391,10 @@ def _values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
     if end < len(text) or not values:
         raise _malformed(text, is_word=not is_list)
     if len(values) > most:
-        raise _Wrong(ngettext("It takes one value.", "It takes at most %(most)s values.", most) % {"most": most})
+        raise _Wrong(
+            ngettext("This field takes only one value.", "This field takes at most %(most)s values.", most)
+            % {"most": most}
+        )
     return tuple(values)
 
 
@@ -399,9 +404,9 @@ def _unescaped(quoted: str) -> str:
 
 def _malformed(text: str, *, is_word: bool) -> _Wrong:
     if not text:
-        return _Wrong(_("There is no word here.") if is_word else _("There is no value behind the colon."))
+        return _Wrong(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
     if text.replace('\\"', "").count('"') % 2:
-        return _Wrong(_("A quote is opened and not closed."))
+        return _Wrong(_("A closing quote is missing."))
     if '"' in text:
-        return _Wrong(_('Quotes stand around a whole value, and \\" inside of one.'))
-    return _Wrong(_("There is no value between two commas, or at an end."))
+        return _Wrong(_('Quotes must enclose the whole value. Use \\" for a quote inside a value.'))
+    return _Wrong(_("A value is missing before or after a comma."))

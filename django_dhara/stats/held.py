@@ -200,9 +200,9 @@ def sentence(seen: Holdup) -> str:
         "held_unserved": _("No worker serves queue %(name)s."),
         "limit_unknown": _("No live worker has the limit %(name)s: deploy this code to the workers."),
         "line_behind": _("Tasks of %(name)s have waited for more than an hour: raise its limits, or add workers."),
-        "pause_forgotten": _("%(name)s is still paused%(reason)s, and the pause has no end."),
+        "pause_forgotten": _("%(name)s is still paused%(reason)s, with no end time."),
         "limit_paused": _("%(name)s is paused%(reason)s."),
-        "upstream_dead": _("Dead tasks of %(name)s hold up their flows: retry or discard them."),
+        "upstream_dead": _("Dead tasks of %(name)s are blocking their flows: retry or discard them."),
     }[seen.reason] % {"name": name, "reason": f" ({isolated(seen.note)})" if seen.note else ""}
     tasks = ngettext("%s task is held.", "%s tasks are held.", number) % seen.depth.shown
     return f"{told} {tasks}" if number else told

@@ -248,8 +248,8 @@ def _dead(facts: Facts) -> Iterator[Item]:
     more = "+" if number >= DEPTH_LIMIT else ""
     named = _listed([f"{isolated(each.function)} {grouped(each.number)}{more}" for each in facts.died])
     told = ngettext(
-        "%(number)s task that died in %(range)s is dead now: %(named)s.",
-        "%(number)s tasks that died in %(range)s are dead now: %(named)s.",
+        "%(number)s task died in %(range)s: %(named)s.",
+        "%(number)s tasks died in %(range)s: %(named)s.",
         number,
     ) % {
         "number": capped(number, DEPTH_LIMIT),
@@ -286,13 +286,13 @@ def _called(worker: WorkerSeen, facts: Facts) -> str:
 #: Sentences about workers that stopped without notice.
 _GONE: dict[Literal["late", "lost"], Callable[[int], str]] = {
     "late": lambda number: ngettext(
-        "%(number)s worker is late and has not reported for longer than its lease: %(named)s.",
-        "%(number)s workers are late and have not reported for longer than their lease: %(named)s.",
+        "%(number)s worker is late and has sent no heartbeat for longer than its lease: %(named)s.",
+        "%(number)s workers are late and have sent no heartbeat for longer than their lease: %(named)s.",
         number,
     ),
     "lost": lambda number: ngettext(
-        "%(number)s worker is lost: it was killed or cut off (%(named)s).",
-        "%(number)s workers are lost: they were killed or cut off (%(named)s).",
+        "%(number)s worker is lost: it was killed or lost its connection (%(named)s).",
+        "%(number)s workers are lost: they were killed or lost their connection (%(named)s).",
         number,
     ),
 }
@@ -324,8 +324,8 @@ def _retries(facts: Facts) -> Iterator[Item]:
     times = [queue.next_retry for queue in facts.waiting or () if queue.next_retry]
     if number and times:
         told = ngettext(
-            "%(number)s task that failed waits for its next attempt, due in %(span)s.",
-            "%(number)s tasks that failed wait for their next attempts, the first due in %(span)s.",
+            "%(number)s failed task is waiting for a retry, due in %(span)s.",
+            "%(number)s failed tasks are waiting for a retry. The first is due in %(span)s.",
             number,
         )
         told %= {"number": grouped(number), "span": span(max((min(times) - facts.now).total_seconds(), 0))}
@@ -365,9 +365,9 @@ _SCHEDULES: dict[str, Callable[[int], str]] = {
         number,
     ),
     "skipping": lambda number: ngettext(
-        "Schedule %(name)s skipped %(skipped)s slots in a row: its last task has not ended.",
-        "%(number)s schedules of %(function)s, such as %(name)s, skipped up to %(skipped)s slots in a row, since their "
-        "last tasks have not ended.",
+        "Schedule %(name)s skipped %(skipped)s slots in a row, because its previous task has not finished.",
+        "%(number)s schedules of %(function)s, such as %(name)s, skipped up to %(skipped)s slots in a "
+        "row, because their previous tasks have not finished.",
         number,
     ),
     "dead": lambda number: ngettext(
@@ -379,16 +379,16 @@ _SCHEDULES: dict[str, Callable[[int], str]] = {
 _REMEDIES: dict[str, Callable[[], str]] = {
     "no_worker": lambda: _("No worker is alive: start one."),
     "failed": lambda: _("A worker could not start it. The reason is in the worker's log."),
-    "no_function": lambda: _("This code does not have %(function)s: deploy it, or remove the schedule."),
-    "workers": lambda: _("Workers are alive: see in their logs whether they have %(function)s."),
-    "skipping": lambda: _("See what it waits for, or leave more time."),
+    "no_function": lambda: _("%(function)s does not exist in this code: deploy it, or remove the schedule."),
+    "workers": lambda: _("Workers are running. Check their logs to see whether they have %(function)s."),
+    "skipping": lambda: _("Check what the task is waiting for, or run the schedule less often."),
     "dead": lambda: _("Fix the cause, and retry them."),
 }
 
 
 def _unheard(facts: Facts) -> Iterator[Item]:
     for seen in facts.agenda.unheard if facts.agenda else ():
-        told = _("Nobody subscribes to %(topic)s. Add a subscriber, or stop publishing it.")
+        told = _("Topic %(topic)s has no subscribers. Add one, or stop publishing to it.")
         yield Item("unheard", "notice", told % {"topic": isolated(seen.topic)}, seen.published_at, seen.backend)
 
 

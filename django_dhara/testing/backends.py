@@ -195,7 +195,11 @@ class MemoryBackend(QueueBackend):
             done = sum(each.state is State.COMPLETED for each in upstreams)
             return of_counts(len(upstreams), done, len(dead), min(dead, default=""))
         seconds = (entry.run_at - timezone.now()).total_seconds()
-        return _("due in %(time)s") % {"time": span(seconds)} if seconds > 0 else _("its turn, or a free worker")
+        return (
+            _("due in %(time)s") % {"time": span(seconds)}
+            if seconds > 0
+            else _("waiting for its turn or a free worker")
+        )
 
     def watch(self, task: str, seconds: float) -> _Watch:
         return _Watch(self.memory.find(task))

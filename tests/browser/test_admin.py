@@ -20,7 +20,7 @@ def test_an_operator_retries_a_dead_task(browse, shop, picture):
         page.wait_for_selector("text=Dead for")
         page.click("button >> text=Retry")
         assert page.locator(".messagelist").inner_text() == "1 retried."
-        page.wait_for_selector("text=Ready: waits for a worker of queue email.")
+        page.wait_for_selector("text=Ready: waiting for a worker on queue email.")
         picture(page, "retried")
     assert fresh(shop).state == State.PENDING
     assert LogEntry.objects.get().user.username == "operator"

@@ -59,7 +59,7 @@ def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
         assert said == "Queue images is paused: workers claim no more tasks from it."
         page.wait_for_selector(".dhara-alert >> text=/Queue images has been paused for .* by operator/")
         page.click("th a >> text=images")
-        page.wait_for_selector("text=/It has been paused for .* by operator/")
+        page.wait_for_selector("text=/This queue has been paused for .* by operator/")
         page.get_by_role("button", name="Resume").click()
         assert page.locator(".messagelist").inner_text() == "Queue images is resumed."
         page.wait_for_selector("text=Resumed.")
@@ -72,7 +72,7 @@ def test_a_page_that_is_out_of_date_pauses_nothing_twice(browse, fleet):
         page.goto(QUEUES)
         operations.pause("images")
         page.get_by_role("button", name="Pause images").click()
-        assert page.locator(".messagelist").inner_text() == "Queue images was paused already."
+        assert page.locator(".messagelist").inner_text() == "Queue images was already paused."
     assert not LogEntry.objects.exists()
 
 

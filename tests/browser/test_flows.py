@@ -40,7 +40,7 @@ def test_a_flow_fits_its_window_and_a_dead_task_is_retried_from_it(browse, pictu
     with browse(size, scheme) as page:
         page.goto(f"{task}/change/")
         page.get_by_role("link", name="Show flow").click()
-        page.get_by_text("The picture as a table").click()
+        page.get_by_text("Show the diagram as a table").click()
         picture(page, f"flow-{'wide' if size is WIDE else 'narrow'}-{scheme}")
         assert page.evaluate("document.documentElement.scrollWidth - window.innerWidth") <= 0
         accessible(page)

@@ -47,12 +47,12 @@ def _warehouse(transactional_db, monkeypatch):
 def test_the_buttons_of_a_key_change_only_that_key(browse):
     with browse() as page:
         page.goto(page_of("warehouse"))
-        page.get_by_role("link", name="Number… acme").click()
+        page.get_by_role("link", name="Change… acme").click()
         page.fill("#id_number", "4")
         page.get_by_role("button", name="Save").click()
-        page.get_by_role("button", name="Take back northwind").click()
+        page.get_by_role("button", name="Reset northwind").click()
         page.get_by_role("button", name="Resume globex").click()
-        assert page.locator(".messagelist").inner_text() == "The pause of warehouse for globex has ended."
+        assert page.locator(".messagelist").inner_text() == "Resumed warehouse for globex."
     numbers = Override.objects.filter(name="warehouse", paused_at=None).values_list("value", "number")
     assert dict(numbers) == {"acme": 4, "northwind": None, "globex": None}
 

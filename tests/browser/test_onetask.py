@@ -186,12 +186,12 @@ def test_a_stack_appears_when_the_worker_answers(browse, running):
         page.goto(page_of(running))
         page.focus("text=Show stack")
         page.keyboard.press("Enter")
-        page.wait_for_selector("text=Its worker was asked")
+        page.wait_for_selector("text=Waiting for the worker to answer")
         Command.objects.update(answered_at=Now(), answer={"where": "thread", "stack": STACK})
         page.wait_for_selector("#dhara-frames .dhara-own >> text=fetch_all")
         assert page.locator("text=return self.session.get(url").is_visible()
         assert not page.locator("text=return self._sslobj.read").is_visible()
-        page.click("summary >> text=2 frames of requests, ssl")
+        page.click("summary >> text=2 frames in requests, ssl")
         assert page.locator("text=return self._sslobj.read").is_visible()
 
 

@@ -144,7 +144,7 @@ def test_a_pause_lasts_until_it_is_ended(browse, afternoon):
         assert asked == []
         page.reload()
         page.wait_for_selector(".dhara-said >> text=Not refreshing")
-        page.click("button >> text=Refresh again")
+        page.click("button >> text=Resume refreshing")
         with page.expect_request("**/admin/dhara/"):
             pass
         page.wait_for_selector(".dhara-said >> text=Live")
@@ -179,7 +179,7 @@ def test_a_page_that_cannot_be_refreshed_says_so_and_recovers(browse, afternoon,
         picture(page, "overview-stale")
         page.unroute("**/admin/dhara/")
         page.route("**/admin/dhara/", lambda route: route.fulfill(status=503, body="no"))
-        page.wait_for_selector(".dhara-said >> text=The server answers with an error (503)")
+        page.wait_for_selector(".dhara-said >> text=The server returned an error (503)")
         page.unroute("**/admin/dhara/")
         page.wait_for_selector(".dhara-said >> text=Live")
         page.context.clear_cookies()

@@ -65,7 +65,7 @@ def test_the_next_runs_are_shown_while_somebody_types(browse, office):
         page.fill("#id_cron", "30 9 * * 1")
         page.fill("#id_args", '["x"]')
         page.get_by_role("button", name="Save").click()
-        assert page.locator(".messagelist").inner_text() == "Schedule weekly is saved."
+        assert page.locator(".messagelist").inner_text() == "Schedule weekly was saved."
     assert schedules.get("weekly").payload == {"args": ["x"], "kwargs": {}}
 
 

@@ -80,7 +80,7 @@ def test_a_token_is_made_shown_once_and_revoked_by_the_keyboard_alone(browse, tr
         secret = page.inner_text("#dhara-secret")
         row = tokens.find(tokens.Secret(secret))
         assert (row.name, row.scopes, row.queues) == ("shop front", ["enqueue"], ["default", "email"])
-        page.focus("text=I have it")
+        page.focus("text=I have copied it")
         page.keyboard.press("Enter")
         page.wait_for_selector("#result_list >> text=shop front")
         assert secret not in page.content()

@@ -131,4 +131,4 @@ def test_an_operator_sees_what_a_task_does(crew, database):
     assert monotonic() - asked < 5.0  # a second on an idle machine
     page = client.get(response["Location"]).content.decode()
     assert re.search(r'<pre class="dhara-own">[^<]*tests/app/tasks.py[^<]*time.sleep\(seconds\)', page)
-    assert re.search("frames? of django_dhara", page)
+    assert re.search("frames? in django_dhara", page)

@@ -74,7 +74,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             try:
                 return view(request)
             except databases.TooSlow:
-                said = _("That took more than %g seconds and was stopped.") % grouping.PATIENCE
+                said = _("The query was canceled after %g seconds.") % grouping.PATIENCE
                 self.message_user(request, said, messages.ERROR)
                 return HttpResponseRedirect(self._address("changelist", {}))
 
@@ -87,7 +87,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         function = _text(request.GET, "function") or None
         order = request.GET.get("o", "last")
         if order not in grouping.ORDERS:
-            raise BadRequest("Not an order.")
+            raise BadRequest("Invalid sort order.")
         alias = databases.chosen(request)
         found = grouping.letters(alias, function=function, order=order)
         context = {
@@ -175,7 +175,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         asked, reason = meant(_key(request.GET)), _text(request.POST, "reason").strip()[:REASON]
         if asked is None or not bulk_changes.are_on(self.admin_site.name):
-            raise BadRequest("No search means this group, or this site has no bulk changes.")
+            raise BadRequest("This group cannot be expressed as a search, or this site has no bulk changes.")
         if not reason:
             self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)
             return HttpResponseRedirect(self._address("dead_group", group))
@@ -217,7 +217,7 @@ def _summary(found: grouping.Letters) -> str:
 
 
 def _orders(request: HttpRequest, chosen: str) -> Iterator[tuple[str, str, bool]]:
-    labels = {"last": _("newest first"), "count": _("most first"), "first": _("new errors first")}
+    labels = {"last": _("newest first"), "count": _("most frequent first"), "first": _("new errors first")}
     for order, label in labels.items():
         parameters = {**{key: value for key, value in request.GET.items() if "\x00" not in value}, "o": order}
         yield label, f"?{urlencode(parameters)}", order == chosen
@@ -257,7 +257,7 @@ def meant(key: grouping.Key) -> search.Search | None:
 def _text(given: Mapping[str, str], parameter: str) -> str:
     value = given.get(parameter, "")
     if "\x00" in value:
-        raise BadRequest("NUL.")
+        raise BadRequest("A parameter contains a NUL character.")
     return value
 
 
@@ -269,7 +269,7 @@ def _parameters(given: Mapping[str, str]) -> dict[str, str]:
 def _key(given: Mapping[str, str]) -> grouping.Key:
     known = _parameters(given)
     if "backend" not in known or "function" not in known:
-        raise BadRequest("No group.")
+        raise BadRequest("The backend or function is missing.")
     return known["backend"], known["function"], known.get("error"), known.get("place")
 
 
@@ -289,4 +289,4 @@ def _before(given: Mapping[str, str]) -> tuple[datetime, UUID] | None:
     try:
         return search.readable(given["before"]), UUID(given.get("id", ""))
     except ValueError as error:
-        raise BadRequest("Not a place in the list.") from error
+        raise BadRequest("Invalid position in the list.") from error

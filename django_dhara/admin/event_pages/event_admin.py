@@ -41,7 +41,7 @@ EVENTS, LINE, SHOWN = 50, 80, 5000
 REPLAYED, REPLAY_PATIENCE = 5000, 5.0
 _SINCE = {
     "1": gettext_lazy("the last hour"),
-    "24": gettext_lazy("the last day"),
+    "24": gettext_lazy("the last 24 hours"),
     "168": gettext_lazy("the last 7 days"),
     "720": gettext_lazy("the last 30 days"),
     "87600": gettext_lazy("all time"),
@@ -52,7 +52,7 @@ class ReplayForm(forms.Form):
     """Which events to send, and to whom."""
 
     subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
-    hours = forms.ChoiceField(label=gettext_lazy("Events of"), choices=list(_SINCE.items()), initial="24")
+    hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_SINCE.items()), initial="24")
 
     def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
         super().__init__(data)
@@ -130,7 +130,7 @@ class EventAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         found = event_data.find(unquote(object_id), databases.chosen(request))
         if found is None:
-            return self.gone(request, _("There is no topic %s.") % visible(unquote(object_id)))
+            return self.gone(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
         try:
             with databases.time_limit(found[0], PATIENCE):
                 context = self._page(request, unquote(object_id), *found)
@@ -186,7 +186,7 @@ class EventAdmin(ReadOnlyAdmin):
         found, subscribed = event_data.find(key, databases.chosen(request)), event_data.subscriptions()
         form = ReplayForm(subscribed.of.get(found[2], ()) if found else (), request.POST)
         if found is None or not form.is_valid():
-            self.message_user(request, _("Choose a subscriber and a time."), messages.ERROR)
+            self.message_user(request, _("Choose a subscriber and a time range."), messages.ERROR)
             return HttpResponseRedirect(page)
         path, since = form.cleaned_data["subscriber"], form.since
         try:
@@ -222,8 +222,8 @@ class EventAdmin(ReadOnlyAdmin):
             )
         except TimeoutError:
             return messages.ERROR, _(
-                "Nothing was sent: a transaction has been open for some seconds, and may have published more events. "
-                "Try again when it has ended."
+                "Nothing was sent, because a transaction has been open for several seconds and may have published "
+                "more events. Try again when it has ended."
             )
         except (
             TypeError,
@@ -255,8 +255,11 @@ def _too_slow(topic: str) -> str:
 
 def _refused(count: int) -> tuple[int, str]:
     if not count:
-        return messages.WARNING, _("This subscriber has had all of these events.")
-    message = _("Nothing was sent: these are more than %s events. Choose a shorter time, or call replay() in a shell.")
+        return messages.WARNING, _("This subscriber has already received all of these events.")
+    message = _(
+        "Nothing was sent, because there are more than %s events. Choose a shorter time range, or call "
+        "replay() in a shell."
+    )
     return messages.ERROR, message % grouped(REPLAYED)
 
 

@@ -86,7 +86,7 @@ def _title(step: Step) -> str:
 
 
 def _of_one(member: Member) -> str:
-    when = {"dead": _("on failure"), "ended": _("on any end")}.get(member.awaits or "")
+    when = {"dead": _("on failure"), "ended": _("on any outcome")}.get(member.awaits or "")
     label = str(State(member.state).label)
     return f"{label} · {when}" if when else label
 

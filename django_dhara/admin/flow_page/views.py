@@ -41,7 +41,7 @@ _MEDIA = Media(
     js=(Script("dhara/morph.js", defer=True), Script("dhara/overview.js", defer=True)),  # type: ignore[arg-type]
 )
 _TOO_LARGE = gettext_lazy(
-    "This flow takes too long to read or to change here. Nothing was changed. Use Flow in a shell."
+    "This flow is too large to show or change here. Nothing was changed. Use the Flow class in a shell."
 )
 
 
@@ -138,7 +138,9 @@ class FlowAdmin(TaskActionsAdmin):
         if request.method != "POST":
             return self.not_pressed(request, page)
         if database_of(task.backend) != task.database:
-            text = _("TASKS of this project has no backend {}. It was removed, or belongs to another project.")
+            text = _(
+                "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
+            )
             return self._refused(request, task, text.format(task.backend))
         wish, errors = wish_of(request, action.verb)
         if wish is None:

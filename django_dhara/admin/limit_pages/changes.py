@@ -84,7 +84,7 @@ class ChangeForm(forms.Form):
             return value_of(key) if key else ""
         own = Override.objects.using(limit.database).filter(backend=limit.backend, name=limit.name, is_function=False)
         if (row := own.filter(pk=id_).first()) is None:
-            raise forms.ValidationError(_("Nothing is set for this key any more."))
+            raise forms.ValidationError(_("This key is no longer changed or paused."))
         return row.value
 
     def save(self, user: Any) -> tuple[int, str]:
@@ -105,22 +105,22 @@ class ChangeForm(forms.Form):
 
 class NumberForm(ChangeForm):
     permission = "dhara.change_limit"
-    title, button = gettext_lazy("Change the number"), gettext_lazy("Save")
+    title, button = gettext_lazy("Change limit"), gettext_lazy("Save")
 
     number = forms.IntegerField(
-        label=gettext_lazy("Number"),
+        label=gettext_lazy("New limit"),
         min_value=1,
         max_value=MAX_NUMBER,
-        help_text=gettext_lazy("It wins over the code until you take it back, also after a deployment."),
-        error_messages={"min_value": gettext_lazy("The smallest number is 1. To let nothing start, use a pause.")},
+        help_text=gettext_lazy("Overrides the value in the code until you reset it, even after a deployment."),
+        error_messages={"min_value": gettext_lazy("The minimum is 1. To stop tasks from starting, pause the limit.")},
     )
 
     def apply(self, name: str) -> Outcome:
         number = self.cleaned_data["number"]
         names = {"name": name, "number": grouped(number)}
         if overrides.set_number(self.subject, number):
-            return Outcome(_("The number of %(name)s is now %(number)s.") % names, f"Set the number to {number}.")
-        return Outcome(_("The number of %(name)s was %(number)s already.") % names)
+            return Outcome(_("The limit %(name)s is now %(number)s.") % names, f"Set the limit to {number}.")
+        return Outcome(_("The limit %(name)s was already %(number)s.") % names)
 
 
 class ResetForm(ChangeForm):
@@ -128,8 +128,8 @@ class ResetForm(ChangeForm):
 
     def apply(self, name: str) -> Outcome:
         if overrides.reset(self.subject):
-            return Outcome(_("The number of %s is taken back.") % name, "Took the number back.")
-        return Outcome(_("The number of %s was not changed.") % name)
+            return Outcome(_("The limit %s was reset.") % name, "Reset the limit.")
+        return Outcome(_("The limit %s had no override to reset.") % name)
 
 
 class PauseForm(ChangeForm):
@@ -139,12 +139,12 @@ class PauseForm(ChangeForm):
         label=gettext_lazy("Reason"),
         required=False,
         max_length=MAX_REASON_LENGTH,
-        help_text=gettext_lazy("It is shown with each task that waits."),
+        help_text=gettext_lazy("Shown on each waiting task."),
     )
     until = forms.CharField(
         label=gettext_lazy("End"),
         required=False,
-        help_text=gettext_lazy("Such as 30m, 2h, 1d or 2030-01-31 08:00. Leave it empty to resume by hand."),
+        help_text=gettext_lazy("For example 30m, 2h, 1d or 2030-01-31 08:00. Leave empty to resume manually."),
     )
 
     def clean_reason(self) -> str:
@@ -167,15 +167,15 @@ class PauseForm(ChangeForm):
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
         logged = f"Paused{f' until {exact(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.pause(self.subject, reason, until):
-            return Outcome(_("The pause of %s has begun. Running tasks continue.") % name, logged)
-        return Outcome(_("The pause of %s has the new reason and end.") % name, logged)
+            return Outcome(_("Paused %s. Running tasks continue.") % name, logged)
+        return Outcome(_("Updated the reason and end time of the pause for %s.") % name, logged)
 
 
 class ResumeForm(ChangeForm):
     def apply(self, name: str) -> Outcome:
         if overrides.resume(self.subject):
-            return Outcome(_("The pause of %s has ended.") % name, "Resumed.")
-        return Outcome(_("There was no pause of %s.") % name)
+            return Outcome(_("Resumed %s.") % name, "Resumed.")
+        return Outcome(_("%s was not paused.") % name)
 
 
 FORMS: dict[str, type[ChangeForm]] = {

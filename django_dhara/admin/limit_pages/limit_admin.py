@@ -229,7 +229,7 @@ class LimitAdmin(ReadOnlyAdmin):
     def _no_limit(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if object_id == FUNCTIONS:  # a link among the user's recent actions
             return HttpResponseRedirect(self.list_address)
-        return self.gone(request, _("There is no limit %s (any more).") % visible(unquote(object_id)))
+        return self.gone(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
 
     def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name

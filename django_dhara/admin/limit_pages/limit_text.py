@@ -17,11 +17,14 @@ from django_dhara.stats.limits import KeySeen, LimitSeen, Paused, shown_value
 
 
 def amount(rule: Rule, number: int | None) -> str:
-    """Such as "5 at once" or "100 in 1 min"."""
+    """A limit as text, such as "5 at once", "10 per second" or "100 per 5 min"."""
     if number is None:
-        return _("any number")
+        return _("unlimited")
+    per_unit = {1: _("%s per second"), 60: _("%s per minute"), 3600: _("%s per hour"), 86_400: _("%s per day")}
+    if rule.seconds in per_unit:
+        return per_unit[int(rule.seconds)] % grouped(number)
     if rule.seconds:
-        return _("%(number)s in %(time)s") % {"number": grouped(number), "time": _period(rule.seconds)}
+        return _("%(number)s per %(time)s") % {"number": grouped(number), "time": _period(rule.seconds)}
     return _("%s at once") % grouped(number)
 
 
@@ -47,7 +50,7 @@ def in_code(rule: Rule) -> str:
 def badge(key: KeySeen) -> str:
     return {
         "open": tag("completed", "✓", _("Open")),
-        "full": tag("running", "●", _("No token") if key.room.rule.seconds else _("Full")),
+        "full": tag("running", "●", _("Rate limit reached") if key.room.rule.seconds else _("Full")),
         "throttled": tag("pending", "▾", _("Throttled")),
         "paused": tag("pending", "‖", _("Paused")),
     }[key.status]
@@ -59,7 +62,7 @@ def pause(paused: Paused, now: datetime) -> str:
     if paused.until:
         text = format_html(_("Paused {}, ends {}."), since, moment(paused.until, now))
     else:
-        text = format_html(_("Paused {}, without an end."), since)
+        text = format_html(_("Paused {}, with no end time."), since)
     return format_html("{} <q>{}</q>", text, name(paused.reason)) if paused.reason else text
 
 
@@ -74,7 +77,7 @@ def waiting(depth: Depth, now: datetime) -> dict[str, str]:
 
 def of_key(key: KeySeen, now: datetime) -> dict[str, Any]:
     room, change = key.room, key.change
-    throttle = _("Throttled for %s more.") % span(room.throttled_seconds) if room.throttled_seconds else ""
+    throttle = _("Throttled for another %s.") % span(room.throttled_seconds) if room.throttled_seconds else ""
     return {
         # It keeps a refresh from giving the buttons of a row to another key.
         "id": quote(shown_value(key.value) or str(change.id or "")),

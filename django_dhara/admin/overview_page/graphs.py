@@ -34,7 +34,9 @@ def _throughput(past: History) -> Chart:
     ]
     top = charts.ceiling(max(bar.lower + bar.upper for bar in values))
     total, last = past.total, past.points[-2:][0].tally
-    summary = _("Runs per minute: %(last)s in the last step, %(most)s at most. %(failed)s failed in %(range)s.") % {
+    summary = _(
+        "Runs per minute: %(last)s in the last interval, %(most)s at the peak. %(failed)s failed in %(range)s."
+    ) % {
         "last": rate((last.completed + last.failed) / minutes),
         "most": rate(max(bar.lower + bar.upper for bar in values)),
         "failed": grouped(total.failed),
@@ -66,18 +68,18 @@ def _runs_of(point: Point, past: History) -> str:
 
 
 def _latency(past: History) -> Chart:
-    return _times_chart("latency", _("Queue latency"), _("from due until claimed"), past, Tally.latency)
+    return _times_chart("latency", _("Queue latency"), _("from due time to claim"), past, Tally.latency)
 
 
 def _run_time(past: History) -> Chart:
-    return _times_chart("run-time", _("Run time"), _("of runs that ended"), past, Tally.run_time)
+    return _times_chart("run-time", _("Run time"), _("of finished runs"), past, Tally.run_time)
 
 
 def _times_chart(key: str, title: str, note: str, past: History, time: Any) -> Chart:
     lines = {kind: [time(point.tally, share) for point in past.points] for kind, share in PERCENTILES}
     scale = TimeScale(value for values in lines.values() for value in values)
     last = {kind: next((v for v in reversed(values) if v is not None), None) for kind, values in lines.items()}
-    summary = _("%(title)s in the last step: median %(p50)s, 95 percent within %(p95)s, 99 percent within %(p99)s.")
+    summary = _("%(title)s in the last interval: median %(p50)s, 95 percent within %(p95)s, 99 percent within %(p99)s.")
     steps = zip(past.points, *lines.values(), strict=True)
     return Chart(
         name=key,

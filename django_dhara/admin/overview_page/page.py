@@ -111,7 +111,7 @@ class _Line(NamedTuple):
         }[item.level]
         # For a queue that is behind, the sentence says how long its oldest task has waited.
         start = item.since if item.kind != "behind" else None
-        since = format_html(_("since {}"), audit.pause(start, now, author)) if start else ""
+        since = format_html(_("for {}"), audit.pause(start, now, author)) if start else ""
         return cls(item.level, tag(colour, sign, word), in_html(item.sentence), since, *links.of(item))
 
 
@@ -155,7 +155,7 @@ def _cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterat
         text = ngettext("%(number)s death in %(range)s", "%(number)s deaths in %(range)s", died)
         detail = text % {"number": grouped(died), "range": stats.in_words(overview.range)}
         dead = capped(standing.dead, COUNT_LIMIT)
-        yield Card(_("Dead now"), dead, detail if past else "", links.dead(), "harm" if died else "")
+        yield Card(_("Dead tasks"), dead, detail if past else "", links.dead(), "harm" if died else "")
     if past:
         yield from _of_range(past, links)
 
@@ -168,7 +168,7 @@ def _ready(overview: Overview, number: str, links: Links) -> Card:
 
 
 def _held(standing: stats.Standing, links: Links) -> Iterator[Card]:
-    kinds = ((_("%s after other tasks"), standing.awaiting), (_("%s in line"), standing.in_line))
+    kinds = ((_("%s waiting for other tasks"), standing.awaiting), (_("%s under a limit or pause"), standing.in_line))
     if detail := ", ".join(text % capped(count, COUNT_LIMIT) for text, count in kinds if count):
         number = capped(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
         yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
@@ -178,7 +178,7 @@ def _what_waits(overview: Overview) -> str:
     """The detail if no open queue has ready tasks."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
-    return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing waits")
+    return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")
 
 
 def _not_alive(workers: Sequence[WorkerSeen]) -> str:

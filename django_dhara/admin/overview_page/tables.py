@@ -170,5 +170,5 @@ def _by_worker(overview: Overview, workers: Sequence[WorkerSeen], links: Links) 
         )
     long = past is not None and past.range.seconds > 3600
     runs = _("Runs, last hour") if long else _("Runs")
-    heads = (_("Worker"), _("Status"), _("Slots busy"), runs, _("Failed"), _("Heartbeat"))
+    heads = (_("Worker"), _("Status"), _("Busy slots"), runs, _("Failed"), _("Heartbeat"))
     return _table("workers", _("By worker"), heads, rows)

@@ -96,9 +96,7 @@ class QueueAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         read, row = self._find(request, unquote(object_id))
         if row is None:
-            self.message_user(
-                request, _("There is no queue %s (any more).") % visible(unquote(object_id)), messages.WARNING
-            )
+            self.message_user(request, _("Queue %s does not exist.") % visible(unquote(object_id)), messages.WARNING)
             return HttpResponseRedirect(self._reverse("changelist"))
         shown = self._shown(request, read, row)
         context = {
@@ -220,10 +218,10 @@ def _forget(row: QueueRow) -> bool:
 
 def _message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
     if is_gone:
-        return _("Queue %s is resumed. It is no longer listed, since nothing else uses it.")
+        return _("Queue %s was resumed. It is no longer listed, because nothing else uses it.")
     if is_new:
-        return _("Queue %s is paused: workers claim no more tasks from it.") if paused else _("Queue %s is resumed.")
-    return _("Queue %s was paused already.") if paused else _("Queue %s was not paused.")
+        return _("Queue %s is paused: workers claim no more tasks from it.") if paused else _("Queue %s was resumed.")
+    return _("Queue %s was already paused.") if paused else _("Queue %s was not paused.")
 
 
 class Shown:
@@ -277,16 +275,16 @@ class Shown:
         if row.paused_at:
             yield format_html(
                 _(
-                    "It has been paused for {}: workers claim no tasks from it. Running tasks continue, and tasks can "
-                    "still be enqueued."
+                    "This queue has been paused for {}: workers claim no tasks from it. Running tasks continue, and "
+                    "tasks can still be enqueued."
                 ),
                 self.pause,
             )
         if row.is_behind(self.now):
-            yield format_html(_("It is behind: its oldest ready task has been waiting for {}."), self.oldest)
+            yield format_html(_("This queue is behind: its oldest ready task has been waiting for {}."), self.oldest)
         if row.servers:
             count = len(row.servers)
-            yield ngettext("%s live worker serves it.", "%s live workers serve it.", count) % count
+            yield ngettext("%s live worker serves this queue.", "%s live workers serve this queue.", count) % count
         elif row.is_unserved and (row.ready or row.held.suspects):
             yield _("Tasks are ready, but no live worker serves this queue.")
         else:

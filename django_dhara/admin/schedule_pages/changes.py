@@ -73,7 +73,9 @@ VERBS = {
         logged="Run by hand.",
         told=(gettext_lazy("Schedule %s has started a task."), ngettext_lazy("%s task started.", "%s tasks started.")),
         question=ngettext_lazy("Run %s schedule now?", "Run %s schedules now?"),
-        warning=gettext_lazy("Each starts a task now, even if it is paused. Its times stay as they are."),
+        warning=gettext_lazy(
+            "Each schedule starts a task now, even if it is paused. Its regular run times do not change."
+        ),
         look="default",
     ),
     "pause": Verb(
@@ -94,7 +96,7 @@ VERBS = {
         applies=lambda row: row.paused_at is not None,
         logged="Resumed.",
         told=(
-            gettext_lazy("Schedule %s is resumed. It continues with its next time."),
+            gettext_lazy("Schedule %s was resumed. It will run at its next scheduled time."),
             ngettext_lazy("%s schedule resumed.", "%s schedules resumed."),
         ),
         look="default",
@@ -106,13 +108,14 @@ VERBS = {
         applies=is_removable,
         logged="Deleted.",
         told=(
-            gettext_lazy("Schedule %s is deleted."),
+            gettext_lazy("Schedule %s was deleted."),
             ngettext_lazy("%s schedule deleted.", "%s schedules deleted."),
         ),
         question=ngettext_lazy("Delete %s schedule?", "Delete %s schedules?"),
         warning=gettext_lazy(
-            "They start no more tasks, and their histories are deleted. Their tasks stay. Schedules of the code and of "
-            "the program stay, unless their functions are gone."
+            "Deleted schedules start no more tasks, and their history is deleted. Existing tasks are kept. A "
+            "schedule that was declared in code or created by a program is deleted only if its function no "
+            "longer exists."
         ),
         look="dhara-second dhara-grave",
     ),
@@ -131,7 +134,7 @@ def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, st
     elif done:
         yield messages.SUCCESS, str(many % len(done))
     if others:
-        message = ngettext("%s schedule stays as it is.", "%s schedules stay as they are.", len(others))
+        message = ngettext("%s schedule was not changed.", "%s schedules were not changed.", len(others))
         yield messages.WARNING, message % grouped(len(others))
 
 

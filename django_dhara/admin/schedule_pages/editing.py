@@ -75,7 +75,7 @@ class EditingAdmin(ReadOnlyAdmin):
             except Conflict as conflict:
                 form.add_error(conflict.field, conflict.message)
             else:
-                self.message_user(request, _("Schedule %s is saved.") % visible(saved.name), messages.SUCCESS)
+                self.message_user(request, _("Schedule %s was saved.") % visible(saved.name), messages.SUCCESS)
                 return HttpResponseRedirect(self.address(schedule_data.key(form.backend.settings.database, saved.pk)))
         return self._form(request, form, row, title)
 
@@ -110,7 +110,7 @@ class EditingAdmin(ReadOnlyAdmin):
 
 
 def no_schedule(key: object) -> str:
-    return _("There is no schedule %s (any more).") % visible(key)
+    return _("Schedule %s does not exist.") % visible(key)
 
 
 def save(user: Any, form: ScheduleForm) -> Schedule:
@@ -135,14 +135,14 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and saved.revision > 1:
             raise Conflict("name", _taken())  # somebody has made it since we looked
-        what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Made."
+        what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
         key = schedule_data.key(database, saved.pk)
         audit.write(user, Schedule, key, saved.name, what, databases.now(database))
     return saved
 
 
 def _taken() -> str:
-    return _("There is a schedule with this name already.")
+    return _("A schedule with this name already exists.")
 
 
 def _rename(form: ScheduleForm, database: str) -> None:
@@ -153,7 +153,9 @@ def _rename(form: ScheduleForm, database: str) -> None:
     rows = Schedule.objects.using(database).filter(pk=form.row.pk, revision=form.cleaned_data["revision"])
     row = rows.select_for_update(no_key=True).first()
     if row is None:
-        message = _("Somebody has changed this schedule since you opened it. Nothing was saved. Open it again.")
+        message = _(
+            "Someone else has changed this schedule since you opened it. Nothing was saved. Please open it again."
+        )
         raise Conflict(None, message)
     name = form.cleaned_data["name"]
     if row.name != name:

@@ -56,14 +56,14 @@ def standing(row: Any) -> Iterator[SafeString | str]:
     """Its status, in sentences."""
     if row.paused_at:
         yield format_html(
-            _("It was paused {}, and starts nothing until it is resumed."), moment(row.paused_at, row.now)
+            _("This schedule was paused {}. It starts no tasks until it is resumed."), moment(row.paused_at, row.now)
         )
     elif row.next_slot is None:
-        yield _("It does not run again.")
+        yield _("This schedule will not run again.")
     elif schedule_text.has_failed(row):
-        yield format_html(_("It was due {}."), moment(row.next_slot, row.now))
+        yield format_html(_("This schedule was due {}."), moment(row.next_slot, row.now))
     else:
-        message = _("Next run: {}.") if row.due_at > row.now else _("It was due {}.")
+        message = _("Next run: {}.") if row.due_at > row.now else _("This schedule was due {}.")
         yield format_html(message, moment(row.due_at, row.now))
     for problem in schedule_text.problems(row):
         yield problem.sentence
@@ -77,14 +77,14 @@ def facts(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
     for label, when in (_("Start"), row.starts_at), (_("End"), row.ends_at):
         if when:
             yield label, moment(when, row.now)
-    yield _("If the last task has not ended"), _("run all the same") if row.may_overlap else _("skip the slot")
-    yield _("Missed slots that run late"), row.makes_up
+    yield _("If the previous task has not finished"), _("run anyway") if row.may_overlap else _("skip the slot")
+    yield _("Missed slots to catch up on"), row.makes_up
     if row.jitter_seconds:
         yield _("Jitter"), _("up to %s") % span(row.jitter_seconds)
     for option, value in options_of(row.options).items():
         yield _option(option), span(value) if option == "expires" else visible(value)
-    yield _("Made by"), row.get_source_display()
-    yield _("Made"), moment(row.created_at, row.now)
+    yield _("Source"), row.get_source_display()
+    yield _("Created"), moment(row.created_at, row.now)
     yield _("Changed"), moment(row.changed_at, row.now)
     yield _("Backend"), name(row.backend)
 

@@ -88,7 +88,7 @@ class ScheduleAdmin(EditingAdmin):
     list_display_links = None
     list_filter = (DatabaseFilter, StatusFilter, SourceFilter)
     search_fields = ("name", "function")
-    search_help_text = gettext_lazy("A part of the name or of the function.")
+    search_help_text = gettext_lazy("Search by name or function.")
     ordering = ("backend", "name")
     actions = ("run_now", "pause", "resume", "remove")
 

@@ -80,14 +80,14 @@ class JSONText(forms.CharField):
         try:
             found = json.loads(text) if text else self.kind()
         except RecursionError:
-            raise ValidationError(_("This is nested too deeply.")) from None
+            raise ValidationError(_("The JSON is nested too deeply.")) from None
         except ValueError as error:
-            raise ValidationError(_("This is no JSON: %s.") % error) from None
+            raise ValidationError(_("Not valid JSON: %s.") % error) from None
         if not isinstance(found, self.kind):
             raise ValidationError(
-                _('Write a list, such as [7, "de"].')
+                _('Enter a list, such as [7, "de"].')
                 if self.kind is list
-                else _('Write an object, such as {"language": "de"}.')
+                else _('Enter an object, such as {"language": "de"}.')
             )
         return found
 
@@ -105,21 +105,21 @@ class ScheduleForm(forms.Form):
     function = forms.ChoiceField(label=gettext_lazy("Function"))
     args = JSONText(
         list,
-        label=gettext_lazy("Arguments by position"),
+        label=gettext_lazy("Positional arguments"),
         widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
-        help_text=gettext_lazy('A list in JSON, such as [7, "de"].'),
+        help_text=gettext_lazy('A JSON list, such as [7, "de"].'),
     )
     kwargs = JSONText(
         dict,
-        label=gettext_lazy("Arguments by name"),
+        label=gettext_lazy("Keyword arguments"),
         widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
-        help_text=gettext_lazy('An object in JSON, such as {"language": "de"}.'),
+        help_text=gettext_lazy('A JSON object, such as {"language": "de"}.'),
     )
     cron = forms.CharField(
-        label=gettext_lazy("Cron line"),
+        label=gettext_lazy("Cron expression"),
         required=False,
         widget=forms.TextInput(attrs={"autocomplete": "off", "spellcheck": "false", "placeholder": "0 3 * * *"}),
-        help_text=gettext_lazy("Minute, hour, day of month, month, day of week. Or give an interval."),
+        help_text=gettext_lazy("Minute, hour, day of month, month, day of week. Leave empty to use an interval."),
     )
     time_zone = forms.CharField(
         label=gettext_lazy("Time zone"),
@@ -127,45 +127,47 @@ class ScheduleForm(forms.Form):
         widget=forms.TextInput(
             attrs={"class": "vTextField", "list": "dhara-zones", "autocomplete": "off", "spellcheck": "false"}
         ),
-        help_text=gettext_lazy("Of the cron line, such as Europe/Berlin. Empty: that of the project."),
+        help_text=gettext_lazy(
+            "For the cron expression, such as Europe/Berlin. Leave empty to use the project's time zone."
+        ),
     )
     interval = IntervalField(label=gettext_lazy("Or every"), required=False)
     start = forms.SplitDateTimeField(
         label=gettext_lazy("Start"),
         required=False,
         widget=AdminSplitDateTime,
-        help_text=gettext_lazy("It does not run before. An interval counts from here."),
+        help_text=gettext_lazy("The schedule does not run before this time. Intervals are counted from it."),
     )
     end = forms.SplitDateTimeField(
         label=gettext_lazy("End"),
         required=False,
         widget=AdminSplitDateTime,
-        help_text=gettext_lazy("It does not run after."),
+        help_text=gettext_lazy("The schedule does not run after this time."),
     )
     overlap = forms.ChoiceField(
-        label=gettext_lazy("If the last task has not ended"),
-        choices=(("skip", gettext_lazy("skip the slot")), ("allow", gettext_lazy("run all the same"))),
+        label=gettext_lazy("If the previous task has not finished"),
+        choices=(("skip", gettext_lazy("skip the slot")), ("allow", gettext_lazy("run anyway"))),
     )
     missed = forms.IntegerField(
-        label=gettext_lazy("Missed slots that run late"),
+        label=gettext_lazy("Missed slots to catch up on"),
         initial=1,
         min_value=0,
         max_value=MISSED["all"],
         help_text=gettext_lazy(
-            "If no worker was there for a while, so many run late, the newest ones. With 0, a slot runs only if it is "
-            "at most a minute late."
+            "How many of the most recent missed slots to run after workers were down. With 0, a slot runs "
+            "only if it is at most a minute late."
         ),
     )
     jitter = forms.FloatField(
         label=gettext_lazy("Jitter in seconds"),
         initial=0,
-        help_text=gettext_lazy("Each task starts up to so much later, so that not all schedules start at once."),
+        help_text=gettext_lazy("Random delay of up to this many seconds, so that schedules do not all start at once."),
     )
     queue = forms.CharField(
-        label=gettext_lazy("Queue"), required=False, help_text=gettext_lazy("Empty: that of the function.")
+        label=gettext_lazy("Queue"), required=False, help_text=gettext_lazy("Leave empty to use the task's default.")
     )
     priority = forms.IntegerField(
-        label=gettext_lazy("Priority"), required=False, help_text=gettext_lazy("Empty: that of the function.")
+        label=gettext_lazy("Priority"), required=False, help_text=gettext_lazy("Leave empty to use the task's default.")
     )
     revision = forms.IntegerField(widget=forms.HiddenInput, required=False)
 
@@ -182,9 +184,7 @@ class ScheduleForm(forms.Form):
         choices.choices = [("", "---------"), *((path, path) for path in self._functions())]
         if self.hides_arguments:
             for field in ("args", "kwargs"):
-                self.fields[field].help_text = _(
-                    "The arguments are hidden. They stay as they are if both fields are empty."
-                )
+                self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
     def _functions(self) -> list[str]:
         """A schedule stays in its backend, since that is part of its identity."""
@@ -247,7 +247,7 @@ class ScheduleForm(forms.Form):
             cron(_ANY, missed=options["missed"], overlap=options["overlap"])
         line, seconds = data.get("cron"), data.get("interval")
         if bool(line) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
-            self.add_error("cron", _("Give a cron line or an interval, and not both."))
+            self.add_error("cron", _("Enter either a cron expression or an interval."))
         if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
             return
         with self._beside("cron" if line else "interval"):

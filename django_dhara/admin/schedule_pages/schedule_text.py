@@ -138,7 +138,9 @@ def _delays(row: Any) -> Iterator[Problem]:
     if has_failed(row) and (row.now - row.next_slot - LATE).total_seconds() > row.jitter_seconds:
         yield Problem(_("Cannot start"), _("A worker could not start it. The reason is in the worker's log."))
     elif row.due_at and row.due_at < row.now - LATE:
-        yield Problem(_("Late"), _("Its time has passed. No live worker serves its backend, or none has its function."))
+        yield Problem(
+            _("Late"), _("The schedule is overdue. No live worker serves its backend, or none has its function.")
+        )
 
 
 def problems(row: Any) -> Iterator[Problem]:
@@ -148,16 +150,14 @@ def problems(row: Any) -> Iterator[Problem]:
     if row.is_unknown:
         yield Problem(
             _("Function unknown"),
-            _("This release has no such function. A worker that has it would take the next slot."),
+            _("The function does not exist in this site's code. A worker that has it can still run the next slot."),
         )
     yield from _delays(row)
     if row.last_state == State.DEAD:
-        yield Problem(
-            _("Last task dead"), _("Its last task has used up its attempts. The next slot runs all the same.")
-        )
+        yield Problem(_("Last task dead"), _("The last task has used up its attempts. The next slot will still run."))
     if row.skipped >= SKIPS:
         message = ngettext("%s slot skipped", "%s slots skipped", row.skipped) % row.skipped
-        yield Problem(message, _("Its last task has not ended, so slots are left out."))
+        yield Problem(message, _("Slots are being skipped because the previous task has not finished."))
 
 
 def badges(row: Any) -> list[SafeString]:

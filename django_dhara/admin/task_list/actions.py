@@ -91,7 +91,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             with databases.time_limit(alias, bulk_changes.PATIENCE):
                 found = search.count(alias, asked)
         except search.SearchError as error:
-            raise BadRequest("Not a search.") from error
+            raise BadRequest("Invalid search.") from error
         shown = bulk_changes.told(found)
         context = {
             "title": wishes.question(verb, found.number, shown if found.more else ""),
@@ -224,4 +224,4 @@ def _posted_ids(request: HttpRequest) -> list[UUID]:
     try:
         return list(dict.fromkeys(map(UUID, request.POST.getlist(ACTION_CHECKBOX_NAME))))
     except ValueError as error:
-        raise BadRequest("Not an id.") from error
+        raise BadRequest("Invalid id.") from error

@@ -152,7 +152,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("search"))
     def search_(self, change: Any) -> SafeString:
-        return format_html("<code>{}</code>", visible(change.search) or _("everything"))
+        return format_html("<code>{}</code>", visible(change.search) or _("all tasks"))
 
     @admin.display(description=gettext_lazy("result"))
     def summary_(self, change: Any) -> str:
@@ -162,11 +162,11 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     def reason_(self, change: Any) -> str:
         return visible(change.reason) or "–"
 
-    @admin.display(description=gettext_lazy("who"))
+    @admin.display(description=gettext_lazy("user"))
     def who_(self, change: Any) -> SafeString:
         return name(change.user_name)
 
-    @admin.display(description=gettext_lazy("began"))
+    @admin.display(description=gettext_lazy("started"))
     def began_(self, change: Any) -> SafeString | str:
         return moment(change.created_at, change.now)
 
@@ -249,9 +249,11 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         try:
             after: Any = bulk.step(alias, change.pk, on_changed=_logged(alias, author))
         except databases.TooSlow:
-            return self._refused(request, change, _("It cannot continue, since its search takes too long."))
+            return self._refused(
+                request, change, _("This bulk change cannot continue, because its search takes too long.")
+            )
         except search.SearchError as error:  # since its start, the project has begun to redact arguments
-            reason = _("It cannot continue, since its search is no longer allowed: %s") % visible(error)
+            reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
             return self._refused(request, change, reason)
         if change.finished_at is None and after.finished_at is not None:
             _log(author, after, CHANGE, lambda: f"Ended: {summary(after)}")
@@ -361,11 +363,11 @@ def summary(change: Any) -> str:
 
 
 def facts(change: Any) -> Any:
-    yield _("Search"), format_html("<code>{}</code>", visible(change.search) or _("everything"))
-    yield _("Who"), name(change.user_name)
+    yield _("Search"), format_html("<code>{}</code>", visible(change.search) or _("all tasks"))
+    yield _("User"), name(change.user_name)
     if change.reason:
         yield _("Reason"), format_html("<bdi>{}</bdi>", visible(change.reason))
-    yield _("Began"), exact(change.created_at)
+    yield _("Started"), exact(change.created_at)
     if change.stopped_at:
         yield _("Stopped"), exact(change.stopped_at)
     if change.finished_at:

@@ -202,7 +202,7 @@ class TaskChangeList(BoundedChangeList):
         if looked.until is None:
             return _("Up to %s tasks were searched.") % grouped(looked.rows)
         if self._by_end:
-            text = _("The %(rows)s tasks that ended last were searched, back to %(until)s.")
+            text = _("The %(rows)s most recently finished tasks were searched, back to %(until)s.")
         else:
             text = _("The newest %(rows)s tasks were searched, back to %(until)s.")
         if "cursor" in self.request.GET:

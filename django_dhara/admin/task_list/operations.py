@@ -68,7 +68,7 @@ CANCEL = Verb(
         ),
     },
     refused=ngettext_lazy("%(count)s had already finished", "%(count)s had already finished", "count"),
-    explanation=_("Pending and held tasks never start. Running ones are asked to stop, and never start again."),
+    explanation=_("Pending and held tasks will not start. Running tasks are asked to stop, and will not start again."),
 )
 RETRY = Verb(
     name="retry",
@@ -91,12 +91,10 @@ RUN_NOW = Verb(
     permission="run_task_now",
     change="run_now",
     answers={
-        "hastened": (ngettext_lazy("%(count)s due now", "%(count)s due now", "count"), "Made due now."),
+        "hastened": (ngettext_lazy("%(count)s due now", "%(count)s due now", "count"), "Set to run now."),
     },
-    refused=ngettext_lazy(
-        "%(count)s did not wait for a later time", "%(count)s did not wait for a later time", "count"
-    ),
-    explanation=_("Tasks that wait for a later time or for their next attempt become due now."),
+    refused=ngettext_lazy("%(count)s was not scheduled for later", "%(count)s were not scheduled for later", "count"),
+    explanation=_("Tasks that are scheduled for later or waiting for a retry become due now."),
 )
 COPY = Verb(
     name="copy",
@@ -110,8 +108,8 @@ COPY = Verb(
         ),
     },
     refused=ngettext_lazy(
-        "%(count)s was neither dead nor canceled, or was copied before",
-        "%(count)s were neither dead nor canceled, or were copied before",
+        "%(count)s was neither dead nor canceled, or was already copied",
+        "%(count)s were neither dead nor canceled, or were already copied",
         "count",
     ),
     explanation=_(
@@ -132,9 +130,11 @@ CHANGE_PRIORITY = Verb(
         ),
     },
     refused=ngettext_lazy(
-        "%(count)s was not pending, or had it already", "%(count)s were not pending, or had it already", "count"
+        "%(count)s was not pending, or already had this priority",
+        "%(count)s were not pending, or already had this priority",
+        "count",
     ),
-    explanation=_("Pending and held tasks get another priority. Higher ones run sooner."),
+    explanation=_("Pending and held tasks get the new priority. Tasks with a higher priority run first."),
     argument="priority",
     label_of_one=_("Change priority…"),
 )
@@ -147,11 +147,11 @@ CHANGE_QUEUE = Verb(
         "moved": (ngettext_lazy("%(count)s moved", "%(count)s moved", "count"), "Moved to queue %s."),
     },
     refused=ngettext_lazy(
-        "%(count)s was not pending, was there already, or has no such queue",
-        "%(count)s were not pending, were there already, or have no such queue",
+        "%(count)s was not pending, was already in this queue, or cannot use it",
+        "%(count)s were not pending, were already in this queue, or cannot use it",
         "count",
     ),
-    explanation=_("Pending and held tasks move to another queue, if their backend in TASKS has it."),
+    explanation=_("Pending and held tasks are moved to the new queue, if their backend in TASKS allows that queue."),
     argument="queue",
     label_of_one=_("Change queue…"),
 )
@@ -164,9 +164,13 @@ SNOOZE = Verb(
         "snoozed": (ngettext_lazy("%(count)s snoozed", "%(count)s snoozed", "count"), "Snoozed for %s s."),
     },
     refused=ngettext_lazy(
-        "%(count)s was not pending, or waits for longer", "%(count)s were not pending, or wait for longer", "count"
+        "%(count)s was not pending, or is already due later",
+        "%(count)s were not pending, or are already due later",
+        "count",
     ),
-    explanation=_("Pending and held tasks wait at least this long. Tasks that wait longer already do not change."),
+    explanation=_(
+        "Pending and held tasks will wait at least this long. Tasks that are already due later do not change."
+    ),
     argument="seconds",
     label_of_one=_("Snooze…"),
 )

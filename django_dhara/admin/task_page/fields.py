@@ -151,7 +151,7 @@ def _rare_facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
     yield _("Backend"), name(task.backend)
     if scene.origin:
         yield scene.origin.label, links.linked(scene.origin.address, scene.origin.shown)
-    by = _("Started by the end of") if task.ended else _("Enqueued by")
+    by = _("Triggered by") if task.ended else _("Enqueued by")
     if scene.parent:
         yield by, _link(scene, scene.parent.pk, scene.parent.function)
     elif task.parent_id:

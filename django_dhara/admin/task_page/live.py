@@ -166,12 +166,11 @@ def _answer(command: Any, function: str) -> Stack:
 
 def _problem(problem: str) -> str:
     known = {
-        "not running here": _("Its worker no longer runs it."),
-        "not started": _("Its worker has claimed it, but has not started the function yet."),
+        "not running here": _("The worker is no longer running this task."),
+        "not started": _("The worker has claimed this task, but has not started the function yet."),
         "ended": _("The function has just ended."),
         "silent": _(
-            "Its worker is alive, but the function does not respond. It is probably in C code that holds the "
-            "interpreter."
+            "The worker is alive, but the function does not respond. It is probably in C code that holds the GIL."
         ),
     }
     return known.get(problem, visible(problem))
@@ -179,6 +178,6 @@ def _problem(problem: str) -> str:
 
 def _silence() -> str:
     return _(
-        "Its worker has not answered. It may have died, be cut off from the database, or run a version without this "
-        "feature."
+        "The worker has not answered. It may have died, lost its database connection, or be running a "
+        "version without this feature."
     )

@@ -54,7 +54,9 @@ def standing(scene: TaskData) -> Iterator[SafeString | str]:
             yield _ended(scene)
             yield from _reason(scene)
     if not scene.backend_known:
-        text = _("TASKS of this project has no backend {}. It was removed, or belongs to another project.")
+        text = _(
+            "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
+        )
         yield format_html(text, name(scene.task.backend))
 
 
@@ -62,13 +64,13 @@ def _pending(scene: TaskData) -> SafeString:
     task, used = scene.task, scene.task.failures + scene.task.lost
     due = task.run_at <= scene.now
     if due and not used:
-        return format_html(_("Ready: waits for a worker of queue {}."), name(task.queue))
+        return format_html(_("Ready: waiting for a worker on queue {}."), name(task.queue))
     if due:
-        text = _("Ready for attempt {} of {}: waits for a worker of queue {}.")
+        text = _("Ready for attempt {} of {}: waiting for a worker on queue {}.")
         return format_html(text, used + 1, allowed(task), name(task.queue))
     when = moment(task.run_at, scene.now)
     if used:
-        return format_html(_("Waits for its retry: attempt {} of {} {}."), used + 1, allowed(task), when)
+        return format_html(_("Waiting for a retry: attempt {} of {} is due {}."), used + 1, allowed(task), when)
     if task.snoozed:
         return format_html(_("Snoozed: runs again {}."), when)
     return format_html(_("Scheduled: runs {}."), when)
@@ -77,11 +79,11 @@ def _pending(scene: TaskData) -> SafeString:
 def _held(scene: TaskData) -> Iterator[SafeString | str]:
     task, used = scene.task, scene.task.failures + scene.task.lost
     text = {
-        "succeeded": _("Waits for other tasks to succeed: {}."),
-        "ended": _("Waits for other tasks to end: {}."),
-        "dead": _("Starts only if a task before it is dead: {}."),
-    }.get(task.awaits, _("Waits in line: {}."))
-    yield format_html(text, in_html(scene.waits_for or _("the details take too long to read")))
+        "succeeded": _("Waiting for other tasks to succeed: {}."),
+        "ended": _("Waiting for other tasks to finish: {}."),
+        "dead": _("Starts only if an upstream task dies: {}."),
+    }.get(task.awaits, _("Held by a limit or pause: {}."))
+    yield format_html(text, in_html(scene.waits_for or _("the details took too long to read")))
     if used:
         yield format_html(_("Its next run is attempt {} of {}."), used + 1, allowed(task))
 
@@ -89,10 +91,10 @@ def _held(scene: TaskData) -> Iterator[SafeString | str]:
 def _reason(scene: TaskData) -> Iterator[SafeString | str]:
     known = {
         EXPIRED: _("It expired before it could start."),
-        REPLACED: _("A newer call has replaced its arguments, and has already started."),
-        NOT_NEEDED: _("None of the tasks that it waited for is dead."),
+        REPLACED: _("It was replaced by a newer call, which has already started."),
+        NOT_NEEDED: _("It was not needed, because none of its upstream tasks died."),
         DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
-        waiting.HIDDEN: _("Its function has canceled it. The reason is hidden, since arguments are redacted."),
+        waiting.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
     }
     reason = waiting.reason(scene.task)
     if reason and reason.startswith(NOT_STORED):
@@ -114,9 +116,9 @@ def _obstacles(scene: TaskData) -> Iterator[SafeString | str]:
 
 def _paused(scene: TaskData, since: datetime) -> SafeString:
     address = links.to(scene.site, "queue_change", quote(key(scene.task.backend, scene.task.queue)))
-    link = links.linked(address, format_html("{}", _("its page")))
+    link = links.linked(address, format_html("{}", _("the queue's page")))
     pause = audit.pause(since, scene.now, scene.paused_by)
-    text = _("Its queue has been paused for {}. It waits until somebody resumes the queue on {}.")
+    text = _("Its queue has been paused for {}. The task will wait until someone resumes the queue on {}.")
     return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
 
 
@@ -126,7 +128,10 @@ def _running(scene: TaskData) -> Iterator[SafeString]:
     since = age(task.attempted_at or scene.now, scene.now)
     yield format_html(text, worker(scene, task.worker_id), since, task.failures + task.lost + 1, allowed(task))
     if task.lease_until and task.lease_until <= scene.now:
-        text = _("Its lease expired {}. Its worker has died or is cut off, and another worker will take over the task.")
+        text = _(
+            "Its lease expired {}. Its worker has died or lost its connection, and another worker will take "
+            "over the task."
+        )
     else:
         text = _("Its lease ends {}. Its worker renews it as long as it is alive.")
     yield format_html(text, moment(task.lease_until, scene.now))
@@ -138,7 +143,7 @@ def _dead(scene: TaskData) -> Iterator[SafeString]:
     task, used = scene.task, scene.task.failures + scene.task.lost
     when = age(task.finished_at or scene.now, scene.now)
     if task.error_class == _WORKER_LOST and task.max_attempts > 1:
-        yield format_html(_("Dead for {}: {} workers died while they ran it."), when, task.lost)
+        yield format_html(_("Dead for {}: {} workers died while running it."), when, task.lost)
     else:
         yield format_html(_("Dead for {}: {} of {} attempts were used."), when, used, allowed(task))
     if task.error_class:

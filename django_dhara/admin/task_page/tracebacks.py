@@ -129,5 +129,5 @@ def _piece(group: list[_Frame | str], *, alone: bool) -> Piece:
         return Piece(kind, text)
     packages = list(dict.fromkeys(part.package for part in group if isinstance(part, _Frame) and part.package))
     named = ", ".join(packages[:NAMED]) + (" …" if len(packages) > NAMED else "")
-    summary = ngettext("%(count)s frame of %(packages)s", "%(count)s frames of %(packages)s", len(group))
+    summary = ngettext("%(count)s frame in %(packages)s", "%(count)s frames in %(packages)s", len(group))
     return Piece(kind, text, summary % {"count": len(group), "packages": named}, is_open=alone)

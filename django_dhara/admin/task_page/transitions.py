@@ -11,42 +11,42 @@ from django_dhara.admin.text import badge
 from django_dhara.states import ARROWS, QUEUED, Arrow, State
 
 _FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
-_STOPS, _LOST = _("its worker stops before it has ended"), _("its worker is lost")
+_STOPS, _LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
 
 #: The cause of each transition.
 WORDS = {
     ("claim", State.RUNNING): _("a worker claims it"),
-    ("cancel", State.CANCELED): _("somebody cancels it"),
+    ("cancel", State.CANCELED): _("someone cancels it"),
     ("complete", State.COMPLETED): _("the function returns"),
     ("fail", State.PENDING): _FAILS,
-    ("fail", State.DEAD): _("the function raises an error, and no attempt is left"),
+    ("fail", State.DEAD): _("the function raises an error, and no attempts are left"),
     ("fail", State.CANCELED): _FAILS,
     ("time out", State.PENDING): _TIMES_OUT,
-    ("time out", State.DEAD): _("it takes longer than its timeout, and no attempt is left"),
+    ("time out", State.DEAD): _("it takes longer than its timeout, and no attempts are left"),
     ("time out", State.CANCELED): _TIMES_OUT,
     ("discard", State.DEAD): _("the function raises Discard"),
     ("discard", State.CANCELED): _("the function raises Discard"),
     ("snooze", State.PENDING): _("the function raises Snooze"),
     ("snooze", State.CANCELED): _("the function raises Snooze"),
     ("interrupt", State.PENDING): _STOPS,
-    ("interrupt", State.DEAD): _("its worker stops before it has ended, and this has happened too often"),
+    ("interrupt", State.DEAD): _("its worker shuts down before the task has finished, and this has happened too often"),
     ("interrupt", State.CANCELED): _STOPS,
     ("hand back", State.PENDING): _("its worker returns it without starting it"),
     ("hand back", State.CANCELED): _("its worker returns it without starting it"),
     ("rescue", State.PENDING): _LOST,
     ("rescue", State.DEAD): _("its worker is lost, and this has happened too often"),
     ("rescue", State.CANCELED): _LOST,
-    ("revive", State.PENDING): _("somebody retries it"),
-    ("expire", State.CANCELED): _("it has not started when it expires"),
+    ("revive", State.PENDING): _("someone retries it"),
+    ("expire", State.CANCELED): _("it expires before it starts"),
     ("hold", State.HELD): _("its function is paused, or gets a limit"),
-    ("take", State.RUNNING): _("it is its turn, and a worker claims it"),
-    ("release", State.PENDING): _("its wait for other tasks is over"),
-    ("release", State.CANCELED): _("what it waits for can no longer happen"),
+    ("take", State.RUNNING): _("its limits allow it to start, and a worker claims it"),
+    ("release", State.PENDING): _("it no longer has to wait for other tasks"),
+    ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
 # A task with limits waits as HELD where others are PENDING.
 WORDS |= {(verb, target): WORDS[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in WORDS}
-_UNLESS_IT_SUCCEEDS = _("somebody cancels it, and it does not succeed before it stops")
+_UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
 #: Verbs that lead to DEAD if no attempt is left.
 _COUNTED = ("fail", "time out", "rescue")
 

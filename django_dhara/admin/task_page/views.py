@@ -94,7 +94,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         command = live.ask(task.database, task)
         address = self.page_of(task.pk)
         if command is None:
-            self.message_user(request, _("It is no longer running."))
+            self.message_user(request, _("The task is no longer running."))
             return HttpResponseRedirect(address)
         user: Any = request.user
         LogEntry.objects.log_actions(user.pk, [task], CHANGE, "Asked for its stack.")

@@ -40,29 +40,30 @@ def standing(worker: Any) -> Iterator[SafeString | str]:
     silence = age(worker.heartbeat_at, worker.now)
     match worker.status:
         case Status.ALIVE:
-            yield format_html(_("It is alive: it reported {} ago."), silence)
+            yield format_html(_("This worker is alive. Its last heartbeat was {} ago."), silence)
         case Status.DRAINING:
             yield _(
-                "It is draining: it claims no more tasks, lets its functions finish within its drain time, and exits."
+                "This worker is draining: it claims no more tasks, lets running tasks finish within the drain "
+                "timeout, and then exits."
             )
         case Status.LATE:
             yield format_html(
                 _(
-                    "It has not reported for {}, longer than its lease of {} s. It has died, or cannot reach the "
-                    "database."
+                    "This worker has sent no heartbeat for {}, longer than its lease of {} s. It has died, or cannot "
+                    "reach the database."
                 ),
                 silence,
                 f"{worker.lease_seconds:g}",
             )
-            yield _("Other workers take over its tasks when their leases expire. You need not do anything.")
+            yield _("Other workers will take over its tasks when their leases expire. You do not need to do anything.")
         case Status.LOST:
-            message = _("It is lost: it has not reported for {}. It was killed, or its machine is down.")
+            message = _("This worker is lost: it has sent no heartbeat for {}. It was killed, or its machine is down.")
             yield format_html(message, silence)
             yield _(
                 "Other workers have taken over its tasks. It is removed from the list a day after its last heartbeat."
             )
         case Status.STOPPED:
-            yield format_html(_("It shut down normally {}."), moment(worker.stopped_at, worker.now))
+            yield format_html(_("This worker shut down normally {}."), moment(worker.stopped_at, worker.now))
 
 
 def lifetime(worker: Any) -> SafeString:
@@ -78,7 +79,7 @@ def facts(worker: Any) -> Iterator[tuple[str, Any]]:
     yield _("Name"), name(worker.name)
     yield _("Process"), process(worker)
     yield _("Queues"), queues(worker)
-    yield _("Slots busy"), slots(worker)
+    yield _("Busy slots"), slots(worker)
     yield _("Runs in 5 min"), settled(worker.settled)
     yield _("Memory"), memory(worker)
     yield _("Started"), moment(worker.started_at, worker.now)
@@ -95,7 +96,7 @@ def queues(worker: Any) -> SafeString | str:
     chosen = _names(worker.queues) if worker.queues else _("all")
     if not worker.exclude_queues:
         return chosen
-    return format_html(_("{} without {}"), chosen, _names(worker.exclude_queues))
+    return format_html(_("{} except {}"), chosen, _names(worker.exclude_queues))
 
 
 def _names(names: Any) -> SafeString:
@@ -109,7 +110,7 @@ def slots(worker: Any) -> SafeString | str:
     shown = f"{min(number, worker.concurrency)}/{worker.concurrency}"
     if number <= worker.concurrency:
         return shown
-    title = _("more than its slots: coroutines, and tasks claimed in advance")
+    title = _("in addition to its slots: coroutines, and tasks claimed in advance")
     more = f"+{grouped(number - worker.concurrency)}"
     return format_html('{} <span class="dhara-quiet" title="{}">{}</span>', shown, title, more)
 

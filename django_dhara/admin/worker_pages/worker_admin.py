@@ -65,7 +65,7 @@ class StatusFilter(Filter):
 
     def choices(self, changelist: Any) -> Any:
         present, *others = super().choices(changelist)
-        yield {**present, "display": _("Present")}
+        yield {**present, "display": _("Current")}
         yield from others
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -106,7 +106,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     list_display_links = None
     list_filter = (DatabaseFilter, StatusFilter)
     search_fields = ("host", "name", "version")
-    search_help_text = gettext_lazy("A part of the host, the name or the version.")
+    search_help_text = gettext_lazy("Search by host, name or version.")
     ordering = (F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")
     actions = ("drain",)
     change_form_template = "admin/dhara/worker/page.html"
@@ -137,7 +137,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         if worker.stopped_at:
             said = moment(worker.stopped_at, worker.now)
         else:
-            said = format_html(_("reported {} ago"), age(worker.heartbeat_at, worker.now))
+            said = format_html(_("last seen {} ago"), age(worker.heartbeat_at, worker.now))
         return format_html('{} <span class="dhara-quiet">{}</span>', badge(worker.status), said)
 
     @admin.display(description=gettext_lazy("worker"))
@@ -339,14 +339,14 @@ DONE = {Command.Verb.DRAIN: "Asked to drain.", Command.Verb.STACKS: "Asked for i
 
 
 def _no_worker(id_: object) -> str:
-    return _("There is no worker %s (any more). A worker is removed a day after its last heartbeat.") % visible(id_)
+    return _("Worker %s does not exist. Workers are removed a day after their last heartbeat.") % visible(id_)
 
 
 def _summary(verb: Command.Verb, asked: int, refused: int) -> str:
     if verb == Command.Verb.STACKS:
         if asked:
-            return _("The worker was asked. Its answer will appear below.")
-        return _("The worker was asked already, or is gone.")
+            return _("The request was sent. The worker's answer will appear below.")
+        return _("The worker has already been asked, or is gone.")
     message = ngettext("%s worker asked to drain", "%s workers asked to drain", asked) % grouped(asked)
     if not refused:
         return f"{message}."
