@@ -7,9 +7,9 @@ from functools import wraps
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 
 from django_dhara.admin import databases
+from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.database import sql
 from django_dhara.scheduling import tick
 
@@ -23,18 +23,11 @@ def needs_tables(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespons
     """Say that `migrate` has to run, if the chosen database lacks the tables."""
 
     @wraps(view)
-    def checked(self: Any, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:
+    def checked(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:
         alias = databases.chosen(request)
         if has_tables(alias) or not self.has_view_permission(request):
             return view(self, request, *args, **options)
-        request.current_app = self.admin_site.name
-        context = {
-            **self.admin_site.each_context(request),
-            "title": self.opts.verbose_name_plural,
-            "opts": self.opts,
-            "media": self.media,
-            "alias": alias,
-        }
-        return TemplateResponse(request, "admin/dhara/no_tables.html", context)
+        context = {"title": self.opts.verbose_name_plural, "alias": alias}
+        return self.render_page(request, "admin/dhara/no_tables.html", context)
 
     return checked

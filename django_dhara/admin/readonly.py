@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, ClassVar
 from urllib.parse import urlencode
 
@@ -11,12 +12,15 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
+from django_dhara.admin.text import visible
 
 #: Seconds after which a query of a list is canceled.
 PATIENCE = 3.0
@@ -31,6 +35,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     sortable_by = ()
     #: Singular and plural name of the rows. In the model, a change of them would be a migration.
     names: ClassVar[tuple[Any, Any]]
+    #: The fields whose invisible characters `shown()` escapes.
+    escaped_fields: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
@@ -70,6 +76,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                 return self.shown(found)
         return None
 
+    def render_page(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> TemplateResponse:
+        """Render a template with the context that the admin's base templates need."""
+        request.current_app = self.admin_site.name
+        common = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
+        return TemplateResponse(request, template, {**self.admin_site.each_context(request), **common, **context})
+
     def trail(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
         """Breadcrumbs for a page of our own, for `breadcrumbs.html`: the list, and the pages between.
 
@@ -108,8 +120,14 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return HttpResponseRedirect(page)
 
     def shown(self, row: Model) -> Model:
-        """The row, prepared for Django's own templates."""
+        """Escape invisible characters in a row, because Django's own templates would print them as they are."""
+        for field in self.escaped_fields:
+            setattr(row, field, visible(getattr(row, field)))
         return row
+
+    @admin.display(description=gettext_lazy("select"))
+    def action_checkbox(self, obj: Any) -> Any:
+        return super().action_checkbox(self.shown(obj))
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":

@@ -12,7 +12,6 @@ from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -170,18 +169,15 @@ class TokenAdmin(ReadOnlyAdmin):
         return self._answer(request, "made", _("New token"), token=made[0], secret=made[1])
 
     def _answer(self, request: HttpRequest, template: str, title: str, **more: Any) -> HttpResponse:
-        request.current_app = self.admin_site.name
         context = {
-            **self.admin_site.each_context(request),
             "title": title,
-            "opts": self.opts,
             "media": self.media + (more["form"].media if "form" in more else forms.Media()),
             "trail": self.trail(),
             "back": self.list_address,
             "jsi18n": reverse("admin:jsi18n", current_app=self.admin_site.name),
             **more,
         }
-        response = TemplateResponse(request, f"admin/dhara/token/{template}.html", context)
+        response = self.render_page(request, f"admin/dhara/token/{template}.html", context)
         response["Cache-Control"] = "no-store"
         return response
 

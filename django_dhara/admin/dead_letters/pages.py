@@ -11,7 +11,6 @@ from uuid import UUID
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path, reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -203,11 +202,9 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         return f"{address}?{urlencode(parameters)}" if parameters else address
 
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
-        request.current_app = self.admin_site.name
         above = [] if template == "dead" else [(_("Dead letters"), self._address("dead", _database(request)))]
         trail = self.trail(*above, **_database(request))
-        shared = {**self.admin_site.each_context(request), "opts": self.opts, "media": self.media, "trail": trail}
-        return TemplateResponse(request, f"admin/dhara/task/{template}.html", {**shared, **context})
+        return self.render_page(request, f"admin/dhara/task/{template}.html", {"trail": trail, **context})
 
 
 def _summary(found: grouping.Letters) -> str:

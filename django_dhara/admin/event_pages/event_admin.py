@@ -14,7 +14,6 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections, transaction
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -109,7 +108,7 @@ class EventAdmin(ReadOnlyAdmin):
             ],
             "has_backends": len({row.backend for row in rows}) > 1,
         }
-        return self._response(request, "list", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/event/list.html", {**context, **(extra_context or {})})
 
     def _row(self, row: TopicRow, now: Any) -> dict[str, Any]:
         return {
@@ -136,7 +135,7 @@ class EventAdmin(ReadOnlyAdmin):
                 context = self._page(request, unquote(object_id), *found)
         except databases.TooSlow:
             return self.gone(request, _too_slow(found[2]))
-        return self._response(request, "page", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/event/page.html", {**context, **(extra_context or {})})
 
     def _page(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
         subscribed, now = event_data.subscriptions(), databases.now(alias)
@@ -209,7 +208,7 @@ class EventAdmin(ReadOnlyAdmin):
             "back": page,
             "trail": self.trail((visible(topic), page)),
         }
-        return self._response(request, "confirm", context)
+        return self.render_page(request, "admin/dhara/event/confirm.html", context)
 
     def _replay(
         self, request: HttpRequest, key: str, found: tuple[str, str, str], path: str, since: timedelta
@@ -233,17 +232,6 @@ class EventAdmin(ReadOnlyAdmin):
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
         audit.write(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
         return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % grouped(count)
-
-    def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        whole = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "media": self.media,
-            "app_label": self.opts.app_label,
-            **context,
-        }
-        return TemplateResponse(request, f"admin/dhara/event/{template}.html", whole)
 
     def _address(self, key: str, verb: str = "change") -> str:
         return links.to(self.admin_site.name, f"event_{verb}", quote(key))

@@ -12,7 +12,6 @@ from django.contrib.admin.models import CHANGE, DELETION, LogEntry
 from django.core.exceptions import PermissionDenied
 from django.forms.widgets import Media, Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -106,7 +105,7 @@ class FlowAdmin(TaskActionsAdmin):
         return HttpResponseRedirect(self.page_of(task.pk))
 
     def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
-        site = request.current_app = self.admin_site.name
+        site = self.admin_site.name
         graph = flow.read(task.database, task.pk)
         counts = steps.counts(graph.members.values())
         has_ended = counts.keys() <= {*FINAL, ""}
@@ -114,10 +113,8 @@ class FlowAdmin(TaskActionsAdmin):
         verbs = [action.verb for action in ACTIONS if useful[action.verb.change] or graph.is_partial]
         dead = [*_dead(task.database, graph)]
         context = {
-            **self.admin_site.each_context(request),
             **boxes.picture(graph, str(task.pk), site),
             "title": _("Flow"),
-            "opts": self.opts,
             "media": _MEDIA,
             "trail": self.trail((task.function, self.page_of(task.pk))),
             "now": databases.now(task.database),
@@ -131,7 +128,7 @@ class FlowAdmin(TaskActionsAdmin):
             "may_retry": self.may(request, RETRY),
             "here": request.path,
         }
-        return TemplateResponse(request, "admin/dhara/task/flow.html", context)
+        return self.render_page(request, "admin/dhara/task/flow.html", context)
 
     def _flow_button(self, request: HttpRequest, task: Any, action: Action) -> HttpResponse:
         page = links.to(self.admin_site.name, "task_flow", task.pk)

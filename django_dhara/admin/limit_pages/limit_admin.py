@@ -14,7 +14,6 @@ from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -69,7 +68,7 @@ class LimitAdmin(ReadOnlyAdmin):
         self._check_reading(request)
         alias, known = databases.chosen(request), databases.aliases()
         if not can_hold(sql.on(alias)):
-            return self._response(request, "no_tables", {"title": _("Limits"), "alias": alias})
+            return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
             with limits.reading(alias, PATIENCE) as execute:
                 surveys, is_slow = [limits.survey(execute, backend) for backend in _backends(alias)], False
@@ -80,7 +79,7 @@ class LimitAdmin(ReadOnlyAdmin):
             "is_slow": is_slow,
             "databases": [(one, _in_database("", one), one == alias) for one in known[1:] and known],
         }
-        return self._response(request, "limit/list", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
     def _list(self, request: HttpRequest, alias: str, surveys: list[Survey]) -> dict[str, Any]:
         now, site = databases.now(alias), self.admin_site.name
@@ -125,7 +124,7 @@ class LimitAdmin(ReadOnlyAdmin):
         if page.number != number and not asked:
             return HttpResponseRedirect(f"?p={page.number}")
         context = {**self._page(request, limit.database, found), "asked": asked, "page": page}
-        return self._response(request, "limit/page", {**context, **(extra_context or {})})
+        return self.render_page(request, "admin/dhara/limit/page.html", {**context, **(extra_context or {})})
 
     def _page(self, request: HttpRequest, alias: str, found: Detail) -> dict[str, Any]:
         limit, now = found.limit, databases.now(alias)
@@ -211,7 +210,8 @@ class LimitAdmin(ReadOnlyAdmin):
         if form.is_valid():
             level, message = form.save(request.user)
         elif form.title:
-            return self._response(request, "limit/form", {"title": form.title, "form": form, "back": back, **context})
+            context = {"title": form.title, "form": form, "back": back, **context}
+            return self.render_page(request, "admin/dhara/limit/form.html", context)
         elif form.is_bound:
             level, message = messages.ERROR, " ".join(visible(one) for each in form.errors.values() for one in each)
         else:
@@ -230,11 +230,6 @@ class LimitAdmin(ReadOnlyAdmin):
         if object_id == FUNCTIONS:  # a link among the user's recent actions
             return HttpResponseRedirect(self.list_address)
         return self.gone(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
-
-    def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        frame = {**self.admin_site.each_context(request), "opts": self.opts, "media": self.media, "app_label": "dhara"}
-        return TemplateResponse(request, f"admin/dhara/{template}.html", frame | context)
 
     def _address(self, backend: str, limit: str, verb: str = "change") -> str:
         return links.to(self.admin_site.name, f"limit_{verb}", quote(queue_data.key(backend, limit)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote as percent
@@ -14,7 +14,6 @@ from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.forms.widgets import Script
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.functional import cached_property
 from django.utils.html import format_html
@@ -86,7 +85,7 @@ class QueueAdmin(ReadOnlyAdmin):
             "has_backends": len({row.backend for row in read.rows}) > 1,
             **(extra_context or {}),
         }
-        return self._response(request, "list", context)
+        return self.render_page(request, "admin/dhara/queue/list.html", context)
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
@@ -111,7 +110,7 @@ class QueueAdmin(ReadOnlyAdmin):
             "entries": [*history.entries(Queue, row.key, read.now)],
             **(extra_context or {}),
         }
-        return self._response(request, "page", context)
+        return self.render_page(request, "admin/dhara/queue/page.html", context)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """The page of the queue shows its history."""
@@ -174,17 +173,6 @@ class QueueAdmin(ReadOnlyAdmin):
             }
             for function, tally in sorted(found.items(), key=lambda pair: -pair[1].runs)[:FUNCTIONS]
         ]
-
-    def _response(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        whole = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "media": self.media,
-            "app_label": self.opts.app_label,
-            **context,
-        }
-        return TemplateResponse(request, f"admin/dhara/queue/{template}.html", whole)
 
     def _address(self, read: QueueData, row: QueueRow) -> str:
         return self._with_database(read, row, self._reverse("change", quote(row.key)))

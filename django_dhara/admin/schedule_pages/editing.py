@@ -97,15 +97,15 @@ class EditingAdmin(ReadOnlyAdmin):
             jsi18n=reverse("admin:jsi18n", current_app=self.admin_site.name),
         )
 
-    # `ScheduleAdmin` has these.
+    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
+        return self.render_page(request, f"admin/dhara/schedule/{template}.html", context)
+
+    # `ScheduleAdmin` implements these.
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
         raise NotImplementedError
 
     def address(self, key: str, verb: str = "change") -> str:
-        raise NotImplementedError
-
-    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
         raise NotImplementedError
 
 

@@ -13,7 +13,6 @@ from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
@@ -84,6 +83,7 @@ class ScheduleChangeList(BoundedChangeList):
 @admin.register(Schedule)
 class ScheduleAdmin(EditingAdmin):
     names = (gettext_lazy("schedule"), gettext_lazy("schedules"))
+    escaped_fields = ("name",)
     list_display = ("name_", "times_", "next_", "last_")
     list_display_links = None
     list_filter = (DatabaseFilter, StatusFilter, SourceFilter)
@@ -111,14 +111,6 @@ class ScheduleAdmin(EditingAdmin):
         if request.method == "POST" and not any(self.may(request, verb) for verb in VERBS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
-
-    def shown(self, row: Any) -> Any:
-        row.name = visible(row.name)
-        return row
-
-    @admin.display(description=gettext_lazy("select"))
-    def action_checkbox(self, obj: Any) -> Any:
-        return super().action_checkbox(self.shown(obj))
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
@@ -262,14 +254,3 @@ class ScheduleAdmin(EditingAdmin):
             "edit": self.address(row.key, "edit") if self.may_edit(request, row) else "",
         }
         return self.answer(request, "page", **context, **(extra_context or {}))
-
-    def answer(self, request: HttpRequest, template: str, **context: Any) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        whole = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "media": self.media,
-            "app_label": self.opts.app_label,
-            **context,
-        }
-        return TemplateResponse(request, f"admin/dhara/schedule/{template}.html", whole)

@@ -15,7 +15,6 @@ from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.text import capfirst
@@ -156,12 +155,8 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     def _confirmation(
         self, request: HttpRequest, verb: Verb, context: Mapping[str, Any], errors: Sequence[str]
     ) -> HttpResponse:
-        request.current_app = self.admin_site.name
         here = request.get_full_path()
         shown = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "media": self.media,
             "trail": self.trail(),
             "verb": verb,
             "errors": errors,
@@ -173,7 +168,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "reason_length": REASON,
             **context,
         }
-        return TemplateResponse(request, "admin/dhara/task/confirm.html", shown)
+        return self.render_page(request, "admin/dhara/task/confirm.html", shown)
 
 
 def _back(request: HttpRequest) -> str:

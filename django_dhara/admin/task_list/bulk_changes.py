@@ -16,7 +16,6 @@ from django.db.models import QuerySet
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, JsonResponse
 from django.template.loader import render_to_string
-from django.template.response import TemplateResponse
 from django.urls import path, reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -181,19 +180,15 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         change = self.get_object(request, object_id)
         if change is None:
             raise Http404
-        request.current_app = self.admin_site.name
         context = {
-            **self.admin_site.each_context(request),
             "title": label(change),
-            "opts": self.opts,
             "original": visible(label(change)),
             "change": True,
             "has_view_permission": True,
-            "media": self.media,
             **self._progress(request, change),
             **(extra_context or {}),
         }
-        return TemplateResponse(request, "admin/dhara/bulkchange/page.html", context)
+        return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
 
     def _tasks(self, change: Any, text: str) -> str:
         parameters = {"q": text, **databases.named(change.database)}

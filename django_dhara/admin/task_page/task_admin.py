@@ -8,7 +8,6 @@ from typing import Any, ClassVar, NamedTuple
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import reverse
 
 from django_dhara.admin import entries
@@ -36,6 +35,7 @@ from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 @admin.register(Task)
 class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
     change_form_template = "admin/dhara/task/page.html"
+    escaped_fields = ("function", "queue", "backend")
 
     class Media:
         css: ClassVar = {"all": ("dhara/task.css",)}
@@ -58,25 +58,15 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
             return self.gone(request, no_task(object_id))
         return self._page(request, task, extra_context)
 
-    def shown(self, row: Any) -> Any:
-        for field in ("function", "queue", "backend"):
-            setattr(row, field, visible(getattr(row, field)))
-        return row
-
     def _page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
         full = task_data.one(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
         if full is None:
             raise Http404
         full.database = task.database
-        request.current_app = self.admin_site.name
         context = {
-            **self.admin_site.each_context(request),
             "title": visible(full.function),
-            "opts": self.opts,
             "original": task,
             "change": True,
-            "media": self.media,
-            "app_label": self.opts.app_label,
             "has_view_permission": True,
             "buttons": [*self._buttons(request, full)],
             "flow": self._reverse("flow", task.pk),
@@ -85,7 +75,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
             **self.live_context(request, full),
             **(extra_context or {}),
         }
-        return TemplateResponse(request, self.change_form_template, context)
+        return self.render_page(request, self.change_form_template, context)
 
     def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
         """The buttons that this user may press and that would change something, the most likely ones first."""

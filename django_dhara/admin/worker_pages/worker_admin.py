@@ -15,7 +15,6 @@ from django.db.models import F, Q, QuerySet
 from django.db.models.functions import Now
 from django.forms.widgets import Script
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
@@ -94,6 +93,7 @@ class WorkerChangeList(BoundedChangeList):
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
     names = (gettext_lazy("worker"), gettext_lazy("workers"))
+    escaped_fields = ("name",)
     list_display = (
         "status_",
         "worker_",
@@ -122,14 +122,6 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
         return WorkerChangeList
-
-    def shown(self, row: Any) -> Any:
-        row.name = visible(row.name)
-        return row
-
-    @admin.display(description=gettext_lazy("select"))
-    def action_checkbox(self, obj: Any) -> Any:
-        return super().action_checkbox(self.shown(obj))
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, worker: Any) -> SafeString:
@@ -227,7 +219,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             "trail": self.trail(),
             **page,
         }
-        return self._response(request, "confirm", context)
+        return self.render_page(request, "admin/dhara/worker/confirm.html", context)
 
     def _order(self, request: HttpRequest, alias: str, verb: Command.Verb, ids: list[UUID]) -> None:
         asked = fleet.order(alias, verb, ids)
@@ -274,7 +266,8 @@ class WorkerAdmin(ReadOnlyAdmin):
         worker = self.get_object(request, object_id)
         if worker is None:
             return self.gone(request, _no_worker(object_id))
-        return self._response(request, "page", {**self._page(request, worker), **(extra_context or {})})
+        context = {**self._page(request, worker), **(extra_context or {})}
+        return self.render_page(request, "admin/dhara/worker/page.html", context)
 
     def _page(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
@@ -315,17 +308,6 @@ class WorkerAdmin(ReadOnlyAdmin):
             "stacks_at": moment(answered[0].answered_at, worker.now) if answered else "",
             "entries": [*history.entries(Worker, str(worker.pk), worker.now)],
         }
-
-    def _response(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        whole = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "media": self.media,
-            "app_label": self.opts.app_label,
-            **context,
-        }
-        return TemplateResponse(request, f"admin/dhara/worker/{template}.html", whole)
 
     def _reverse(self, view: str, *arguments: Any, model: str = "worker") -> str:
         return links.to(self.admin_site.name, f"{model}_{view}", *arguments)
