@@ -39,36 +39,40 @@ class Options:
 
     #: Number of threads that run plain functions. Ten threads that mostly wait for I/O keep one core busy.
     concurrency: int = number(10, at_least=1, at_most=1000)
-    #: Number of child processes that run plain functions instead of threads, one at a time each; 0 means threads. Use
-    #: them for computation in Python, which holds the interpreter lock, and for timeouts that must stop any function.
+    #: Number of child processes that run plain functions instead of threads; 0 means threads. Each runs one function at
+    #: a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
     processes: int = number(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number(0, at_least=0, at_most=1_000_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
     async_concurrency: int = number(100, at_least=0, at_most=10_000)
-    #: The most tasks that a worker claims ahead. It does so only while functions are short, and up to about 32 MB
-    #: of arguments.
+    #: Maximum number of tasks that a worker claims in advance. It prefetches only while functions are short, and only
+    #: up to about 32 MB of arguments.
     max_prefetch: int = number(1000, at_least=0, at_most=10_000)
 
     #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
     lease_seconds: float = number(30.0, at_least=0.5, at_most=3600)
-    #: Pause between two searches for runs whose lease has expired.
+    #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
+    #: tasks of flows that are still held although their wait is over.
     sweep_seconds: float = number(5.0, at_least=0.1, at_most=3600)
-    #: How often an idle worker looks for tasks. A task whose notification is lost waits this long at most.
+    #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
     poll_seconds: float = number(1.0, at_least=0.01, at_most=3600)
-    #: How long a stopping worker waits for running functions. Keep it below the time before SIGKILL, often 30 s.
+    #: How long a stopping worker waits for running functions. Keep it below your supervisor's grace period, which is
+    #: often 30 s.
     drain_seconds: float = number(25.0, at_least=0, at_most=86_400)
-    #: How long a canceled function in a child process may clean up after CancelledError was raised in it. Then the
-    #: process is killed.
+    #: How long a canceled function in a child process has to clean up after CancelledError is raised in it. After that,
+    #: the process is killed.
     cancel_seconds: float = number(5.0, at_least=0, at_most=86_400)
 
     #: Number of failed runs after which a task is DEAD. A lost run counts only if this is 1.
     max_attempts: int = number(5, at_least=1, at_most=10_000)
-    #: Number of lost runs after which a task is DEAD, because it may be the task that kills its workers.
+    #: Number of lost runs after which a task is DEAD, because the task itself may be killing its workers.
     max_lost: int = number(20, at_least=1, at_most=10_000)
-    #: Number of suspects that a worker runs at once, each in a child process. It starts fewer if memory is short.
+    #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) that a worker runs at once, each in a child
+    #: process. It starts fewer if memory is short.
     max_suspects: int = number(5, at_least=1, at_most=100)
-    #: Number of runs interrupted by stopping workers after which a task is DEAD, because it is too long to ever finish.
+    #: Number of interruptions by stopping workers after which a task is DEAD, because it may be too long to ever
+    #: finish.
     max_interrupted: int = number(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
     backoff_base_seconds: float = number(1.0, at_least=0.001, at_most=86_400)
@@ -76,16 +80,18 @@ class Options:
     backoff_cap_seconds: float = number(300.0, at_least=0.001, at_most=31 * _DAY)
     #: How long a run may take before it counts as failed.
     timeout_seconds: float = number(3600.0, at_least=0.1, at_most=31 * _DAY)
-    #: Number of timed-out functions whose threads cannot be stopped after which the worker drains and exits with 1.
+    #: Number of timed-out functions that may keep running on threads. If there are more, the worker drains and exits
+    #: with code 1.
     max_abandoned: int = number(10, at_least=1, at_most=1000)
 
-    #: The largest arguments, as JSON. Store larger data in a file or a row, and pass its key.
+    #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.
     max_payload_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
-    #: The largest return value, as JSON. A larger one is not stored, but the task is COMPLETED.
+    #: Maximum size of a return value, as JSON. A larger one is not stored, but the task is still COMPLETED.
     max_result_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
-    #: The longest traceback that is stored. A longer one is cut in the middle.
+    #: Maximum size of a stored traceback. A longer one is shortened in the middle.
     max_traceback_bytes: int = number(16_384, at_least=256, at_most=1_000_000)
-    #: Refuse arguments that change on the way through JSON, such as tuples, bytes, 1e16 and keys that are not strings.
+    #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes, 1e16 and keys that are
+    #: not strings.
     strict_json: bool = False
 
     #: How long COMPLETED tasks are kept.
@@ -94,26 +100,28 @@ class Options:
     retain_canceled_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How long DEAD tasks are kept. Until then they can be revived.
     retain_dead_seconds: float = number(90 * _DAY, at_least=0, at_most=36_500 * _DAY)
-    #: How long a finished task with an idempotency key is kept at least. Until then a repeated enqueue returns it.
+    #: Minimum time to keep a finished task that has an idempotency key. Until then, a repeated enqueue returns that
+    #: task.
     retain_keyed_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
-    #: Pause between two prunings by a worker.
+    #: How often a worker deletes old rows.
     prune_seconds: float = number(60.0, at_least=1, at_most=86_400)
 
-    #: Wait until a claim is on disk before its functions start. Without it tasks start one flush sooner, but those that
-    #: have just started when the server crashes may also run elsewhere; see [Database](../database.md#slow-disks).
+    #: Wait until a claim is on disk before starting its functions. If this is off, tasks start one flush sooner, but a
+    #: task that has just started when the server crashes may also run on another worker; see
+    #: [Database](../database.md#slow-disks).
     durable_claims: bool = True
-    #: Prepare the INSERT of enqueues on connections that last, unless they lead to a pooler. Leave it off if anything
-    #: runs DISCARD ALL on Django's connections.
+    #: Use a prepared statement for enqueues on persistent connections, except through a pooler. Leave this off if
+    #: anything runs DISCARD ALL on Django's connections.
     prepared_enqueues: bool = False
 
     #: Wake workers with NOTIFY when an enqueue commits. Without it, workers find tasks by polling.
     notify: bool = True
-    #: A connection string for LISTEN that bypasses a transaction pooler. Empty: connect as DATABASES says.
+    #: A connection string for LISTEN that bypasses a transaction pooler. If empty, the settings in DATABASES are used.
     listen_dsn: str = ""
 
-    #: The queue and the priority of functions by patterns, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
+    #: Assigns a queue and a priority to functions by pattern, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
     routes: tuple[Route, ...] = ()
-    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first is the outermost around a run.
+    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first one wraps all the others around a run.
     hooks: tuple[str, ...] = ()
 
     @property
