@@ -343,7 +343,7 @@ def takes_effect(make, option):
 
 
 warned = ignored(lambda: "dhara.W018" in [message.id for message in schedule_checks._check_follower_options()])
-no_caller = manual_says("hooks.md", "Tasks of schedules, imported ones, and followers of a task have no caller")
+no_caller = manual_says("hooks.md", "Tasks from schedules, imported tasks and followers have no caller")
 ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time", "after", "when")
 
 OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
@@ -363,7 +363,7 @@ EXCEPTIONS = {
         **dict.fromkeys(("using expires", "using expires, a time"), manual_says("tasks.md", "copies do not expire")),
         **dict.fromkeys(
             ("using run_after", "using run_after, a time", "using idempotency_key"),
-            manual_says("tasks.md", "A copy is due at once, and has a key of its own"),
+            manual_says("retries.md", "A copy is due immediately, and has its own idempotency key"),
         ),
     },
     "import": {
