@@ -448,7 +448,7 @@ def test_an_afternoon_needs_a_person_in_this_order(db):
     said = " ".join(plain(item.sentence) for item in found.attention)
     assert "Queue email is behind: 60 ready, the oldest for 3 min; the wait is growing." in said
     assert "Queue reports is paused, and 14 tasks are waiting." in said
-    assert "12 tasks died in the last hour: shop.orders.tasks.charge_card 12." in said
+    assert "12 tasks died in the last hour and are still dead: shop.orders.tasks.charge_card 12." in said
     assert "1 worker is late and has sent no heartbeat for longer than its lease: box6-77." in said
     assert (len(found.alive), found.slots) == (3, (9, 30))
 

@@ -248,8 +248,8 @@ def _dead(facts: Facts) -> Iterator[Item]:
     more = "+" if number >= DEPTH_LIMIT else ""
     named = _listed([f"{isolated(each.function)} {grouped(each.number)}{more}" for each in facts.died])
     told = ngettext(
-        "%(number)s task died in %(range)s: %(named)s.",
-        "%(number)s tasks died in %(range)s: %(named)s.",
+        "%(number)s task died in %(range)s and is still dead: %(named)s.",
+        "%(number)s tasks died in %(range)s and are still dead: %(named)s.",
         number,
     ) % {
         "number": capped(number, DEPTH_LIMIT),
