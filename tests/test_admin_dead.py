@@ -122,7 +122,7 @@ def test_a_function_can_be_chosen(client):
 
 
 def test_beyond_the_cap_each_function_has_its_share_and_the_page_says_so(client, monkeypatch):
-    monkeypatch.setattr(grouping, "MOST", 10)
+    monkeypatch.setattr(grouping, "MAX_COUNTED", 10)
     for _ in range(14):
         a_dead(function="a.loud")
     a_dead(function="z.quiet")

@@ -193,7 +193,7 @@ def test_what_takes_too_long_to_read_is_said(late, client, monkeypatch):
 
 
 def test_it_does_not_wait_long_for_an_open_transaction(late, client, other_session, monkeypatch):
-    monkeypatch.setattr(event_admin, "REPLAY_PATIENCE", 0.0)
+    monkeypatch.setattr(event_admin, "REPLAY_TIMEOUT_SECONDS", 0.0)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN; SELECT pg_current_xact_id()")
         publish("nobody.listens")

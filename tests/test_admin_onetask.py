@@ -154,7 +154,7 @@ def test_a_tree_is_never_large():
     broad = json_tree.tree(json_tree.parse(json.dumps({f"key {n}": ["x" * 9] * 120 for n in range(1000)})))
     assert len(broad) < 400_000
     assert "900 more" in broad
-    assert broad.count("<li") <= 2 * json_tree.MOST
+    assert broad.count("<li") <= 2 * json_tree.MAX_VALUES
     both = json_tree.tree(
         json_tree.parse(json.dumps({"args": [[[*range(90)] for _ in range(90)]], "kwargs": {"last": "seen"}}))
     )

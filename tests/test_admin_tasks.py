@@ -371,7 +371,7 @@ def test_a_list_that_takes_too_long_is_stopped_and_says_so(client, monkeypatch):
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(2)")
 
-    monkeypatch.setattr("django_dhara.admin.readonly.PATIENCE", 0.3)
+    monkeypatch.setattr("django_dhara.admin.readonly.TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(change_list.search, "page", slow)
     response = client.get(LIST, {"q": "slow"})
     assert response.url == LIST

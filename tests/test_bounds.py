@@ -81,7 +81,7 @@ def test_deaths_of_another_backend_hide_none(db):
 
 
 def test_the_list_of_queues_has_those_in_which_something_waits(db, monkeypatch):
-    monkeypatch.setattr(queue_data, "MOST", 5)
+    monkeypatch.setattr(queue_data, "MAX_QUEUES", 5)
     Queue.objects.bulk_create(Queue(backend="default", name=f"idle {each}", paused_at=None) for each in range(10))
     Queue.objects.create(backend="default", name="paused", paused_at=Now())
     a_task(queue="zeta")

@@ -81,7 +81,7 @@ def test_nobody_can_search_for_what_a_hook_may_hide(settings, text):
     assert search.parse(text)
     for hook in ("without_cards", "broken", "no_such_name"):
         set_hook(settings, hook)
-        with pytest.raises(search.SearchError, match="redacts"):
+        with pytest.raises(search.SearchError, match="they are redacted"):
             search.parse(text)
 
 

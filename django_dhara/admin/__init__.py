@@ -1,24 +1,25 @@
-"""The admin: what is in the queue, why it waits, and actions such as cancel and retry.
+"""The admin: shows what is in the queue and why it is waiting, and offers actions such as cancel and retry.
 
-Only the pages of schedules, events and limits import task functions.
+Only the schedule, event and limit pages import task functions.
 
 overview_page/   the overview: problems, figures, charts and tables
-task_list/       the list of tasks: search, filters, actions and bulk changes
-task_page/       the page of one task
+task_list/       the task list: search, filters, actions and bulk changes
+task_page/       the detail page of a task
+flow_page/       the diagram of a task's flow
 dead_letters/    dead tasks, grouped by function and error
-queue_pages/     the list of queues, the page of one, pause and resume
-schedule_pages/  the list of schedules, the page and the form of one, and its buttons
-event_pages/     the list of topics, and the events of one
-limit_pages/     the list of limits, the page of one, and the forms that change and pause
-worker_pages/    the list of workers, the page of one, drain and stacks
+queue_pages/     the queue list and detail page, pause and resume
+schedule_pages/  the schedule list, detail page, form and actions
+event_pages/     the topic list, a topic's events, and replay
+limit_pages/     the limit list and detail page, and the forms to change, pause and resume
+worker_pages/    the worker list and detail page, drain and stacks
 drawing/         charts as SVG
 tokens.py        tokens of the HTTP API
-entries.py       links to the overview and dead letters on the admin's start page
-readonly.py      the base of all pages
-lists.py         the base of all lists
-migrated.py      what pages say before `migrate` has run
-audit.py         who changed queues and workers
-links.py         addresses of pages
+entries.py       links to the overview and dead letters on the admin's index page
+readonly.py      the base class of all pages
+lists.py         the base classes of all lists
+migrated.py      the notice that is shown until `migrate` has run
+audit.py         reads and writes entries in Django's admin log
+links.py         URLs of pages
 databases.py     the database that a page shows
 text.py          times, states, JSON and names as text
 """

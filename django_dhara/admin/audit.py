@@ -1,4 +1,4 @@
-"""Entries of Django's admin log about queues and workers."""
+"""Reads and writes entries in Django's admin log."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.databases import time_limit
 from django_dhara.admin.text import age, name, visible
 
-#: The most entries for a queue or worker, and the seconds after which reading them is canceled.
-ENTRIES, PATIENCE = 20, 0.5
+#: The maximum number of entries to read for an object, and the timeout for reading them.
+ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
 def write(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
     """Log that `user` has changed something.
 
     Args:
-        key: the key in the address of its page.
-        when: the database's time of the change. `authors` finds the entry by it.
+        key: the object's key, as it appears in the URL of its page.
+        when: the time of the change, by the database's clock. `authors()` uses it to find the entry.
     """
     LogEntry.objects.create(
         user_id=user.pk,
@@ -41,10 +41,10 @@ def write(user: Any, model: type[Model], key: str, shown: str, message: str, whe
 
 
 def entries(model: type[Model], key: str, most: int = ENTRIES) -> Sequence[LogEntry]:
-    """The entries about an object, newest first.
+    """Return the log entries for an object, newest first.
 
     Raises:
-        TooSlow: there are too many entries. Bulk changes write one for each task, and the table has no index of ids.
+        TooSlow: the log is too large. Bulk changes write an entry for each task, and `object_id` has no index.
     """
     content_type = ContentType.objects.get_for_model(model)
     found = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
@@ -53,8 +53,8 @@ def entries(model: type[Model], key: str, most: int = ENTRIES) -> Sequence[LogEn
 
 
 def _limited(alias: str) -> AbstractContextManager[None]:
-    """A time limit, if the log is in PostgreSQL. It can be in another database than the queue."""
-    return time_limit(alias, PATIENCE) if connections[alias].vendor == "postgresql" else nullcontext()
+    """Apply a timeout if the log is in PostgreSQL. The log may be in a different database than the queue."""
+    return time_limit(alias, TIMEOUT_SECONDS) if connections[alias].vendor == "postgresql" else nullcontext()
 
 
 def pause(since: datetime, now: datetime, author: str) -> SafeString:
@@ -63,10 +63,14 @@ def pause(since: datetime, now: datetime, author: str) -> SafeString:
 
 
 def authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
-    """The users who made these changes, by key. Changes outside the admin have none."""
+    """Return the users who made these changes, by key. Changes made outside the admin are left out."""
     times = dict(changes)
     content_type = ContentType.objects.get_for_model(model)
     found = LogEntry.objects.filter(
         content_type=content_type, object_id__in=list(times), action_time__in=list(times.values())
     ).select_related("user")
     return {e.object_id: e.user.get_username() for e in found if e.object_id and times[e.object_id] == e.action_time}
+
+
+# Earlier names, which stay importable.
+PATIENCE = TIMEOUT_SECONDS

@@ -1,4 +1,4 @@
-"""The database that a page shows. All queries of the admin name it, so database routers are not used."""
+"""Chooses the database that a page shows. Every admin query names it explicitly, so routers are not used."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PARAMETER = "database"
 
 
 def chosen(request: HttpRequest) -> str:
-    """The database that a request asks for, or the first."""
+    """Return the database that the request asks for, or the first one by default."""
     known = aliases()
     asked = request.GET.get(PARAMETER, "")
     return asked if asked in known else known[0]
@@ -29,6 +29,6 @@ def named(alias: str) -> dict[str, str]:
 
 
 def now(alias: str) -> datetime:
-    """The time of a database."""
+    """Return the current time by the database's clock."""
     [[found]] = sql.on(alias)("/* dhara:now */ SELECT statement_timestamp()", {})
     return found  # type: ignore[no-any-return]

@@ -1,7 +1,7 @@
-"""Entries on the admin's start page and sidebar for the overview and dead letters.
+"""Adds the overview and dead letters to the admin's index page and sidebar.
 
-Django lists only models there. So each entry is a model without a table. It has a registry of its own, so that it gets
-no migration, permissions or content type.
+Django lists only models there, so each entry is a model without a table. These models use a separate app registry, so
+they get no migrations, permissions or content types.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class DeadLetter(models.Model):  # noqa: DJ008 - there are no rows
 
 
 class EntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Visible to users who may view tasks. Django links an entry to the address called `dhara_<entry>_changelist`."""
+    """Visible to users who may view tasks. Django links each entry to the URL named `dhara_<entry>_changelist`."""
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         if not self.admin_site.is_registered(Task):
@@ -49,7 +49,7 @@ class EntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 
 class OverviewAdmin(EntryAdmin):
-    """The overview is Django's page for the whole app, so this address redirects there."""
+    """The overview replaces Django's index page for the app, so this URL redirects there."""
 
     def get_urls(self) -> list[Any]:
         return [path("", self.admin_site.admin_view(self.overview_view), name="dhara_overview_changelist")]

@@ -1,4 +1,4 @@
-"""Addresses of pages on one admin site, for one database."""
+"""URLs of admin pages, for a given admin site and database."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_dhara.stats import Item
 
 
 def to(site: str | None, view: str, *arguments: Any) -> str:
-    """The address of a page on the admin site with this name, or "" if the site does not have it."""
+    """Return the URL of a page on the named admin site, or "" if the site does not have that page."""
     try:
         return reverse(f"admin:dhara_{view}", args=arguments, current_app=site)
     except NoReverseMatch:
@@ -24,12 +24,12 @@ def to(site: str | None, view: str, *arguments: Any) -> str:
 
 
 def linked(address: str, shown: SafeString | str) -> SafeString | str:
-    """A link, or only the text if there is no address."""
+    """Return a link, or plain text if there is no URL."""
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
 
 class Links:
-    """Addresses of pages on the admin site of a request, for the same database."""
+    """Builds URLs that stay on the request's admin site and database."""
 
     def __init__(self, request: HttpRequest) -> None:
         self._site = getattr(request, "current_app", None)
@@ -62,7 +62,7 @@ class Links:
         return f"{address}?{query}" if address and query else address
 
     def of(self, item: Item) -> tuple[str, str]:
-        """The page on which to act on an item of the overview, and its name."""
+        """Return the URL and name of the page where the user can act on an overview item."""
         queue = {"queue": item.queue} if item.queue else {}
         function = {"function": item.function} if item.function else {}
         pages = {

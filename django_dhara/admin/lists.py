@@ -1,4 +1,4 @@
-"""The base of all lists: a fixed order, and a limit for counting and paging."""
+"""Base classes for all lists. They have a fixed order, and limit how many rows are counted and paged through."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
 
-#: The most rows that a list counts or pages through.
-MOST = 10_000
+#: The maximum number of rows that a list counts or pages through.
+MAX_ROWS = 10_000
 
 
 class CappedPaginator(Paginator):  # type: ignore[type-arg]
-    """Counts up to `MOST`, and has no pages beyond that."""
+    """Counts up to `MAX_ROWS`, and has no pages beyond that."""
 
     @cached_property
     def found(self) -> int:
-        """The number of rows, or `MOST` + 1 if there are more."""
-        return int(self.object_list[: MOST + 1].count())  # type: ignore[attr-defined]
+        """The number of rows, or `MAX_ROWS` + 1 if there are more."""
+        return int(self.object_list[: MAX_ROWS + 1].count())  # type: ignore[attr-defined]
 
     @cached_property
     def count(self) -> int:
-        return min(self.found, MOST)
+        return min(self.found, MAX_ROWS)
 
 
 class Filter(SimpleListFilter):
-    """A filter with known values, so that nobody can send a lookup of their own."""
+    """A filter with a fixed set of values, so that users cannot send arbitrary lookups."""
 
     def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
         super().__init__(request, params, model, model_admin)
@@ -43,7 +43,7 @@ class Filter(SimpleListFilter):
 
 
 class DatabaseFilter(Filter):
-    """Chooses one of several databases. With only one, it is hidden."""
+    """Chooses the database. It is hidden if there is only one."""
 
     title = gettext_lazy("database")
     parameter_name = databases.PARAMETER
@@ -65,7 +65,7 @@ class DatabaseFilter(Filter):
 
 
 class BoundedChangeList(ChangeList):
-    """A list in a fixed order, for which there is an index."""
+    """A list with a fixed order that an index supports."""
 
     def __init__(self, request: HttpRequest, *args: Any) -> None:
         self.request = request
@@ -74,3 +74,7 @@ class BoundedChangeList(ChangeList):
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[Any]:
         return [*self.model_admin.get_ordering(request)]
+
+
+# Earlier names, which stay importable.
+MOST = MAX_ROWS

@@ -1,4 +1,4 @@
-"""Pages whose tables may be missing: the code can be newer than the database until `migrate` has run."""
+"""Handles missing tables: until `migrate` has run, the code can be newer than the database."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def has_tables(alias: str) -> bool:
 
 
 def needs_tables(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Say that `migrate` has to run, if the chosen database lacks the tables."""
+    """Decorate a view so that it asks the user to run `migrate` if the chosen database lacks the tables."""
 
     @wraps(view)
     def checked(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:

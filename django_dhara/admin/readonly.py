@@ -1,4 +1,4 @@
-"""The base of all pages. They have no form that saves a row."""
+"""The base class of all pages. None of them uses Django's forms to save a row."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.text import visible
 
 #: Seconds after which a query of a list is canceled.
-PATIENCE = 3.0
+TIMEOUT_SECONDS = 3.0
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
@@ -33,7 +33,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     sortable_by = ()
-    #: Singular and plural name of the rows. In the model, a change of them would be a migration.
+    #: The singular and plural verbose names. They are set here because changing the model would need a migration.
     names: ClassVar[tuple[Any, Any]]
     #: The fields whose invisible characters `shown()` escapes.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
@@ -55,7 +55,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return False
 
     def lookup_allowed(self, lookup: str, value: Any, request: Any = None) -> bool:
-        """Allow only our own filters, since other lookups could read the whole table."""
+        """Allow only the declared filters, because other lookups could scan the whole table."""
         return lookup in {filter_.parameter_name for filter_ in self.list_filter}  # type: ignore[union-attr]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:
@@ -65,7 +65,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return super().get_queryset(request).using(databases.chosen(request))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> Any:
-        """The row with this id, from any of the databases, since ids are unique across them."""
+        """Look up a row by id in all databases. Ids are unique across them."""
         try:
             key = self.opts.pk.to_python(object_id)
         except ValidationError:
@@ -83,11 +83,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return TemplateResponse(request, template, {**self.admin_site.each_context(request), **common, **context})
 
     def trail(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
-        """Breadcrumbs for a page of our own, for `breadcrumbs.html`: the list, and the pages between.
+        """Return the context for `breadcrumbs.html`: the list page, followed by any intermediate pages.
 
         Args:
-            more: labels and addresses of the pages between.
-            query: query parameters for the address of the list.
+            more: the labels and URLs of the intermediate pages.
+            query: query parameters for the URL of the list.
         """
         whole = f"{self.list_address}?{urlencode(query)}" if query else self.list_address
         links = [(capfirst(str(self.opts.verbose_name_plural)), whole), *more]
@@ -98,16 +98,16 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return reverse(f"admin:dhara_{self.opts.model_name}_changelist", current_app=self.admin_site.name)
 
     def page_of(self, key: Any) -> str:
-        """The address of a row's page."""
+        """Return the URL of a row's detail page."""
         return reverse(f"admin:dhara_{self.opts.model_name}_change", args=[key], current_app=self.admin_site.name)
 
     def gone(self, request: HttpRequest, told: str) -> HttpResponse:
-        """Redirect to the list, since the row has been deleted."""
+        """Redirect to the list with a warning, for example because the row no longer exists."""
         self.message_user(request, told, messages.WARNING)
         return HttpResponseRedirect(self.list_address)
 
     def not_pressed(self, request: HttpRequest, page: str) -> HttpResponse:
-        """Answer a request for the address of a button that is not a POST.
+        """Respond to a request for a button's URL that is not a POST.
 
         Args:
             page: the page with the button. A user who had to log in after pressing it arrives here with a GET.
@@ -134,19 +134,23 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             self._check_selection(request)
             return super().changelist_view(request, extra_context)
         try:
-            with databases.time_limit(databases.chosen(request), PATIENCE):
+            with databases.time_limit(databases.chosen(request), TIMEOUT_SECONDS):
                 return super().changelist_view(request, extra_context)
         except databases.TooSlow:
             if not request.GET:
                 raise
-        message = _("The query was canceled after %g seconds. Choose a state, or search by id.") % PATIENCE
+        message = _("The query was canceled after %g seconds. Choose a state, or search by id.") % TIMEOUT_SECONDS
         self.message_user(request, message, messages.ERROR)
         return HttpResponseRedirect(request.path)
 
     def _check_selection(self, request: HttpRequest) -> None:
-        """Answer 400 if a selected id is invalid. Django would answer 500."""
+        """Return 400 if a selected id is invalid. Django would return 500."""
         try:
             for key in request.POST.getlist(ACTION_CHECKBOX_NAME):
                 self.opts.pk.to_python(key)
         except ValidationError as error:
             raise BadRequest("Invalid id.") from error
+
+
+# Earlier names, which stay importable.
+PATIENCE = TIMEOUT_SECONDS

@@ -24,7 +24,7 @@ SIGNS = {
     State.CANCELED: "⊘",
 }
 
-#: The most characters of a name in a list.
+#: The maximum length of a name in a list.
 NAME_LENGTH = 60
 
 visible, visible_lines, span, grouped = humanize.visible, humanize.visible_lines, humanize.span, humanize.grouped
@@ -87,10 +87,10 @@ def tag(kind: str, sign: str, label: str) -> SafeString:
 
 
 def name(text: object, length: int | None = None) -> SafeString:
-    """A name, whose text may be anything. `bdi` keeps right-to-left text from reordering what is next to it.
+    """Format an arbitrary name. `bdi` keeps right-to-left text from reordering the text around it.
 
     Args:
-        length: the most characters to show. A longer name is in the title in full.
+        length: the maximum number of characters to show. A longer name appears in full in the tooltip.
     """
     whole = visible(text)
     shown = whole if length is None else humanize.clipped(whole, length)
@@ -120,7 +120,7 @@ _PART = re.compile(r"[^._]*[._]|[^._]+")
 
 
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
-#: A list or an object with one simple value. It is joined to one line.
+#: Matches a list or object with a single simple value, which is put on one line.
 _SMALL = re.compile(r"([\[{])\n +([^\[\]{}\n]{1,80})\n *([\]}])")
 _DEEPEST = 20
 
@@ -159,7 +159,7 @@ def no_task(id_: object) -> str:
 
 
 def allowed(task: Any) -> int:
-    """The most runs that a task can have, as `counted` counts them. A lost run uses an attempt only if there is one."""
+    """Return the maximum that `counted()` can reach. A lost run uses up an attempt only if `max_attempts` is 1."""
     return int(task.max_attempts + (task.lost if task.max_attempts > 1 else 0))
 
 

@@ -157,7 +157,7 @@ class TokenAdmin(ReadOnlyAdmin):
         return self._answer(request, "confirm", title, tokens=shown, ids=[row.pk for row in rows])
 
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        """The form, or after it the new token. No other page ever shows the token."""
+        """Show the form, or the new token once the form is submitted. No other page ever shows the token."""
         if not self.has_add_permission(request):
             raise PermissionDenied
         scopes = _scopes_of(request)
@@ -183,7 +183,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
 
 def _captioned(caption: str, value: SafeString | str) -> SafeString:
-    """A value with the title of its column, for narrow windows, which show no columns."""
+    """Prefix a value with its column title, for narrow windows where the table has no header."""
     return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 register = template.Library()
 
-#: The most paused queues that are named, and the most characters of a name.
+#: The maximum number of paused queues to name, and the maximum length of a name.
 NAMED, LETTERS = 5, 60
 
 

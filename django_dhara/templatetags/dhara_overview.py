@@ -10,7 +10,7 @@ from django import template
 register = template.Library()
 
 
-#: The order of the lists: tasks, what starts them, and who runs them.
+#: The order of the links: tasks first, then what starts them, then what runs them.
 _ORDER = ("Task", "DeadLetter", "Schedule", "Event", "Queue", "Limit", "Worker", "BulkChange", "Token")
 
 
@@ -25,6 +25,7 @@ def in_order(models: Any) -> list[Any]:
 @register.simple_tag(takes_context=True)
 def in_its_database(context: Any) -> str:
     """The query string that keeps the page's database in a link; empty if there is only one database."""
+    # Django imports all template tag libraries, even in projects without the admin.
     from django_dhara.admin import databases
 
     named = databases.named(databases.chosen(context["request"]))

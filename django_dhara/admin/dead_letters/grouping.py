@@ -1,7 +1,7 @@
-"""Dead tasks, grouped by function and error. The index `dhara_task_dead` has all that this needs.
+"""Dead tasks, grouped by function and error. The index `dhara_task_dead` covers the grouping query.
 
-Up to `MOST` dead tasks are counted in full. If there are more, the same number is counted for each function, so that a
-function with a million dead tasks does not hide the others. The page then says so.
+Up to `MAX_COUNTED` dead tasks are counted. If there are more, each function gets an equal share of that limit, so that
+a function with a million dead tasks does not hide the others. The page then shows a notice.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from django_dhara.admin.text import first_line
 from django_dhara.models import Attempt, Task, TaskQuerySet
 from django_dhara.states import State
 
-#: The most dead tasks that are counted, groups that are listed, and functions that are read if there are more tasks.
-MOST, GROUPS, FUNCTIONS = 200_000, 100, 200
-#: The hours of the small chart, and the tasks on a page of a group.
+#: The maximum number of dead tasks to count, groups to list, and functions to read when there are too many tasks.
+MAX_COUNTED, GROUPS, FUNCTIONS = 200_000, 100, 200
+#: The number of hours in a group's chart, and the number of tasks on each page of a group.
 HOURS, TASKS = 24, 50
-#: The characters of a traceback in which its innermost own frame is searched, from the end.
+#: How many characters at the end of a traceback are searched for the innermost frame of the project.
 FRAMES = 6000
 #: Seconds after which a query is canceled.
-PATIENCE = 3.0
+TIMEOUT_SECONDS = 3.0
 
-# The subquery has the order of the index, so PostgreSQL neither sorts nor reads the table.
+# The subquery is ordered like the index, so PostgreSQL neither sorts nor reads the table.
 _ALL = """
 SELECT backend, function, error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first,
        max(finished_at) AS last, 0 AS functions
@@ -87,12 +87,12 @@ class Group:
     backend: str
     function: str
     error_class: str | None
-    #: The fingerprint of the error, which depends on its class and place.
+    #: The fingerprint of the error, which depends on its class and on where it was raised.
     place: str | None
     count: int
     first: datetime
     last: datetime
-    #: The deaths in each hour of the last day, newest first.
+    #: The number of tasks that died in each of the last 24 hours, newest first.
     hours: list[int] = field(default_factory=list)
     #: From its newest task: the id, the first line of the last error message, and where it was raised.
     task: UUID | None = None
@@ -105,7 +105,7 @@ class Group:
 
     @property
     def parameters(self) -> dict[str, str]:
-        """The query parameters for the address of the group, without NULL values."""
+        """The query parameters for the group's URL. NULL values are left out."""
         names = {"backend": self.backend, "function": self.function, "error": self.error_class, "place": self.place}
         return {name: value for name, value in names.items() if value is not None}
 
@@ -116,22 +116,22 @@ class Letters:
 
     groups: list[Group]
     now: datetime | None = None
-    #: The number of all groups and tasks. `is_cut`: not all tasks were counted.
+    #: The total number of groups and of tasks. `is_cut` is true if not all tasks were counted.
     number: int = 0
     tasks: int = 0
     is_cut: bool = False
 
 
 def letters(alias: str, *, function: str | None = None, order: str = "last") -> Letters:
-    """The groups of dead tasks, by default those with the latest death first.
+    """Return the groups of dead tasks. By default, the group with the most recent death comes first.
 
     Args:
         function: only groups of this function.
         order: one of `ORDERS`.
     """
-    with databases.time_limit(alias, PATIENCE), _by_index(alias):
+    with databases.time_limit(alias, TIMEOUT_SECONDS), _by_index(alias):
         found = _read(alias, function, order, of_each=function is not None)
-        if not found.is_cut and found.tasks > MOST:
+        if not found.is_cut and found.tasks > MAX_COUNTED:
             found = _read(alias, function, order, of_each=True)
             found.is_cut = True
         _add_samples(alias, found.groups)
@@ -152,7 +152,7 @@ def _by_index(alias: str) -> Iterator[None]:
 
 
 def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> Letters:
-    values = {"most": MOST, "function": function, "functions": FUNCTIONS, "groups": GROUPS}
+    values = {"most": MAX_COUNTED, "function": function, "functions": FUNCTIONS, "groups": GROUPS}
     few, groups = (_FEW, _OF_EACH) if of_each else ("", _ALL)
     with connections[alias].cursor() as cursor:
         cursor.execute(_GROUPS.format(few=few, groups=groups, order=ORDERS[order]), values)
@@ -160,7 +160,7 @@ def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> Let
     found = Letters([Group(*row[:7]) for row in rows])
     for *_, now, number, tasks, functions in rows[:1]:
         found.now, found.number, found.tasks = now, number, tasks
-        found.is_cut = functions == FUNCTIONS or (of_each and tasks >= MOST)
+        found.is_cut = functions == FUNCTIONS or (of_each and tasks >= MAX_COUNTED)
     return found
 
 
@@ -232,15 +232,15 @@ def members(alias: str, key: Key) -> TaskQuerySet:
 
 
 def count(tasks: TaskQuerySet) -> int:
-    """The number of tasks, or `MOST` + 1 if there are more."""
-    return tasks.order_by("-finished_at").values("finished_at")[: MOST + 1].count()
+    """The number of tasks, or `MAX_COUNTED` + 1 if there are more."""
+    return tasks.order_by("-finished_at").values("finished_at")[: MAX_COUNTED + 1].count()
 
 
 _UNTIL = "(error_fingerprint, finished_at) <= (%s, %s)"
 
 
 def newest(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
-    """A page of tasks, newest first. It has one more task if another page follows.
+    """Return a page of tasks, newest first. It includes one extra task if there is a next page.
 
     Args:
         place: the fingerprint of the group.
@@ -284,3 +284,8 @@ def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     pieces = tracebacks.pieces(attempt.trace, task.function) if attempt else []
     payload = next((each for each in task_data.documents(task) if each.name == "payload"), None)
     return Sample(task, attempt, pieces, payload)
+
+
+# Earlier names, which stay importable.
+PATIENCE = TIMEOUT_SECONDS
+MOST = MAX_COUNTED

@@ -1,4 +1,4 @@
-"""The pages of dead letters: the list of groups, and the page of a group."""
+"""The dead letter pages: the list of groups, and the detail page of a group."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from django_dhara.admin.task_list.operations import DELETE, RETRY, Verb, Wish
 from django_dhara.admin.text import NAME_LENGTH, allowed, first_line, grouped, moment, name, visible, visible_lines
 from django_dhara.timing import utc
 
-#: The most characters of a reason.
+#: The maximum length of a reason.
 REASON = 300
-#: The width of a bar of the small chart, the gap between bars, and the height of the highest.
+#: The width of a bar in a group's chart, the gap between bars, and the maximum height.
 BAR, GAP, HEIGHT = 4, 1, 22
 
 
@@ -38,7 +38,7 @@ class Bar(NamedTuple):
 
 
 def bars(hours: list[int]) -> list[Bar]:
-    """The chart of a group, oldest hour first. Even a small number is visible."""
+    """Return the bars of a group's chart, oldest hour first. Bars have a minimum height so that they stay visible."""
     most = max(hours, default=0) or 1
     found = []
     for place, number in enumerate(reversed(hours)):
@@ -50,7 +50,7 @@ def bars(hours: list[int]) -> list[Bar]:
 
 
 class DeadLettersAdmin(ReadOnlyAdmin):
-    """The addresses are below that of the list of tasks."""
+    """The dead letter views. Their URLs are nested under the task list."""
 
     def get_urls(self) -> list[Any]:
         views: list[tuple[str, Any, str]] = [
@@ -62,7 +62,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             path(route, self.admin_site.admin_view(self._bounded(view)), name=f"dhara_task_{name}")
             for route, view, name in views
         ]
-        # The same page, with the name that Django expects for its start page; see entries.py.
+        # The same view, under the URL name that Django expects for its index page; see entries.py.
         entry = path("dead/", ours[0].callback, name="dhara_deadletter_changelist")
         return [*ours, entry, *super().get_urls()]
 
@@ -73,7 +73,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             try:
                 return view(request)
             except databases.TooSlow:
-                said = _("The query was canceled after %g seconds.") % grouping.PATIENCE
+                said = _("The query was canceled after %g seconds.") % grouping.TIMEOUT_SECONDS
                 self.message_user(request, said, messages.ERROR)
                 return HttpResponseRedirect(self._address("changelist", {}))
 
@@ -95,7 +95,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "groups": [self._row(request, group, found.now) for group in found.groups],
             "summary": _summary(found),
             "more": found.number - len(found.groups),
-            "most": grouped(grouping.MOST),
+            "most": grouped(grouping.MAX_COUNTED),
             "shown_most": grouping.GROUPS,
             "function": visible(function) if function else "",
             "orders": [*_orders(request, order)],
@@ -126,7 +126,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         alias, key = databases.chosen(request), _key(request.GET)
         tasks = grouping.members(alias, key)
-        with databases.time_limit(alias, grouping.PATIENCE):
+        with databases.time_limit(alias, grouping.TIMEOUT_SECONDS):
             found = grouping.newest(tasks, key[3], _before(request.GET))
             number = grouping.count(tasks)
             sample = grouping.sample(alias, tasks)
@@ -136,7 +136,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
             "title": visible(key[1]),
             "error": name(key[2] or _("no error")),
             "function": name(key[1]),
-            "number": grouped(number) if number <= grouping.MOST else _("more than %s") % grouped(grouping.MOST),
+            "number": _count(number),
             "tasks": [self._task(task) for task in shown],
             "sample": sample,
             "told": _message(sample),
@@ -213,6 +213,10 @@ def _summary(found: grouping.Letters) -> str:
     return _("%(tasks)s in %(groups)s") % {"tasks": tasks, "groups": groups}
 
 
+def _count(number: int) -> str:
+    return grouped(number) if number <= grouping.MAX_COUNTED else _("more than %s") % grouped(grouping.MAX_COUNTED)
+
+
 def _orders(request: HttpRequest, chosen: str) -> Iterator[tuple[str, str, bool]]:
     labels = {"last": _("newest first"), "count": _("most frequent first"), "first": _("new errors first")}
     for order, label in labels.items():
@@ -221,7 +225,7 @@ def _orders(request: HttpRequest, chosen: str) -> Iterator[tuple[str, str, bool]
 
 
 def _message(sample: grouping.Sample | None) -> dict[str, str]:
-    """The error message of the newest task: its first line, and all of it if it is longer."""
+    """Return the first line of the newest task's error message, and the full message if it is longer."""
     if sample is None or sample.attempt is None:
         return {}
     text = str(sample.attempt.told)
@@ -234,7 +238,7 @@ def _may(request: HttpRequest, verb: Verb) -> bool:
 
 
 def meant(key: grouping.Key) -> search.Search | None:
-    """The search for the tasks of a group. None: it would be too long, or the error has no fingerprint."""
+    """Return the search that matches a group, or None if it would be too long or the error has no fingerprint."""
     backend, function, error, place = key
     if place is None:
         return None

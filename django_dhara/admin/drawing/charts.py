@@ -1,6 +1,6 @@
 """Charts as SVG, drawn on the server.
 
-A chart stretches to the width of its place, and its text is outside the stretched part. Widths of lines do not scale,
+A chart stretches to fill its container, so its text is kept outside the stretched part. Line widths do not scale,
 and the hatching is horizontal, so that it looks the same at any width. Color is never the only difference: lines have
 different dashes and names at their ends, and failures are hatched.
 """
@@ -22,7 +22,7 @@ HEIGHT, STEP, LETTER = 150, 10, 13
 
 
 class Mark(NamedTuple):
-    """A text at a vertical position."""
+    """A label at a vertical position."""
 
     y: float
     text: str
@@ -42,7 +42,7 @@ class Chart:
     #: The horizontal grid lines and their labels.
     marks: Sequence[Mark]
     drawn: SafeString
-    #: Transparent columns whose titles have the values of each step.
+    #: Transparent columns whose tooltips show the values of each step.
     columns: SafeString
     #: The names of the lines, at their right ends.
     ends: Sequence[Mark]
@@ -84,7 +84,7 @@ def _bar(number: int, bar: Bar, scale: float) -> SafeString:
 
 
 def line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
-    """A line through the known values. A single value between unknown ones is a short dash."""
+    """Draw a line through the known values. An isolated value is drawn as a short dash."""
     runs: list[list[tuple[float, float]]] = [[]]
     for number, value in enumerate(values):
         if value is None:
@@ -103,7 +103,7 @@ def _run(points: Sequence[tuple[float, float]]) -> str:
 
 
 def columns(texts: Iterable[str]) -> SafeString:
-    """A transparent rectangle for each step, with its values as title."""
+    """Draw a transparent rectangle for each step, with its values as the tooltip."""
     return format_html_join(
         "",
         '<rect class="dhara-hit" x="{}" y="0" width="{}" height="{}"><title>{}</title></rect>',
@@ -116,7 +116,7 @@ def _round(number: float) -> str:
 
 
 def ceiling(highest: float) -> float:
-    """A round number that is at least as large: 1, 2, 3, 4, 5, 6 or 8 times a power of ten."""
+    """Round up to 1, 2, 3, 4, 5, 6 or 8 times a power of ten."""
     if highest <= 0:
         return 1.0
     power = float(10 ** math.floor(math.log10(highest)))
@@ -161,7 +161,7 @@ def apart(ends: Iterable[Mark]) -> list[Mark]:
     return found
 
 
-#: The hatching, once for each page: horizontal lines.
+#: The hatching pattern of horizontal lines. Each page includes it once.
 HATCH: SafeString = mark_safe(
     '<svg class="dhara-defs" width="0" height="0" aria-hidden="true"><defs>'
     '<pattern id="dhara-hatch" width="4" height="4" patternUnits="userSpaceOnUse">'

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
-#: The width of a bar, the height of the chart, and its part for failures, if there are any. In units of the SVG.
+#: The width of a bar, the height of the chart, and the height reserved for failures if there are any, in SVG units.
 STEP, HEIGHT, DOWN = 10, 130, 40
 
 
 def chart(values: Sequence[tuple[float, float]], label: str) -> SafeString:
-    """A chart of pairs: what succeeded, and what failed.
+    """Draw a chart from pairs of (succeeded, failed) counts.
 
     Args:
         label: the description for screen readers.
@@ -40,5 +40,5 @@ def chart(values: Sequence[tuple[float, float]], label: str) -> SafeString:
 
 
 def _seen(height: float) -> float:
-    """A height that is visible even for a small value."""
+    """Apply a minimum height, so that small values stay visible."""
     return max(height, 5.0) if height else 0.0

@@ -27,17 +27,17 @@ from django_dhara.admin.event_pages.event_data import COUNTED, TASKS, TopicRow
 from django_dhara.admin.lists import CappedPaginator
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.queue_pages import history
-from django_dhara.admin.readonly import PATIENCE, ReadOnlyAdmin
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, pretty, visible
 from django_dhara.compat import InvalidTask
 from django_dhara.humanize import capped, clipped, grouped
 from django_dhara.models import Event
 
-#: The events on one page, and the characters of their arguments in one line and in full.
+#: The number of events per page, and how many characters of their arguments are shown collapsed and expanded.
 EVENTS, LINE, SHOWN = 50, 80, 5000
-#: The most events that the button sends, and how long it waits for open transactions: a person waits for the answer.
-REPLAYED, REPLAY_PATIENCE = 5000, 5.0
+#: The maximum number of events to replay, and how long to wait for open transactions. Both keep the request short.
+REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
 _SINCE = {
     "1": gettext_lazy("the last hour"),
     "24": gettext_lazy("the last 24 hours"),
@@ -48,7 +48,7 @@ _SINCE = {
 
 
 class ReplayForm(forms.Form):
-    """Which events to send, and to whom."""
+    """Chooses which events to replay, and to which subscriber."""
 
     subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
     hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_SINCE.items()), initial="24")
@@ -65,7 +65,7 @@ class ReplayForm(forms.Form):
 
 @admin.register(Event)
 class EventAdmin(ReadOnlyAdmin):
-    """Pages about topics. A topic is only a name in events and subscriptions."""
+    """The topic pages. Topics have no table: a topic is just a name used by events and subscriptions."""
 
     names = (gettext_lazy("event"), gettext_lazy("events"))
     list_filter = ()
@@ -76,7 +76,7 @@ class EventAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[Any]:
         view: Any = self.admin_site.admin_view(self.replay_view)
-        for alias in connections:  # it waits for the end of other transactions, so it cannot run inside one
+        for alias in connections:  # a replay waits for other transactions to end, so it cannot run inside one
             view = transaction.non_atomic_requests(using=alias)(view)
         return [path("<path:object_id>/replay/", view, name="dhara_event_replay"), *super().get_urls()]
 
@@ -85,13 +85,13 @@ class EventAdmin(ReadOnlyAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """The list of topics. It accepts no POST."""
+        """Show the list of topics. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         alias, known, subscribed = databases.chosen(request), databases.aliases(), event_data.subscriptions()
         now = databases.now(alias)
         try:
-            with databases.time_limit(alias, PATIENCE):
+            with databases.time_limit(alias, TIMEOUT_SECONDS):
                 rows, is_slow = event_data.topic_rows(alias, subscribed), False
         except databases.TooSlow:
             rows, is_slow = [], True
@@ -131,7 +131,7 @@ class EventAdmin(ReadOnlyAdmin):
         if found is None:
             return self.gone(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
         try:
-            with databases.time_limit(found[0], PATIENCE):
+            with databases.time_limit(found[0], TIMEOUT_SECONDS):
                 context = self._page(request, unquote(object_id), *found)
         except databases.TooSlow:
             return self.gone(request, _too_slow(found[2]))
@@ -170,12 +170,12 @@ class EventAdmin(ReadOnlyAdmin):
         return links.linked(address, name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """The page of the topic shows its history."""
+        """Redirect to the topic's page, which already shows its history."""
         return HttpResponseRedirect(self._address(unquote(object_id)))
 
     @needs_tables
     def replay_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Send kept events to a subscriber that has not had them, after a confirmation with their number."""
+        """Replay stored events that a subscriber has not received, after confirming how many there are."""
         key = unquote(object_id)
         page = self._address(key)
         if request.method != "POST":
@@ -189,7 +189,7 @@ class EventAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(page)
         path, since = form.cleaned_data["subscriber"], form.since
         try:
-            with databases.time_limit(found[0], PATIENCE):
+            with databases.time_limit(found[0], TIMEOUT_SECONDS):
                 count = event_data.missing(*found, path, since, REPLAYED)
         except databases.TooSlow:
             self.message_user(request, _too_slow(found[2]), messages.ERROR)
@@ -217,7 +217,7 @@ class EventAdmin(ReadOnlyAdmin):
         subscriber: Any = registry.resolve(path)
         try:
             count = topics.replay(
-                topics.Topic(topic, backend=backend), subscriber, since=since, patience=REPLAY_PATIENCE
+                topics.Topic(topic, backend=backend), subscriber, since=since, patience=REPLAY_TIMEOUT_SECONDS
             )
         except TimeoutError:
             return messages.ERROR, _(
@@ -254,7 +254,7 @@ def _refused(count: int) -> tuple[int, str]:
 def _events(
     alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str | None
 ) -> Iterator[dict[str, Any]]:
-    """Events, as the template needs them."""
+    """Format events for the template."""
     tasks = event_data.started(alias, rows)
     for event in rows:
         shown = event_data.arguments(event, subscribers)
@@ -283,3 +283,7 @@ def _parent(site: str | None, id_: Any) -> SafeString | str:
     """A link to the task whose run published the event."""
     address = links.to(site, "task_change", id_) if site and id_ else ""
     return format_html('<a href="{}">{}</a>', address, _("by a task")) if address else ""
+
+
+# Earlier names, which stay importable.
+REPLAY_PATIENCE = REPLAY_TIMEOUT_SECONDS

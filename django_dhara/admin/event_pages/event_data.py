@@ -1,4 +1,4 @@
-"""Data for the pages of events: topics, their subscribers, and what came of each event."""
+"""Data for the event pages: topics, their subscribers, and the tasks that each event started."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from django_dhara.database import sql
 from django_dhara.databases import aliases
 from django_dhara.models import Event, Task
 
-#: The most topics in the list, and up to which the events of a day are counted.
+#: The maximum number of topics to list, and of events to count for a topic's last day.
 TOPICS, COUNTED = 1000, 10_000
-#: The most tasks that are shown of an event, and the most characters of its arguments that are read.
+#: The maximum number of tasks to show for an event, and of characters to read from its arguments.
 TASKS, ARGUMENTS = 20, 100_000
 
 
@@ -45,21 +45,21 @@ class TopicRow:
 
 
 class Subscriptions(NamedTuple):
-    """The subscribers of each topic in this project, by their paths."""
+    """The import paths of each topic's subscribers in this project."""
 
     of: dict[str, list[str]]
-    #: Why they could not be found: a module that cannot be imported.
+    #: The error, if the subscribers could not be found because a module failed to import.
     problem: str = ""
 
 
 def subscriptions() -> Subscriptions:
     try:
         return Subscriptions({name: [each.module_path for each in topics.subscribers(name)] for name in topics.names()})
-    except Exception as error:  # noqa: BLE001 - whatever a module of the project raises
+    except Exception as error:  # noqa: BLE001 - importing a project module can raise anything
         return Subscriptions({}, f"{type(error).__name__}: {error}")
 
 
-# It jumps from topic to topic along the index, which the ORM cannot write: kept events can be millions.
+# A skip scan along the index, because there can be millions of stored events. The ORM cannot express it.
 _TOPICS = f"""/* dhara:topics */
 WITH RECURSIVE topic AS (
     (SELECT backend, topic FROM dhara_event ORDER BY backend, topic LIMIT 1)
@@ -79,12 +79,12 @@ FROM topic LIMIT {TOPICS}
 
 
 def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
-    """The topics with events in this database, and those that somebody subscribes to, by name."""
+    """Return the topics that have events in this database or have subscribers, sorted by name."""
     found = [
         TopicRow(backend=backend, name=name, last_at=last_at, day=day, subscribers=known.of.get(name, ()))
         for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
     ]
-    # A subscription does not say in which backend its topic is, but that is nearly always the default one.
+    # A subscription does not record its topic's backend, but that is nearly always the default one.
     silent = known.of.keys() - {row.name for row in found} if "default" in configured(alias) else set()
     found += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in silent]
     return sorted(found, key=lambda row: (row.name, row.backend))
@@ -105,7 +105,7 @@ def events(alias: str, backend: str, topic: str) -> Any:
 
 
 def started(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
-    """The tasks of these events by id. A subscriber can have a backend with a database of its own."""
+    """Return the tasks of these events by id. A subscriber's backend may use a different database."""
     ids = {id_ for event in events for _, id_ in tasks(event)}
     found: dict[UUID, Task] = {}
     for database in dict.fromkeys((alias, *aliases())):
@@ -119,9 +119,9 @@ def tasks(event: Event) -> list[tuple[str, UUID]]:
 
 
 def arguments(event: Any, subscribers: Iterable[str]) -> redaction.Shown:
-    """The arguments of a kept event, redacted as those of the tasks of all its subscribers.
+    """Return the arguments of a stored event, redacted once for each of its subscribers.
 
-    Without a subscriber nobody knows what is private in them, so they are hidden if this project redacts arguments.
+    Redaction rules depend on the function. Without a subscriber, the arguments are hidden if redaction is enabled.
     """
     shown = redaction.Shown(event.text or "")
     if not redaction.is_redacting():
@@ -137,7 +137,7 @@ def arguments(event: Any, subscribers: Iterable[str]) -> redaction.Shown:
 
 
 def by_name(text: str) -> str:
-    """The arguments by name, as JSON text: an event has no others. A text that is cut or odd stays as it is."""
+    """Return the keyword arguments as JSON, since events have no others. Truncated or invalid text is unchanged."""
     try:
         return json.dumps(json.loads(text)["kwargs"], ensure_ascii=False)
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -145,7 +145,7 @@ def by_name(text: str) -> str:
 
 
 def missing(alias: str, backend: str, topic: str, subscriber: str, since: timedelta, most: int) -> int:
-    """How many kept events a subscriber has not had, up to `most` + 1."""
+    """Count the stored events that a subscriber has not received, up to `most` + 1."""
     kept = Event.objects.using(alias).filter(backend=backend, topic=topic, payload__isnull=False)
     start = databases.now(alias) - since
     return kept.filter(published_at__gte=start).exclude(tasks__has_key=subscriber)[: most + 1].count()

@@ -1,4 +1,4 @@
-"""The words and bars of a flow's picture."""
+"""The labels and progress bars in a flow's diagram."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from django_dhara.humanize import clipped
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
 
-#: A box has the color of the first of these that it has, and leads to such a task.
+#: A box takes its color from the first of these states that it contains, and links to a task in that state.
 _URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _PROGRESS = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
-#: The characters of a name in a box; the pixels of a bar, and the least of one state in it.
+#: The maximum length of a name in a box, the width of a bar in pixels, and the minimum width of a state in a bar.
 LETTERS, BAR, SLIVER = 20, 188, 3
 
 
 def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
-    """The context for the picture of the flow around `task`."""
+    """Return the template context for the diagram of the flow around `task`."""
     drawn = layout.lay_out(steps.arrange(graph, task))
     numbers = {step: number for number, step in enumerate(drawn.corners, 1)}
     boxes = [

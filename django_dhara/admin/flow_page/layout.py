@@ -1,4 +1,4 @@
-"""Where the boxes and arrows of a flow are, in pixels. It runs from top to bottom."""
+"""Computes the positions of a flow's boxes and arrows, in pixels. The diagram runs from top to bottom."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import NamedTuple
 
 from django_dhara.admin.flow_page.steps import Step
 
-#: The size of a box, as in the template; the space beside and below it; and that around the picture.
+#: The size of a box (as in the template), the horizontal and vertical gaps, and the margin around the diagram.
 WIDTH, HEIGHT, GAP, DROP, MARGIN = 212, 60, 20, 48, 6
 #: The length of an arrow's head, and of the bends at its ends.
 HEAD, BEND = 7, 22
 
 
 class Layout(NamedTuple):
-    """A picture."""
+    """The positions of everything in a diagram."""
 
     width: int
     height: int
-    #: The top left corner of each step, in the order of reading.
+    #: The top left corner of each step, in reading order.
     corners: dict[Step, tuple[int, int]]
-    #: SVG paths, and whether each leads to a part.
+    #: The SVG path of each arrow, and whether it leads to a part that was added by a running task.
     arrows: list[tuple[str, bool]]
 
 
@@ -67,7 +67,7 @@ def _top(row: int) -> int:
 
 
 def _spread(row: list[_Place], width: int) -> None:
-    """Put each place as near below those that lead to it as its neighbors and the picture's width allow."""
+    """Position each box below its predecessors, as closely as its neighbors and the diagram's width allow."""
     wanted = {place: fmean([each.x for each in place.above] or [MARGIN + width / 2]) for place in row}
     row.sort(key=wanted.__getitem__)
     left = MARGIN

@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 
 from django_dhara.search.flow import Graph, Member
 
-#: The most rows, steps in a row, and tasks of one function in a row that stay apart.
+#: The maximum number of rows, of steps in a row, and of tasks of one function that get separate boxes in a row.
 ROWS, COLUMNS, APART = 25, 8, 2
 
 
 @dataclass(eq=False, slots=True)
 class Step:
-    """A box of the picture."""
+    """A box in the diagram."""
 
     row: int
     members: list[Member]
-    #: The steps that it comes after. True: that one has added it as a part.
+    #: The preceding steps. The value is True if that step added this one as a part.
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
 
@@ -48,7 +48,7 @@ _Moment = tuple[str, bool]
 
 
 def _order(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
-    """Pairs of an earlier and a later moment, with the least number of rows between them."""
+    """Yield pairs of an earlier and a later moment, with the minimum number of rows between them."""
     for id_ in graph.members:
         yield (id_, False), (id_, True), 1
     for upstream, owner, is_part in graph.edges:
@@ -58,7 +58,7 @@ def _order(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
 
 
 def _depths(graph: Graph) -> dict[str, int]:
-    """The row of each task: the length of the longest way to it. A cycle ends the way."""
+    """Return the row of each task, which is the length of the longest path to it. Paths stop at cycles."""
     following: dict[_Moment, list[tuple[_Moment, int]]] = defaultdict(list)
     unmet: Counter[_Moment] = Counter()
     for earlier, later, rows in _order(graph):
@@ -74,7 +74,7 @@ def _depths(graph: Graph) -> dict[str, int]:
             if not unmet[later]:
                 ready.append(later)
     rows_of = {id_: depths[id_, False] for id_ in graph.members}
-    # A first task moves down to those that wait for it, so that its arrows are short.
+    # Move a task without predecessors down toward the tasks that wait for it, to keep its arrows short.
     for id_ in [id_ for id_, row in rows_of.items() if row == 0 and len(following[id_, False]) == 1]:
         rows_of[id_] = max(min((depths[later] for later, _ in following[id_, True]), default=1) - 1, 0)
     return rows_of
@@ -108,7 +108,7 @@ def _connect(graph: Graph, steps: dict[str, Step]) -> None:
 
 
 def _last_parts(whole: str, parts: dict[str, list[str]]) -> Iterator[str]:
-    """Where the arrows from a task or set begin: at its innermost parts, or at itself if it has none."""
+    """Yield where the arrows from a task or set begin: its innermost parts, or the task itself if it has none."""
     seen, left = {whole}, [whole]
     while left:
         id_ = left.pop()

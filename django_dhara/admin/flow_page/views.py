@@ -28,11 +28,11 @@ from django_dhara.models import Task
 from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 
-#: The most dead tasks that have a button of their own.
+#: The maximum number of dead tasks that are listed with their own Retry button.
 DEAD = 10
 #: Seconds after which a statement about a whole flow is canceled.
-PATIENCE = 10.0
-#: Seconds between refreshes of the page, and for a flow that is large or has ended.
+TIMEOUT_SECONDS = 10.0
+#: Seconds between page refreshes: normally, and for a flow that is large or has ended.
 REFRESH, SLOW_REFRESH = 5, 30
 
 _MEDIA = Media(
@@ -45,7 +45,7 @@ _TOO_LARGE = gettext_lazy(
 
 
 class Action(NamedTuple):
-    """A change of a whole flow."""
+    """An action on a whole flow."""
 
     verb: Verb
     perform: Callable[[Flow], int]
@@ -76,7 +76,7 @@ ACTIONS = (
 
 
 class FlowAdmin(TaskActionsAdmin):
-    """The addresses of a flow, below the page of any of its tasks."""
+    """The flow views. Their URLs are nested under the page of any task in the flow."""
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view(self.flow_view)
@@ -85,7 +85,7 @@ class FlowAdmin(TaskActionsAdmin):
         return [path("<uuid:task_id>/flow/", view, name="dhara_task_flow"), *buttons, *super().get_urls()]
 
     def flow_view(self, request: HttpRequest, task_id: UUID, action: Action | None = None) -> HttpResponse:
-        """The page, or one of its buttons."""
+        """Show the flow, or handle one of its buttons."""
         if not (self.may(request, action.verb) if action else self.has_view_permission(request)):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
@@ -141,7 +141,7 @@ class FlowAdmin(TaskActionsAdmin):
             return self._refused(request, task, text.format(task.backend))
         wish, errors = wish_of(request, action.verb)
         if wish is None:
-            with databases.time_limit(task.database, PATIENCE, jit="off"):
+            with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
                 states = boxes.badges(Counter(Flow(task.pk, backend=task.backend).counts()))
             context = {"title": action.question, "states": states, "back": page, "trail": self.trail((_("Flow"), page))}
             return self._confirmation(request, action.verb, context, errors)
@@ -161,8 +161,8 @@ def _why_kept(task: Any) -> str:
 
 
 def _perform(action: Action, wish: Wish, task: Any) -> int:
-    """Change a flow, with one entry in the log of `task`."""
-    with databases.time_limit(task.database, PATIENCE, jit="off"):
+    """Apply an action to a flow, and write a single log entry for `task`."""
+    with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
         if count := action.perform(Flow(task.pk, backend=task.backend)):
             flag = DELETION if action.verb.change == "delete" else CHANGE
             said = f"{action.logged} (tasks: {count}). {visible(wish.reason)}".strip()
@@ -175,3 +175,7 @@ def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:DEAD]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
     return ((id_, name(function), name(error or "")) for id_, function, error in rows)
+
+
+# Earlier names, which stay importable.
+PATIENCE = TIMEOUT_SECONDS

@@ -1,4 +1,4 @@
-"""The forms that change a number, pause and resume, and their entries in the log."""
+"""The forms to change, reset, pause and resume limits, and their log entries."""
 
 from __future__ import annotations
 
@@ -26,34 +26,34 @@ from django_dhara.limits import MAX_NUMBER
 from django_dhara.models import Limit, Override
 from django_dhara.search import moments
 
-#: The key of all log entries about functions. That of a limit has a colon.
+#: The object id shared by all log entries about functions. It cannot clash with a limit's id, which contains a colon.
 FUNCTIONS = "functions"
 _OF_KEY = " Key: "
 
 
 class Outcome(NamedTuple):
-    """A sentence for the user, and one for the log if something has changed."""
+    """A message for the user, and one for the log if anything changed."""
 
     told: str
     logged: str = ""
 
 
 class ChangeForm(forms.Form):
-    """A change of a limit, of one of its keys, or of a function.
+    """The base form for changing a limit, one of its keys, or a function.
 
     Args:
-        limit: the limit as a whole. Without it, the user chooses one of `functions`.
-        per: what its keys are.
+        limit: the limit to change. If it is None, the user chooses one of `functions`.
+        per: the limit's `per` option, which says what its keys are.
     """
 
     permission = "dhara.pause_limit"
-    #: For the form's page. Without them, it is only a button.
+    #: The title and button label of the form's page. A form without a title has no page, and is just a button.
     title: Any = ""
     button: Any = ""
 
     function = forms.ChoiceField(label=gettext_lazy("Function"))
     key = forms.CharField(label=gettext_lazy("Key"), required=False)
-    #: Names a key without its value, which may be hidden.
+    #: Identifies a key by the id of its override, because the key's value may be hidden.
     override = forms.IntegerField(required=False, widget=forms.HiddenInput)
 
     def __init__(
@@ -99,7 +99,7 @@ class ChangeForm(forms.Form):
         return messages.SUCCESS if outcome.logged else messages.WARNING, outcome.told
 
     def apply(self, name: str) -> Outcome:
-        """Change `subject`, which sentences call `name`."""
+        """Apply the change to `subject`. `name` is how messages refer to it."""
         raise NotImplementedError
 
 
@@ -196,7 +196,7 @@ def _log(user: Any, subject: Subject, message: str) -> None:
 
 
 def entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
-    """When, who and what. Keys are hidden also in entries that are older than the redaction."""
+    """Yield the time, user and message of each entry. Keys are also hidden in entries that predate redaction."""
     for when, who, what in history.entries(Limit, key, now):
         yield when, who, _redacted(what)
 

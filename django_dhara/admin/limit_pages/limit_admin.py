@@ -24,7 +24,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.limit_pages import changes, limit_text
 from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS, ChangeForm
 from django_dhara.admin.queue_pages import queue_data
-from django_dhara.admin.readonly import PATIENCE, ReadOnlyAdmin
+from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.text import moment, name, visible
 from django_dhara.database import sql
 from django_dhara.humanize import grouped
@@ -35,13 +35,13 @@ from django_dhara.models import Limit, Override
 from django_dhara.stats import limits
 from django_dhara.stats.limits import Detail, PausedFunction, Survey, TaskSeen
 
-#: The keys on one page, and the tasks in each of its lists.
+#: The number of keys per page, and of tasks in each of the page's two task lists.
 KEYS, TASKS = 25, 20
 
 
 @admin.register(Limit)
 class LimitAdmin(ReadOnlyAdmin):
-    """Pages about limits. A limit is a name: it has a row for each version of its rule, or none yet."""
+    """The limit pages. A limit is identified by name: it has one row per version of its rule, or no row yet."""
 
     names = (gettext_lazy("limit"), gettext_lazy("limits"))
     list_filter = ()
@@ -61,16 +61,16 @@ class LimitAdmin(ReadOnlyAdmin):
         ]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> None:
-        """No page shows a row."""
+        """Return None, because these pages show limits by name rather than individual rows."""
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """The list. It accepts no POST."""
+        """Show the list. POST requests are refused."""
         self._check_reading(request)
         alias, known = databases.chosen(request), databases.aliases()
         if not can_hold(sql.on(alias)):
             return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
-            with limits.reading(alias, PATIENCE) as execute:
+            with limits.reading(alias, TIMEOUT_SECONDS) as execute:
                 surveys, is_slow = [limits.survey(execute, backend) for backend in _backends(alias)], False
         except databases.TooSlow:
             surveys, is_slow = [], True
@@ -103,7 +103,7 @@ class LimitAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a limit, or with `?key=` of one of its keys."""
+        """Show a limit, or one of its keys if the URL has `?key=`."""
         self._check_reading(request)
         if object_id is None:
             raise PermissionDenied
@@ -111,7 +111,7 @@ class LimitAdmin(ReadOnlyAdmin):
             return self._no_limit(request, object_id)
         asked, number = _asked_key(request), _asked_page(request)
         try:
-            with limits.reading(limit.database, PATIENCE) as execute:
+            with limits.reading(limit.database, TIMEOUT_SECONDS) as execute:
                 offset = 0 if asked else (number - 1) * KEYS
                 found = limits.detail(
                     execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=TASKS
@@ -173,11 +173,11 @@ class LimitAdmin(ReadOnlyAdmin):
         }
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """The page of the limit shows its history."""
+        """Redirect to the limit's page, which already shows its history."""
         return HttpResponseRedirect(self.page_of(object_id))
 
     def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
-        """Change the number of a limit or a key, take it back, pause or resume."""
+        """Change, reset, pause or resume a limit or one of its keys."""
         if not self._may(request, verb):
             raise PermissionDenied
         limit = _subject(object_id)
@@ -236,7 +236,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
 
 def _subject(object_id: str) -> Subject | None:
-    """The limit that an address names, if its backend can have limits."""
+    """Return the limit that a URL refers to, or None if its backend does not support limits."""
     backend, limit = queue_data.name_of(unquote(object_id)) or ("", "")
     alias = queue_data.database_of(backend)
     return Subject(alias, backend, limit) if alias and can_hold(sql.on(alias)) else None
@@ -247,7 +247,7 @@ def _backends(alias: str) -> list[str]:
 
 
 def _functions(alias: str) -> Iterator[Subject]:
-    """The functions of this code, those with limits in the code of workers, and those that were paused."""
+    """Yield the functions in this code, the functions that workers have limits for, and those that were paused."""
     for backend in _backends(alias):
         limited = [function for each in limits.known(sql.on(alias), backend).values() for function in each.functions]
         paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
@@ -261,7 +261,7 @@ def _in_database(address: str, alias: str, **filters: str) -> str:
 
 
 def _asked_key(request: HttpRequest) -> str:
-    """None while arguments are redacted: the answer would tell whether tasks have it."""
+    """Return the requested key. It is ignored while arguments are redacted, since the result would reveal them."""
     key = request.GET.get("key", "").strip()
     return value_of(key) if key and not redaction.is_redacting() else ""
 

@@ -1,4 +1,4 @@
-"""Limits, keys, pauses and tasks, as the templates need them."""
+"""Formats limits, keys, pauses and tasks for the templates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def amount(rule: Rule, number: int | None) -> str:
 
 
 def _period(seconds: float) -> str:
-    """`span` rounds, which would make 90 seconds a minute."""
+    """Format a period exactly. `span()` rounds, and would show 90 seconds as a minute."""
     is_round = seconds % 3600 == 0 or (seconds % 60 == 0 and seconds < 86_400)
     return span(seconds) if is_round else _("%s s") % grouped(int(seconds) if seconds == int(seconds) else seconds)
 
@@ -57,7 +57,7 @@ def badge(key: KeySeen) -> str:
 
 
 def pause(paused: Paused, now: datetime) -> str:
-    """Since when, until when, and why."""
+    """Describe a pause: when it started, when it ends, and why."""
     since = moment(paused.since, now)
     if paused.until:
         text = format_html(_("Paused {}, ends {}."), since, moment(paused.until, now))
@@ -79,7 +79,7 @@ def of_key(key: KeySeen, now: datetime) -> dict[str, Any]:
     room, change = key.room, key.change
     throttle = _("Throttled for another %s.") % span(room.throttled_seconds) if room.throttled_seconds else ""
     return {
-        # It keeps a refresh from giving the buttons of a row to another key.
+        # A stable id keeps a refresh from assigning this row's buttons to another key.
         "id": quote(shown_value(key.value) or str(change.id or "")),
         "name": value(key.value),
         "value": shown_value(key.value),

@@ -1,4 +1,4 @@
-"""The overview: what needs attention, then figures, charts and tables for a range of time."""
+"""The overview: problems that need attention, followed by figures, charts and tables for a time range."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _LABELS = {
 #: Seconds after which the page refreshes itself.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
 _DEFAULT = "1h"
-#: The percentiles below a median.
+#: The percentiles that are shown under each median.
 _TAIL = (("p95", 0.95), ("p99", 0.99))
 
 
@@ -116,7 +116,7 @@ class _Line(NamedTuple):
 
 
 def in_html(sentence: str) -> SafeString:
-    """A sentence in which names are marked up."""
+    """Convert a sentence to HTML, with markup for the names in it."""
     first, *parts = sentence.split(NAME_BEGINS)
     rest = ((name(one), after) for one, _between, after in (part.partition(NAME_ENDS) for part in parts))
     return format_html("{}{}", first, format_html_join("", "{}{}", rest))
@@ -175,7 +175,7 @@ def _held(standing: stats.Standing, links: Links) -> Iterator[Card]:
 
 
 def _what_waits(overview: Overview) -> str:
-    """The detail if no open queue has ready tasks."""
+    """Return the detail line of the Ready card when no unpaused queue has ready tasks."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
     return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")

@@ -15,7 +15,7 @@ from django_dhara.admin.text import NAME_LENGTH, age, name, tag, worker_name
 from django_dhara.humanize import capped, grouped, rate, short_time
 from django_dhara.stats import DEPTH_LIMIT, History, Overview, Tally, Waiting, WorkerSeen
 
-#: The most rows of a table, and the most characters of a function's path.
+#: The maximum number of rows in a table, and of characters in a function's path.
 ROWS, FUNCTION = 30, 100
 
 

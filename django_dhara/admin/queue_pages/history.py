@@ -35,7 +35,7 @@ def charts(points: Sequence[Point], now: datetime) -> list[Chart]:
 
 
 def entries(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:
-    """The log entries about a queue or worker: when, who, what. None if they take too long to read."""
+    """Yield the time, user and message of an object's log entries, or nothing if they take too long to read."""
     try:
         found = audit.entries(model, key)
     except databases.TooSlow:

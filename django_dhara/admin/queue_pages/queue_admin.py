@@ -34,16 +34,16 @@ from django_dhara.operate import operations
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
 
-#: The most functions and workers on the page of a queue.
+#: The maximum number of functions and workers on a queue's page.
 FUNCTIONS, SERVERS = 50, 50
 
-#: Parameters of the list of tasks, for the links of figures.
+#: Query parameters for the task list, used to link the counts.
 _READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
 
 
 @admin.register(Queue)
 class QueueAdmin(ReadOnlyAdmin):
-    """Pages about queues. A queue is only a name in tasks: most have no row in a table of their own."""
+    """The queue pages. A queue is just a name on tasks, and most queues have no row in `dhara_queue`."""
 
     names = (gettext_lazy("queue"), gettext_lazy("queues"))
     list_filter = ()
@@ -65,7 +65,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return own and self.has_view_permission(request)
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """The list. It accepts no POST."""
+        """Show the list. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         alias, known = databases.chosen(request), databases.aliases()
@@ -113,11 +113,11 @@ class QueueAdmin(ReadOnlyAdmin):
         return self.render_page(request, "admin/dhara/queue/page.html", context)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """The page of the queue shows its history."""
+        """Redirect to the queue's page, which already shows its history."""
         return HttpResponseRedirect(self._reverse("change", object_id))
 
     def button_view(self, request: HttpRequest, object_id: str, *, paused: bool) -> HttpResponse:
-        """Pause or resume a queue. It needs a POST; `admin_view` checks the CSRF token."""
+        """Pause or resume a queue. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
             return self.not_pressed(request, self._reverse("change", object_id))
         if not self.may_pause(request):
@@ -136,7 +136,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(self._address(read, row))
 
     def _find(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
-        """The queue of a key, in its backend's database, or in the chosen one if TASKS lacks the backend."""
+        """Find a queue by key in its backend's database, or in the chosen database if the backend is not in TASKS."""
         found = queue_data.name_of(key)
         alias = (queue_data.database_of(found[0]) if found else None) or databases.chosen(request)
         read = queue_data.read(alias)
@@ -178,7 +178,7 @@ class QueueAdmin(ReadOnlyAdmin):
         return self._with_database(read, row, self._reverse("change", quote(row.key)))
 
     def _with_database(self, read: QueueData, row: QueueRow, address: str) -> str:
-        """Add the database to an address if TASKS lacks the backend, since the key does not determine it then."""
+        """Add the database to a URL if the backend is not in TASKS, because the key alone does not identify it then."""
         if queue_data.database_of(row.backend):
             return address
         return f"{address}?{urlencode({databases.PARAMETER: read.database})}"
@@ -191,7 +191,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
 
 def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool:
-    """Pause or resume a queue and log it. False: it was so already."""
+    """Pause or resume a queue and log the change. Return False if it was already in that state."""
     with transaction.atomic(using=database):
         when = operations.set_paused(row.queue, paused=paused, backend=row.backend, database=database)
         if when is not None:
@@ -200,7 +200,7 @@ def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool
 
 
 def _forget(row: QueueRow) -> bool:
-    """Forget a queue that nothing else uses, so that a misspelt name does not stay listed."""
+    """Forget a queue that nothing else uses, so that a misspelled name does not stay listed."""
     return operations.forget_unknown(row.queue, backend=row.backend)
 
 
@@ -213,7 +213,7 @@ def _message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
 
 
 class Shown:
-    """A queue, as a template needs it."""
+    """A queue, formatted for the templates."""
 
     def __init__(
         self, row: QueueRow, now: datetime, *, site: str, address: str, button: str, tasks: str, database: str
@@ -225,7 +225,7 @@ class Shown:
 
     @property
     def id(self) -> str:
-        """The id of its row. It keeps a refresh from replacing the row with another queue while somebody clicks."""
+        """The HTML id of the row. It keeps a refresh from swapping in another queue just as the user clicks."""
         return f"dhara-{percent(self.row.key)}"
 
     @property
@@ -258,7 +258,7 @@ class Shown:
 
     @property
     def standing(self) -> Iterator[SafeString | str]:
-        """Its status, in sentences."""
+        """Sentences that describe the queue's status."""
         row = self.row
         if row.paused_at:
             yield format_html(
@@ -324,7 +324,7 @@ class Shown:
 
     @property
     def dead(self) -> SafeString | str:
-        """Only a link. Counting dead tasks would read all of them."""
+        """A link without a count, because counting would read every dead task."""
         return self._link(_("Dead tasks"), state=State.DEAD)
 
     @property

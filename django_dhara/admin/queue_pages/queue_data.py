@@ -1,4 +1,4 @@
-"""Data for the pages of queues. A few queries with time limits read it for all queues of a database."""
+"""Data for the queue pages. A few queries, each with a timeout, read it for all queues in a database."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ T = TypeVar("T")
 
 #: A backend and a queue.
 Name = tuple[str, str]
-#: The most rows of `dhara_queue`, paused ones first, and the most queues on a page, idle ones last.
-MOST = 1000
+#: The maximum number of rows to read from `dhara_queue` (paused first), and of queues on a page (idle last).
+MAX_QUEUES = 1000
 NOTHING = Held(0, 0)
 #: The number of points at the end of an hour that cover the last five minutes.
 RECENT = 6
 
 
 def key(backend: str, queue: str) -> str:
-    """The key of a queue in addresses and in the log. Queues without a row have one, too."""
+    """Return the key that identifies a queue in URLs and in the log. It does not depend on a database row."""
     return f"{quote(backend, safe='')}:{queue}"
 
 
 def name_of(key: str) -> Name | None:
-    """The backend and queue of a key. None if it has another form, or a NUL, which PostgreSQL cannot look up."""
+    """Split a key into backend and queue. Return None if it is malformed or has a NUL, which PostgreSQL rejects."""
     backend, colon, queue = key.partition(":")
     backend = unquote(backend)
     return (backend, queue) if colon and backend and queue and "\0" not in backend + queue else None
@@ -49,11 +49,11 @@ def name_of(key: str) -> Name | None:
 
 @dataclass(slots=True, kw_only=True)
 class QueueRow:
-    """A queue, as far as its data could be read."""
+    """A queue, with whatever data could be read in time."""
 
     backend: str
     queue: str
-    #: QUEUES of its backend contains it.
+    #: Whether the queue is listed in its backend's QUEUES.
     is_configured: bool = False
     waiting: Waiting | None = None
     held: Held = NOTHING
@@ -83,7 +83,7 @@ class QueueRow:
 
     @property
     def is_unserved(self) -> bool:
-        """Are tasks ready or in line that no live worker serves?"""
+        """Whether tasks are ready or waiting under a limit while no live worker serves the queue."""
         in_line = self.waiting and self.waiting.in_line
         return bool(self.ready or self.held.suspects or in_line) and not self.servers and not self.paused_at
 
@@ -93,7 +93,7 @@ class QueueRow:
         return since is not None and (now - since).total_seconds() >= BEHIND_SECONDS
 
     def past(self, steps: int = 0) -> tuple[Tally, float]:
-        """The sum of the last steps, by default of all, and their duration in seconds."""
+        """Return the total of the last `steps` points (all by default), and their duration in seconds."""
         total = Tally()
         points = self.points[-steps:]
         for point in points:
@@ -108,7 +108,7 @@ class QueueData:
     database: str
     now: datetime
     rows: list[QueueRow] = field(default_factory=list)
-    #: What took too long to read.
+    #: The names of the parts that took too long to read.
     slow: list[str] = field(default_factory=list)
 
     @property
@@ -164,7 +164,7 @@ def read(database: str) -> QueueData:
     workers: list[WorkerSeen] = _part(found, "workers", partial(stats.workers, database, None), [])
     authors = audit.authors(Queue, [(key(*name), at) for name, at in ever_paused.items() if at])
     idle = names - waiting.keys() - held.keys() - {name for name, at in ever_paused.items() if at}
-    for backend, queue in sorted(sorted(names, key=lambda name: (name in idle, name))[:MOST]):
+    for backend, queue in sorted(sorted(names, key=lambda name: (name in idle, name))[:MAX_QUEUES]):
         found.rows.append(
             QueueRow(
                 backend=backend,
@@ -203,6 +203,10 @@ def _bounded(database: str, read: Callable[[str], T]) -> T:
 
 
 def _ever_paused(database: str) -> dict[Name, datetime | None]:
-    """The queues that have ever been paused, and since when they are paused now."""
+    """Map each queue that was ever paused to the start of its current pause, or to None."""
     rows = Queue.objects.using(database).order_by(F("paused_at").desc(nulls_last=True), "backend", "name")
-    return {(row.backend, row.name): row.paused_at for row in rows[:MOST]}
+    return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}
+
+
+# Earlier names, which stay importable.
+MOST = MAX_QUEUES

@@ -1,4 +1,4 @@
-"""What people do to schedules in the admin: run now, pause, resume, delete."""
+"""The admin's actions on schedules: run now, pause, resume and delete."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Verb:
     """An action on schedules.
 
     Args:
-        run: does it to one schedule, and returns whether that has changed anything.
-        applies: whether it is of use for a schedule.
+        run: applies the action to one schedule, and returns whether anything changed.
+        applies: whether the action makes sense for a schedule.
         logged: the message in the admin's log.
-        told: what the user reads: for one schedule, and for several.
-        question: the title of the confirmation; without it there is none.
+        told: the success messages for one schedule and for several.
+        question: the title of the confirmation page, or None to skip the confirmation.
     """
 
     permission: str
@@ -48,7 +48,7 @@ class Verb:
 def _run_now(row: Any) -> bool:
     backend = schedule_data.backend_of(row.backend)
     if backend is None or row.is_unknown:
-        return False  # the queue and other options of its task are those of the function
+        return False  # the task's queue and other options come from the function
     started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
     if started:
         operations.wake_at_commit(row.database, row.backend, started.queue)
@@ -56,7 +56,7 @@ def _run_now(row: Any) -> bool:
 
 
 def is_removable(row: Any) -> bool:
-    """Code and programs would write theirs again, but not if the function is gone."""
+    """Code and programs would recreate their schedules, so those can be deleted only if the function is gone."""
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
 
 
@@ -123,7 +123,7 @@ VERBS = {
 
 
 def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
-    """Do it to these schedules and log it. Returns messages with their levels."""
+    """Apply an action to these schedules and log it. Yield messages with their levels."""
     done: list[Any] = []
     others: list[Any] = []
     for row in rows:
@@ -139,7 +139,7 @@ def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, st
 
 
 def _done(user: Any, verb: Verb, row: Any) -> bool:
-    """One schedule with its log entry."""
+    """Change one schedule and write its log entry. Return whether it changed."""
     with transaction.atomic(using=row.database):
         is_changed = verb.run(row)
         if is_changed:

@@ -1,4 +1,4 @@
-"""Makes and edits schedules of the admin."""
+"""Views for adding and editing schedules in the admin."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from django_dhara.scheduling.define import define
 
 
 class Conflict(Exception):
-    """Somebody else has changed the schedule, or has taken its name. Nothing is saved.
+    """Someone else has changed the schedule, or taken its name. Nothing was saved.
 
     Args:
-        field: the field of the form that the message stands beside; None: it concerns all of them.
+        field: the form field that the message belongs to, or None for the whole form.
     """
 
     def __init__(self, field: str | None, message: str) -> None:
@@ -38,7 +38,7 @@ class Conflict(Exception):
 
 
 class EditingAdmin(ReadOnlyAdmin):
-    """The form for a new schedule, and for one that was made in the admin."""
+    """The views for adding a schedule, and for editing one that was added in the admin."""
 
     add_form_template = "admin/dhara/schedule/form.html"
 
@@ -46,7 +46,7 @@ class EditingAdmin(ReadOnlyAdmin):
         return request.user.has_perm("dhara.add_schedule") and self.has_view_permission(request)
 
     def may_edit(self, request: HttpRequest, row: Any) -> bool:
-        """Only schedules of the admin are edited here. Others are written again by their code or program."""
+        """Only schedules added in the admin can be edited. Code or a program would overwrite changes to the others."""
         may = request.user.has_perm("dhara.change_schedule") and self.has_view_permission(request)
         return may and row.source == Schedule.Source.ADMIN
 
@@ -114,10 +114,10 @@ def no_schedule(key: object) -> str:
 
 
 def save(user: Any, form: ScheduleForm) -> Schedule:
-    """Write a valid form.
+    """Save a valid form.
 
     Raises:
-        Conflict: the schedule is not the one that the form was made from.
+        Conflict: the schedule has changed since the form was opened, or its name is taken.
     """
     backend, definition = form.backend, form.definition
     if definition is None:
@@ -134,7 +134,7 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
             raise Conflict("name", str(error)) from None
         saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and saved.revision > 1:
-            raise Conflict("name", _taken())  # somebody has made it since we looked
+            raise Conflict("name", _taken())  # someone else created it after the check above
         what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
         key = schedule_data.key(database, saved.pk)
         audit.write(user, Schedule, key, saved.name, what, databases.now(database))
@@ -146,9 +146,9 @@ def _taken() -> str:
 
 
 def _rename(form: ScheduleForm, database: str) -> None:
-    """Lock the row, and give it the name of the form, by which `define` finds it.
+    """Lock the row and give it the name from the form, because `define()` finds schedules by name.
 
-    The row keeps its next slot, so a new name starts nothing.
+    The row keeps its next slot, so renaming does not start a task.
     """
     rows = Schedule.objects.using(database).filter(pk=form.row.pk, revision=form.cleaned_data["revision"])
     row = rows.select_for_update(no_key=True).first()

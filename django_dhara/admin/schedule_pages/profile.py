@@ -1,4 +1,4 @@
-"""The page of a schedule: its data as text."""
+"""Formats a schedule for its detail page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_dhara.humanize import short_time
 from django_dhara.models import Schedule, Slot
 from django_dhara.scheduling.define import options_of
 
-#: The most characters of arguments that the page shows.
+#: The maximum number of characters shown of the arguments.
 SHOWN = 20_000
 _OUTCOMES = {Slot.Outcome.STARTED: ("completed", "✓"), Slot.Outcome.BY_HAND: ("running", "▸")}
 
@@ -53,7 +53,7 @@ def page(row: Any, slots: Page[Slot], site: str | None) -> dict[str, Any]:
 
 
 def standing(row: Any) -> Iterator[SafeString | str]:
-    """Its status, in sentences."""
+    """Yield sentences that describe the schedule's status."""
     if row.paused_at:
         yield format_html(
             _("This schedule was paused {}. It starts no tasks until it is resumed."), moment(row.paused_at, row.now)
@@ -116,7 +116,7 @@ def _last(row: Any, site: str | None) -> SafeString | str:
 
 
 def _past(row: Any, past: schedule_data.Past, site: str | None) -> dict[str, Any]:
-    """A slot, as the template needs it."""
+    """Format a slot for the template."""
     kind, sign = _OUTCOMES.get(Slot.Outcome(past.row.outcome), ("canceled", "–"))
     return {
         "when": moment(past.row.slot, row.now),

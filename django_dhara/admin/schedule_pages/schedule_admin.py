@@ -21,7 +21,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases, links
-from django_dhara.admin.lists import MOST, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
+from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.schedule_pages.changes import VERBS, Verb, change
@@ -31,7 +31,7 @@ from django_dhara.admin.schedule_pages.schedule_text import badges, times
 from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, visible
 from django_dhara.models import Schedule
 
-#: The slots on one page of the history.
+#: The number of slots on each page of the history.
 SLOTS = 25
 
 
@@ -107,7 +107,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Answer 403 to an action of a user who may do none. Django would answer "No action selected"."""
+        """Return 403 if the user has no permission for any action. Django would say "No action selected"."""
         if request.method == "POST" and not any(self.may(request, verb) for verb in VERBS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -140,7 +140,7 @@ class ScheduleAdmin(EditingAdmin):
     # Actions
 
     def may(self, request: HttpRequest, verb: Verb) -> bool:
-        """May this user do this? It needs its own permission, and that to view schedules."""
+        """Whether the user has both the action's permission and the permission to view schedules."""
         return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
 
     def has_run_permission(self, request: HttpRequest) -> bool:
@@ -169,7 +169,7 @@ class ScheduleAdmin(EditingAdmin):
         return self._act(request, VERBS["remove"], queryset)
 
     def _act(self, request: HttpRequest, verb: Verb, queryset: QuerySet[Any]) -> HttpResponse | None:
-        rows = list(queryset[:MOST])
+        rows = list(queryset[:MAX_ROWS])
         schedule_data.complete(databases.chosen(request), rows)
         if verb.question and "confirmed" not in request.POST:
             return self._confirmation(request, verb, rows, action=request.POST["action"])
@@ -212,7 +212,7 @@ class ScheduleAdmin(EditingAdmin):
 
     @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
-        """A button of the page. It needs a POST; `admin_view` checks the CSRF token."""
+        """Handle a button on the detail page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
             return self.not_pressed(request, self.address(unquote(object_id)))
         if not self.may(request, VERBS[verb]):
@@ -229,14 +229,14 @@ class ScheduleAdmin(EditingAdmin):
         return HttpResponseRedirect(back if self.find(request, object_id) else self.list_address)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """The page of the schedule shows its history."""
+        """Redirect to the schedule's page, which already shows its history."""
         return HttpResponseRedirect(self.address(unquote(object_id)))
 
     @needs_tables
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a schedule. It accepts no POST."""
+        """Show a schedule. POST requests are refused."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         row = self.find(request, object_id)

@@ -26,12 +26,12 @@ from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.timing import utc
 
-#: The most functions of schedules that are looked for.
+#: The maximum number of scheduled functions that are checked for existence.
 FUNCTIONS = 1000
 
 
 def key(alias: str, id_: int) -> str:
-    """The key of a schedule in addresses and in the log. Ids are unique only within a database."""
+    """Return the key that identifies a schedule in URLs and in the log. Ids are unique only within a database."""
     return f"{id_}@{alias}" if len(aliases()) > 1 else str(id_)
 
 
@@ -44,7 +44,7 @@ def place_of(key: str, default: str) -> tuple[str, int] | None:
 
 
 def find(key: str, default: str) -> Any:
-    """The schedule with this key, completed for its page, or None."""
+    """Return the schedule with this key, after `complete()`, or None."""
     place = place_of(key, default)
     if place is None or (place[0] != default and not has_tables(place[0])):
         return None
@@ -56,7 +56,7 @@ def find(key: str, default: str) -> Any:
 
 
 def complete(alias: str, rows: Sequence[Any]) -> None:
-    """Add to schedules what their rows do not have: the last task, and whether the function exists."""
+    """Add each schedule's last task, and whether its function exists, as attributes."""
     tasks = tasks_of(alias, [row.last_task_id for row in rows])
     missing = _missing({row.function for row in rows})
     for row in rows:
@@ -78,13 +78,13 @@ def _missing(functions: Iterable[str]) -> set[str]:
 
 def resolved(path: str) -> Any:
     """The task at this path, or None if this process does not have it."""
-    with suppress(Exception):  # whatever a module of the project raises
+    with suppress(Exception):  # importing a project module can raise anything
         return registry.resolve(path)
     return None
 
 
 def in_trouble(alias: str) -> Q:
-    """The condition for schedules with a problem, as `schedule_text.problems` has them."""
+    """Return a filter for the schedules that `schedule_text.problems()` reports."""
     functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:FUNCTIONS]
     dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
     is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE))  # noqa: S611 - a constant
@@ -97,7 +97,7 @@ def arguments(row: Any) -> redaction.Shown:
 
 
 class Past(NamedTuple):
-    """What came of a slot."""
+    """The outcome of a slot."""
 
     row: Slot
     task: Task | None
@@ -105,12 +105,12 @@ class Past(NamedTuple):
 
 
 def history(schedule: Any) -> Any:
-    """All its slots, newest first."""
+    """Return all slots of a schedule, newest first."""
     return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
 
 
 def past(schedule: Any, slots: Iterable[Slot]) -> list[Past]:
-    """These slots, each with its task, and how late a worker took it. Jitter is no delay."""
+    """Return each slot with its task and how late a worker enqueued it. Jitter does not count as lateness."""
     rows = list(slots)
     tasks = tasks_of(schedule.database, [row.task_id for row in rows])
     return [Past(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
@@ -126,15 +126,15 @@ def _lateness(schedule: Any, row: Slot) -> timedelta | None:
 
 
 def backend_of(alias: str) -> DharaBackend | None:
-    """The backend with this alias, if TASKS has it and it is ours."""
-    with suppress(Exception):  # whatever the settings hold; the system checks report it
+    """Return the backend with this alias, or None if TASKS has no such Dhara backend."""
+    with suppress(Exception):  # the system checks report invalid settings
         return operations.our_backend(alias)
     return None
 
 
 def functions(only: str = "") -> list[str]:
     """The paths of all functions that a schedule can start, or of those of one backend."""
-    with suppress(Exception):  # a module of the project that cannot be imported; the others are there
+    with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
     tasks = {path: registry.known(path) for path in registry.paths()}
     ours = {alias for alias in {task.backend for task in tasks.values() if task} if backend_of(alias)}

@@ -1,4 +1,4 @@
-"""The form of a schedule. Its errors are those of `cron()`, `every()`, `bind()` and `schedules.set()`."""
+"""The schedule form. It shows the validation errors of `cron()`, `every()`, `bind()` and `schedules.set()`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ UNITS = {
     "seconds": gettext_lazy("seconds"),
 }
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
-#: A time that every `cron()` accepts, to check another option by itself.
+#: An expression that is always valid, used to validate the other options one at a time.
 _ANY = "0 0 * * *"
 
 
@@ -64,12 +64,12 @@ class IntervalField(forms.MultiValueField):
         return None if number is None else float(number * _SECONDS[unit or "minutes"])
 
     def clean(self, value: Any) -> Any:
-        """Without a number there is no interval, whatever the unit is."""
+        """Return None if the number is empty, whichever unit is selected."""
         return super().clean(value) if value and value[0] else None
 
 
 class JSONText(forms.CharField):
-    """JSON of one type. Empty means the empty value of it."""
+    """A field for a JSON value of a given type. Blank input gives an empty value of that type."""
 
     def __init__(self, kind: type, **options: Any) -> None:
         self.kind = kind
@@ -93,10 +93,10 @@ class JSONText(forms.CharField):
 
 
 class ScheduleForm(forms.Form):
-    """A schedule of the admin.
+    """The form for a schedule that is managed in the admin.
 
     Args:
-        row: the schedule to edit; None makes a new one.
+        row: the schedule to edit, or None to create one.
     """
 
     name = forms.CharField(
@@ -187,7 +187,7 @@ class ScheduleForm(forms.Form):
                 self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
     def _functions(self) -> list[str]:
-        """A schedule stays in its backend, since that is part of its identity."""
+        """A schedule cannot move to another backend, because the backend is part of its identity."""
         return schedule_data.functions(self.row.backend if self.row else "")
 
     @cached_property
@@ -215,7 +215,7 @@ class ScheduleForm(forms.Form):
         return found
 
     def clean(self) -> None:
-        """Build the schedule from the fields, as a program would. What is refused is said beside its field."""
+        """Build the schedule as a program would, and attach each error to the field that caused it."""
         self._read_times()
         if name := self.cleaned_data.get("name"):
             with self._beside("name"):
@@ -233,7 +233,7 @@ class ScheduleForm(forms.Form):
             )
 
     def _read_times(self) -> None:
-        """Set `when`. Each option is checked by itself first, so that its error is said beside its field."""
+        """Set `when`. Each option is validated on its own first, so that errors appear next to the right field."""
         data: Any = self.cleaned_data
         options: Any = {}
         for field in ("start", "end", "missed", "jitter"):
@@ -276,7 +276,7 @@ class ScheduleForm(forms.Form):
 
     def _arguments(self) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
-        # Another function gets none of them: its redaction may show what that of this one hides.
+        # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
         if self.hides_arguments and not (args or kwargs) and self._keeps_function():
             return self.row.payload["args"], self.row.payload["kwargs"]
         return args, kwargs
@@ -291,7 +291,7 @@ class ScheduleForm(forms.Form):
 
 @cache
 def _zones() -> list[str]:
-    """The names of all time zones. Python looks for them in hundreds of files."""
+    """Return the names of all time zones. This is cached because Python reads hundreds of files to find them."""
     return sorted(available_timezones())
 
 

@@ -1,4 +1,4 @@
-"""Times of schedules in words, and what is wrong with one."""
+"""Describes a schedule's times and problems in words."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from django_dhara.scheduling.define import recurrence_of
 from django_dhara.states import State
 from django_dhara.timing import utc
 
-#: How many runs a preview has.
+#: The number of runs in a preview.
 PREVIEW = 5
-#: From how long after its time on a schedule is late, and how many skipped slots in a row are a problem.
+#: How overdue a schedule must be to count as late, and how many consecutive skipped slots count as a problem.
 LATE, SKIPS = timedelta(minutes=1), 3
 _UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
 
 def times(row: Any) -> SafeString:
-    """When it runs: in words, the cron line, and its time zone."""
+    """Describe when a schedule runs: in words, as a cron expression, and with its time zone."""
     words = visible(_in_words(row))
     if not row.cron:
         return format_html("{}", words)
@@ -44,7 +44,7 @@ def _in_words(row: Any) -> str:
 
 
 def every_words(seconds: float) -> str:
-    """An interval, exactly: "every 1 h 30 min"."""
+    """Describe an interval without rounding, such as "every 1 h 30 min"."""
     single = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
     if seconds in single:
         return single[int(seconds)]
@@ -57,12 +57,12 @@ def every_words(seconds: float) -> str:
 
 
 def cron_words(line: str) -> str:
-    """The usual cron lines in words; empty for others, which people read better as they are."""
+    """Describe a common cron expression in words. Return "" for others, which are easier to read as they are."""
     match line.split():
         case ["*", "*", "*", "*", "*"]:
             return every_words(60)
         case [minute, "*", "*", "*", "*"] if minute.startswith("*/") and minute[2:].isdecimal():
-            # Only then are the distances equal: */7 has 4 minutes at the end of each hour.
+            # The gaps are equal only if the step divides 60: */7 has a gap of 4 minutes at the end of each hour.
             return every_words(int(minute[2:]) * 60) if int(minute[2:]) and not 60 % int(minute[2:]) else ""
         case [minute, "*", "*", "*", "*"] if minute.isdecimal():
             return _("every hour at minute %s") % int(minute)
@@ -82,7 +82,7 @@ def _at(time: str, day: str, weekday: str) -> str:
 
 
 def _weekdays(field: str) -> str:
-    """The names of `1,3` or `1-5`; empty if it is something else."""
+    """Return the weekday names for a field such as `1,3` or `1-5`, or "" for anything else."""
     numbers = field.replace("-", ",").split(",")
     if not all(number in "01234567" and number for number in numbers) or ("-" in field and len(numbers) != 2):
         return ""
@@ -106,7 +106,7 @@ def preview(recurrence: Recurrence, now: datetime) -> list[Run]:
 
 
 def stored(row: Any) -> Recurrence | None:
-    """The times of a stored schedule, or None if another program has written what are none."""
+    """Return the recurrence of a stored schedule, or None if the stored value is invalid."""
     with suppress(ValueError, OverflowError):
         return recurrence_of(row)
     return None
@@ -128,7 +128,7 @@ class Problem(NamedTuple):
 
 
 def has_failed(row: Any) -> bool:
-    """Has a worker tried to start the next slot, and failed? `due_at` is then the time of the next try."""
+    """Whether a worker failed to start the next slot. If so, `due_at` is the time of the next try."""
     if row.due_at is None or row.next_slot is None:
         return False
     return bool((utc(row.due_at) - utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
@@ -144,7 +144,7 @@ def _delays(row: Any) -> Iterator[Problem]:
 
 
 def problems(row: Any) -> Iterator[Problem]:
-    """What is wrong with a schedule, worst first. A paused one has no problems: nobody expects it to run."""
+    """Yield a schedule's problems, worst first. A paused schedule has none, since it is not expected to run."""
     if row.paused_at:
         return
     if row.is_unknown:
@@ -161,7 +161,7 @@ def problems(row: Any) -> Iterator[Problem]:
 
 
 def badges(row: Any) -> list[SafeString]:
-    """Its status as colored labels."""
+    """Return the schedule's status as colored labels."""
     if row.paused_at:
         return [tag("pending", "‖", _("Paused"))]
     if found := [tag("dead", "!", problem.label) for problem in problems(row)]:

@@ -31,7 +31,7 @@ from django_dhara.models import Task
 from django_dhara.operate import fleet, operations
 from django_dhara.states import FINAL, State
 
-#: The most characters of a reason.
+#: The maximum length of a reason.
 REASON = 300
 
 
@@ -39,7 +39,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     """The buttons of a task's page and the actions of the list."""
 
     def may(self, request: HttpRequest, verb: Verb) -> bool:
-        """May this user do `verb`? It needs its own permission, and that to view tasks."""
+        """Whether the user has both the permission for `verb` and the permission to view tasks."""
         return bulk_changes.may(request, verb) and self.has_view_permission(request)
 
     def allowed(self, request: HttpRequest) -> list[Verb]:
@@ -87,7 +87,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         alias = databases.chosen(request)
         try:
             asked = search.parse(filters.asked_by(request.GET))
-            with databases.time_limit(alias, bulk_changes.PATIENCE):
+            with databases.time_limit(alias, bulk_changes.TIMEOUT_SECONDS):
                 found = search.count(alias, asked)
         except search.SearchError as error:
             raise BadRequest("Invalid search.") from error
@@ -111,7 +111,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         return done
 
     def _warn(self, request: HttpRequest, wish: Wish, alias: str) -> None:
-        """Warn if no live worker serves the new queue. Its name may be misspelt."""
+        """Warn if no live worker serves the new queue, because its name may be misspelled."""
         queue = wish.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
             message = _("No live worker serves queue %s, so its tasks wait. Is the name correct?")
@@ -120,7 +120,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     # The page of one task
 
     def button_view(self, request: HttpRequest, task_id: UUID, verb: str) -> HttpResponse:
-        """A button of the page. It needs a POST. A verb with an argument asks for it first."""
+        """Handle a button on a task's page. It requires a POST. If the action takes an argument, ask for that first."""
         if request.method != "POST":
             return self.not_pressed(request, self.page_of(task_id))
         asked = VERBS[verb]
@@ -147,7 +147,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(back or self._after(wish, task.pk, done))
 
     def _after(self, wish: Wish, id_: UUID, done: Outcome) -> str:
-        """The next page: that of the copy, or the list if the task was deleted."""
+        """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
         if wish.verb is wishes.DELETE and done.complete and not done.is_kept:
             return self.list_address
         return self.page_of(done.copies.get(id_, id_))
@@ -172,14 +172,14 @@ class TaskActionsAdmin(ReadOnlyAdmin):
 
 
 def _back(request: HttpRequest) -> str:
-    """The page to return to, if it is not the list. Addresses of other sites are ignored."""
+    """Return the posted URL to go back to, if any. URLs of other sites are ignored."""
     given = request.POST.get("back", "")
     is_ours = url_has_allowed_host_and_scheme(given, {request.get_host()}, require_https=request.is_secure())
     return given if is_ours else ""
 
 
 def wish_of(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tuple[Wish | None, list[str]]:
-    """The confirmed change, or None and the reasons why it is not possible."""
+    """Return the requested change, or None and any errors if it is unconfirmed or invalid."""
     if not (confirmed or "confirmed" in request.POST):
         return None, []
     try:
@@ -201,7 +201,7 @@ def _argument(request: HttpRequest, verb: Verb) -> dict[str, Any]:
 
 
 def _queues(alias: str) -> list[str]:
-    """Queues to offer: those in TASKS, and those of known tasks."""
+    """Return the queue names to suggest: those in TASKS, and those used by existing tasks."""
     configured = [name for parameters in settings.TASKS.values() for name in parameters.get("QUEUES", ())]
     return [visible(name) for name in dict.fromkeys([*configured, *filters.known(alias).queue])]
 

@@ -1,4 +1,4 @@
-"""Bulk changes: their list, and the page of one, which continues the change while it is open."""
+"""The list and detail page of bulk changes. A bulk change runs only while its detail page is open."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from django_dhara.operate import bulk
 from django_dhara.timing import utc
 
 #: Seconds after which counting is canceled.
-PATIENCE = 2.0
-#: The most remaining tasks that are counted.
-MOST_LEFT = 100_000
+TIMEOUT_SECONDS = 2.0
+#: The maximum number of remaining tasks to count.
+MAX_REMAINING = 100_000
 
 _BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
@@ -48,12 +48,12 @@ def may(request: HttpRequest, verb: Verb) -> bool:
 
 
 def are_on(site: str) -> bool:
-    """Does this admin site have pages of bulk changes? Without them, nothing would continue a change."""
+    """Whether this admin site has the bulk change pages. Without them, a bulk change could never run."""
     return bool(links.to(site, "bulkchange_changelist"))
 
 
 def page_on(site: str, change: BulkChange) -> str:
-    """The address of the page that continues a bulk change."""
+    """Return the URL of the page that runs a bulk change."""
     return links.to(site, "bulkchange_change", change.pk)
 
 
@@ -92,7 +92,7 @@ def _log(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]
 
 
 def _author(request: HttpRequest, change: BulkChange) -> Any:
-    """The user for the log entries: who created the change, or the current user if that one was deleted."""
+    """Return the user for log entries: the creator of the change, or the current user if the creator was deleted."""
     users = get_user_model()._default_manager  # noqa: SLF001 - it has no public name
     try:
         author = users.filter(pk=change.user_id).first()
@@ -169,12 +169,12 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     def began_(self, change: Any) -> SafeString | str:
         return moment(change.created_at, change.now)
 
-    # The page of one
+    # The detail page
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a bulk change. It accepts no POST."""
+        """Show a bulk change. POST requests are refused."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         change = self.get_object(request, object_id)
@@ -195,12 +195,12 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return f"{reverse('admin:dhara_task_changelist', current_app=self.admin_site.name)}?{urlencode(parameters)}"
 
     def _changed(self, change: Any) -> str:
-        """The list of the changed tasks; empty if no search can find them."""
+        """Return the URL that lists the changed tasks, or "" if no search can find them."""
         asked = after(change)
         return self._tasks(change, str(asked)) if asked else ""
 
     def _progress(self, request: HttpRequest, change: Any) -> dict[str, Any]:
-        """The part of the page that changes."""
+        """Return the context for the progress section of the page."""
         verb, goes_on = _BY_CHANGE.get(change.verb), is_going(change)
         addresses = {key: self._address(key, change.pk) for key in ("step", "stop")}
         done, known = change.looked_at, request.POST.get("all", "")
@@ -229,8 +229,8 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     def _left(self, change: Any) -> tuple[int, str]:
         """The number of remaining tasks, or 0 if it is unknown, and the same as text."""
         try:
-            with databases.time_limit(change.database, PATIENCE):
-                found = bulk.left(change.database, change, most=MOST_LEFT)
+            with databases.time_limit(change.database, TIMEOUT_SECONDS):
+                found = bulk.left(change.database, change, most=MAX_REMAINING)
         except (databases.TooSlow, search.SearchError):
             return 0, ""
         return (0 if found.more else found.number), told(found)
@@ -247,7 +247,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             return self._refused(
                 request, change, _("This bulk change cannot continue, because its search takes too long.")
             )
-        except search.SearchError as error:  # since its start, the project has begun to redact arguments
+        except search.SearchError as error:  # redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
             return self._refused(request, change, reason)
         if change.finished_at is None and after.finished_at is not None:
@@ -273,7 +273,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return self._answer(request, change.pk)
 
     def _posted(self, request: HttpRequest, change_id: UUID) -> Any:
-        """The bulk change of a POST, or the answer if the request is not one. Raises 403 without permission."""
+        """Return the bulk change, or a response if the request is not a POST. Raise 403 without permission."""
         if request.method != "POST":
             return self.not_pressed(request, self.page_of(change_id))
         change = self.get_object(request, str(change_id)) if self.has_view_permission(request) else None
@@ -283,7 +283,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return change
 
     def _answer(self, request: HttpRequest, id_: UUID) -> HttpResponse:
-        """A redirect to the page. For its script, only the part that changes."""
+        """Redirect to the page, or return just the progress section if the page's script sent the request."""
         if not _is_script(request):
             return HttpResponseRedirect(self.page_of(id_))
         change = self.get_object(request, str(id_))
@@ -314,7 +314,7 @@ _ALTERED = {
 
 
 def after(change: Any) -> search.Search | None:
-    """The search that finds the tasks after the change. None: no search can tell them apart."""
+    """Return the search that finds the tasks after the change, or None if no search can identify them."""
     try:
         asked = search.parse(change.search, is_kept=True)
     except search.SearchError:
@@ -367,3 +367,8 @@ def facts(change: Any) -> Any:
         yield _("Stopped"), exact(change.stopped_at)
     if change.finished_at:
         yield _("Ended"), exact(change.finished_at)
+
+
+# Earlier names, which stay importable.
+PATIENCE = TIMEOUT_SECONDS
+MOST_LEFT = MAX_REMAINING

@@ -30,10 +30,10 @@ from django_dhara.admin.text import age, allowed, badge, counted, exact, first_l
 from django_dhara.models import Attempt
 from django_dhara.states import FINAL, QUEUED, State
 
-#: Tasks on a page, and the most characters of an error and of a queue.
+#: The number of tasks per page, and the maximum displayed length of an error and of a queue name.
 SIZE, ERROR, QUEUE = 100, 160, 32
 
-#: The parameters that the address of the list may have.
+#: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
 
 
@@ -63,7 +63,7 @@ class Row(NamedTuple):
 
 
 class TaskChangeList(BoundedChangeList):
-    """Django's list, with a search and with pages that begin at a cursor."""
+    """Django's change list, with the search language and cursor pagination."""
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
         """Parse the search. `get_results` finds the rows."""
@@ -95,10 +95,10 @@ class TaskChangeList(BoundedChangeList):
         self.can_show_all = self.multi_page = False
         self.paginator = None
 
-    # Addresses
+    # URLs
 
     def address(self, asked: search.Search, **more: str) -> str:
-        """The address of a search, for the same database."""
+        """Return the URL of a search in the same database."""
         return self.address_of(str(asked), **more)
 
     def address_of(self, text: str, **more: str) -> str:
@@ -127,13 +127,13 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def corrected(self) -> tuple[str, str] | None:
-        """A corrected search, and its address."""
+        """A corrected version of an invalid search, and its URL."""
         text = self.problem.corrected if self.problem else ""
         return (visible(text), self.address_of(text)) if text else None
 
     @property
     def hint(self) -> tuple[str, str] | None:
-        """A similar search, if this one has found nothing, and its address."""
+        """A similar search to suggest if this one found nothing, and its URL."""
         near = hints.nearest(self.asked, self.known)
         return (visible(near), self.address(near)) if near else None
 
@@ -158,12 +158,12 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def has_bulk_changes(self) -> bool:
-        """Can all tasks that match be changed? Not every admin site has the page that this needs."""
+        """Whether bulk changes are available. A custom admin site may not have their page."""
         return bulk_changes.are_on(self.model_admin.admin_site.name)
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
-        """For the help: an example of each search field, its address, and its meaning."""
+        """An example of each search field, with its URL and meaning, for the search help."""
         for key, field in search.FIELDS.items():
             if key.startswith("payload.") and redaction.is_redacting():
                 continue
@@ -171,7 +171,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def databases(self) -> list[tuple[str, str, bool]]:
-        """The databases, each with its address and whether it is the current one. Empty if there is only one."""
+        """Each database with its URL and whether it is the current one. Empty if there is only one."""
         known = databases.aliases()
         query = [(each, urlencode({"q": self.text, databases.PARAMETER: each})) for each in known]
         return [(each, f"?{text}", each == self.alias) for each, text in query] if len(known) > 1 else []
@@ -195,7 +195,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def window(self) -> str:
-        """Which tasks were searched, if not all."""
+        """A sentence that says which tasks were searched, or "" if all of them were."""
         looked = self.page.looked
         if self.problem or looked.complete or len(self.result_list) >= SIZE:
             return ""

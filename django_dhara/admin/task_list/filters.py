@@ -15,12 +15,12 @@ from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
 
-#: The most choices of a filter.
+#: The maximum number of choices in a filter.
 CHOICES = 30
-#: The most characters of a name in a filter.
+#: The maximum length of a name in a filter.
 LABEL = 60
 
-#: The address of a search.
+#: A function that returns the URL of a search.
 Address = Callable[[Search], str]
 
 
@@ -93,7 +93,7 @@ class Group(NamedTuple):
 
     title: str
     choices: list[Choice]
-    #: The field for which a small form accepts any other value, and an example. Empty: there is no form.
+    #: The search field that the filter's text input sets, and an example value. Empty if there is no input.
     entry: str = ""
     example: str = ""
     #: The search without this field. The form adds to it.
@@ -122,7 +122,7 @@ _Offered = Iterable[tuple[str, Value]]
 
 
 def _group(asked: Search, address: Address, title: str, name: str, offered: _Offered, entry: str = "") -> Group:
-    """A filter with the choice "all", those offered, and the current one if it is not among them."""
+    """Build a filter with "All", the offered choices, and the current value if it is not among them."""
     chosen = [term for term in asked.terms if term.field == name]
     choices = [Choice(_("All"), address(asked.replaced(name)), not chosen)]
     for label, value in offered:
@@ -161,7 +161,7 @@ def _times() -> _Offered:
 
 
 class Chip(NamedTuple):
-    """A term of the search, and the address without it."""
+    """A search term, and the URL of the same search without it."""
 
     label: str
     address: str

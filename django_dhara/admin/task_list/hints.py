@@ -1,6 +1,6 @@
 """Suggestions for a search that has found nothing: similar names, and field names for plain words.
 
-A suggestion is a link. It is searched for only if the user follows it.
+A suggestion is only a link. Its search does not run unless the user follows it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _DOTTED, _NAMED = ("function", "error"), ("function", "error", "queue", "worker"
 
 
 def nearest(asked: Search, known: Known) -> Search | None:
-    """A similar search with names that exist. None: there is no suggestion."""
+    """Return a similar search that uses existing names, or None if there is nothing to suggest."""
     near = Search(tuple(_near(term, known) for term in asked.terms))
     return near if near != asked else None
 

@@ -18,7 +18,7 @@ from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
 from django_dhara.operate import bulk, operations
 
-#: The most tasks that one statement changes, and thus one transaction.
+#: The maximum number of tasks changed by one statement, and therefore by one transaction.
 CHUNK = 1000
 
 _BUSY = ngettext_lazy(
@@ -30,7 +30,7 @@ _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exis
 class Verb(NamedTuple):
     """An action on tasks."""
 
-    #: In addresses, and as the name of the action in the admin.
+    #: Used in URLs, and as the name of the admin action.
     name: str
     #: The text of its button.
     label: Promise | str
@@ -38,7 +38,7 @@ class Verb(NamedTuple):
     permission: str
     #: Its name in `operations.change`.
     change: operations.Verb
-    #: For each answer, the text of the summary and of the log. The summary always has the first one, even with 0.
+    #: The summary text and log message for each result. If nothing changed, the summary uses the first, with 0.
     answers: Mapping[str, tuple[Any, str]]
     #: The text of the summary for tasks that are not in a suitable state.
     refused: Any
@@ -212,7 +212,7 @@ class Outcome(NamedTuple):
     #: For copies: the id of the new task, by the id of the original.
     copies: Mapping[UUID, UUID]
     refused: int = 0
-    #: A DEAD task was discarded, and its row stays.
+    #: Whether a DEAD task was discarded but its row was kept.
     is_kept: bool = False
 
 
@@ -220,7 +220,7 @@ class Wish(NamedTuple):
     """A change that a user has asked for."""
 
     verb: Verb
-    #: The primary key of a user, of whatever type that is.
+    #: The user's primary key, whose type depends on the user model.
     user_id: Any
     #: The arguments of `operations.change`.
     arguments: Mapping[str, Any] = MappingProxyType({})
@@ -254,7 +254,7 @@ def _rest(tally: Tally) -> dict[str, int]:
 
 
 def _functions_to_log(wish: Wish, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
-    """For a deletion, the functions of the tasks, since the log needs them afterwards."""
+    """Read the functions of tasks that are about to be deleted, because the log needs them afterwards."""
     if wish.verb is not DELETE:
         return {}
     return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))

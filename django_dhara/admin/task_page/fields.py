@@ -32,7 +32,7 @@ from django_dhara.states import State
 
 
 class Told(NamedTuple):
-    """A failed run, as the template needs it."""
+    """A failed run, formatted for the template."""
 
     number: int
     #: The first run after the task was retried.
@@ -51,7 +51,7 @@ class Told(NamedTuple):
 
 
 def glance(scene: TaskData) -> dict[str, Any]:
-    """The part of the page that changes."""
+    """Return the context for the part of the page that refreshes itself."""
     task: Any = scene.task
     runs = task.state == State.RUNNING
     return {

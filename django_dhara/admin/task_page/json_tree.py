@@ -1,4 +1,4 @@
-"""JSON as a tree that can be folded. Large values are shown by their size and beginning."""
+"""Renders JSON as a collapsible tree. Large values are truncated and shown with their size."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from django.utils.translation import ngettext
 
 from django_dhara.admin.text import grouped, visible
 
-#: The limits of a tree: its values, items of a list or object, levels, and characters of a string and a key.
-MOST, ITEMS, DEEPEST, STRING, KEY = 500, 100, 12, 300, 100
-#: The levels that are open at first, if they have at most this many items.
+#: The maximum number of values in a tree, items in a list or object, levels, and characters in a string and a key.
+MAX_VALUES, ITEMS, DEEPEST, STRING, KEY = 500, 100, 12, 300, 100
+#: How many levels start expanded, provided that they have at most this many items.
 OPEN_LEVELS, OPEN_ITEMS = 2, 20
 
 
@@ -41,7 +41,7 @@ def parse(text: str) -> Any:
 def tree(value: Any) -> SafeString:
     """The HTML for a value of `parse`."""
     if _is_branch(value):
-        return _inside(value, 0, MOST)
+        return _inside(value, 0, MAX_VALUES)
     return format_html('<ul class="dhara-json"><li>{}</li></ul>', _leaf(value))
 
 
@@ -52,7 +52,7 @@ def _is_branch(value: Any) -> bool:
 def _inside(value: dict[str, Any] | list[Any], level: int, room: int) -> SafeString:
     """The content of a list or an object, with at most `room` values.
 
-    The room that its own items leave is divided evenly between nested lists and objects, so that a long one does not
+    The budget left after its direct items is divided evenly among nested lists and objects, so that a long one does not
     hide the others.
     """
     pairs: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, dict) else enumerate(value)
@@ -113,3 +113,7 @@ def _size(value: dict[str, Any] | list[Any]) -> str:
 
 def _cut(text: str, length: int) -> str:
     return visible(text if len(text) <= length else text[:length] + "…")
+
+
+# Earlier names, which stay importable.
+MOST = MAX_VALUES

@@ -18,15 +18,15 @@ from django_dhara.models import Command, Task
 from django_dhara.operate import operations
 from django_dhara.states import QUEUED, State
 
-#: Seconds between refreshes for a task that is running or due, and for the answer of its worker.
+#: Seconds between refreshes for a task that is running or due, and while waiting for a stack.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: Seconds between refreshes for a task that is not due.
 SCHEDULED_SECONDS = 30.0
 #: The same for a held task, whose upstreams may take long to count.
 HELD_SECONDS = 5.0
 #: Seconds after which the page says that the worker does not answer.
-PATIENCE_SECONDS = 3.0
-#: The most characters of a progress that are read for the bar.
+STACK_TIMEOUT_SECONDS = 3.0
+#: The maximum number of characters of a progress value that are read for the progress bar.
 SAID = 2000
 
 
@@ -72,7 +72,7 @@ def _share(done: Any, of: Any) -> float | None:
 
 
 def _percent(value: Any) -> float | None:
-    """Numbers up to 1 are shares, numbers up to 100 percentages."""
+    """Treat numbers up to 1 as fractions, and numbers up to 100 as percentages."""
     if not _is_number(value) or not 0 <= value <= 100:
         return None
     return float(value * 100 if value <= 1 else value)
@@ -83,7 +83,7 @@ def _is_number(value: Any) -> bool:
 
 
 def seconds(task: Any) -> float | None:
-    """Seconds until the page refreshes. None: the task has ended."""
+    """Return the seconds until the next refresh, or None if the task has finished."""
     if task.state == State.HELD:
         return HELD_SECONDS
     if task.state == State.PENDING:
@@ -93,7 +93,7 @@ def seconds(task: Any) -> float | None:
 
 
 def mark(task: Any) -> str:
-    """A value that changes when the whole page must be loaded again, not only the part that `glance` reads."""
+    """Return a value that changes when the whole page must be reloaded, rather than just its live part."""
     waits = task.state in QUEUED and task.run_at > task.now
     return f"{task.state} {task.lease} {waits} {task.awaits} {task.cancel_requested_at is not None}"
 
@@ -122,7 +122,7 @@ class Stack(NamedTuple):
 
 
 def ask(alias: str, task: Any) -> int | None:
-    """Ask the worker of a running task for its stack. Returns the id of the command. None: the task is not running."""
+    """Ask the task's worker for its stack. Return the command's id, or None if the task is not running."""
     with transaction.atomic(using=alias):
         running = Task.objects.using(alias).filter(pk=task.pk, state=State.RUNNING)
         found = running.values_list("worker_id", "lease", "backend", "queue").first()
@@ -138,13 +138,13 @@ def ask(alias: str, task: Any) -> int | None:
 
 
 def stack(alias: str, task_id: UUID, command: int, function: str) -> Stack | None:
-    """The answer to such a command. None: there is no such command for this task."""
+    """Return the answer to a command from `ask()`, or None if this task has no such command."""
     asked = Command.objects.using(alias).filter(pk=command, verb=Command.Verb.STACKS, argument__task=str(task_id))
     found = asked.annotate(now=Now()).first()
     if found is None:
         return None
     if found.answered_at is None:
-        waits = (found.now - found.created_at).total_seconds() < PATIENCE_SECONDS
+        waits = (found.now - found.created_at).total_seconds() < STACK_TIMEOUT_SECONDS
         return Stack(command, found.created_at, waits, problem="" if waits else _silence())
     return _answer(found, function)
 
@@ -181,3 +181,7 @@ def _silence() -> str:
         "The worker has not answered. It may have died, lost its database connection, or be running a "
         "version without this feature."
     )
+
+
+# Earlier names, which stay importable.
+PATIENCE_SECONDS = STACK_TIMEOUT_SECONDS

@@ -1,4 +1,4 @@
-"""What has started a task: a slot of a schedule, or an event."""
+"""Finds the schedule slot or the event that started a task."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.models import Event, Schedule
 from django_dhara.scheduling.slots import slot_of
 
-#: What `of` needs of a task beside its plain columns. `ended` is the task whose end has started it.
+#: The annotations that `of()` needs on a task. `ended` is the id of the task that triggered this one.
 COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
-#: How long a transaction may take to publish an event after it has made the id of the event's first task.
+#: The maximum time between generating the id of an event's first task and the id of the event itself.
 PUBLISHED_WITHIN = timedelta(seconds=5)
 
 
@@ -35,7 +35,7 @@ class Origin(NamedTuple):
 
 
 def of(alias: str, task: Any, site: str) -> Origin | None:
-    """The schedule or the event that has started a task, if it can be found at little cost."""
+    """Return the schedule or event that started a task, if it can be found cheaply."""
     if task.slot:
         return _schedule(alias, task, site)
     return None if task.ended or task.pk.version != 7 else _event(alias, task, site)
@@ -52,7 +52,7 @@ def _schedule(alias: str, task: Any, site: str) -> Origin | None:
 
 
 def _event(alias: str, task: Any, site: str) -> Origin | None:
-    """Find the event by its id, which was made right after that of the task. A replayed event is older."""
+    """Look for an event whose id was generated just after the task's. This misses replayed events, which are older."""
     if not has_tables(alias):
         return None
     milliseconds = task.pk.int >> 80

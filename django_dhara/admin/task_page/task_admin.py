@@ -50,7 +50,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a task. It accepts no POST."""
+        """Show a task. POST requests are refused."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         task = self.get_object(request, object_id)
@@ -78,7 +78,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
         return self.render_page(request, self.change_form_template, context)
 
     def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
-        """The buttons that this user may press and that would change something, the most likely ones first."""
+        """Yield the buttons that the user may press and that would have an effect, most likely first."""
         for verb, is_useful in _useful(task):
             if is_useful and self.may(request, verb):
                 yield Button(verb, self._reverse(verb.name, task.pk), _LOOKS.get(verb.name, "dhara-second"))

@@ -1,4 +1,4 @@
-"""Data for the page of a task, read in a few queries with limits. It imports no task functions."""
+"""Data for a task's page, read with a few bounded queries. No task functions are imported."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ _TITLES = {
     "metadata": gettext_lazy("Metadata"),
 }
 DOCUMENTS = tuple(_TITLES)
-#: The most characters of such a column that a page shows as text, and up to which it is shown as a tree.
+#: How many characters of such a column are shown as text, and the largest value that is shown as a tree.
 SHOWN, WHOLE = 20_000, 2_000_000
-#: The characters of a traceback on a page. They are counted from its end, which has the error.
+#: How many characters of a traceback are shown. They are taken from the end, where the error is.
 TRACEBACK = 16_000
 ATTEMPTS, CHILDREN, ENTRIES = 20, 50, 30
 
 
 class Document(NamedTuple):
-    """A JSON column, as the template needs it."""
+    """A JSON column, formatted for the template."""
 
     name: str
     #: Its beginning as text, and all of it as a tree. The tree is empty if the value is too large or too deep.
@@ -51,7 +51,7 @@ class Document(NamedTuple):
     #: The characters in the column, and whether `body` has only the beginning.
     size: int
     cut: bool
-    #: DHARA["REDACT"] applies; and it has failed, or the value is too large for it.
+    #: Whether DHARA["REDACT"] applies, and whether the value is hidden because redaction failed or it is too large.
     is_redacted: bool = False
     is_hidden: bool = False
 
@@ -74,11 +74,11 @@ class TaskData:
     site: str
     #: The database's time, for relative times.
     now: datetime
-    #: The last ones, oldest first. `more_attempts` counts the older ones that are left out.
+    #: The most recent attempts, oldest first. `more_attempts` counts the older ones that are left out.
     attempts: Sequence[Attempt]
     more_attempts: int
     workers: Mapping[UUID, Worker]
-    #: None: they took too long to read.
+    #: The admin log entries, or None if they took too long to read.
     entries: Sequence[LogEntry] | None
     children: Sequence[tuple[UUID, str, str]]
     parent: Task | None
@@ -111,7 +111,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
 
 
 def one(queryset: TaskQuerySet) -> Any:
-    """The task of a queryset, with all columns but the large ones. None: it is gone."""
+    """Return the queryset's task without its large columns, or None if it no longer exists."""
     return next(iter(waiting.read(queryset, *HEAVY)), None)
 
 
@@ -139,7 +139,7 @@ def read(alias: str, task: Any, site: str) -> TaskData:
 
 
 def glance(alias: str, task: Any, site: str) -> TaskData:
-    """The data for a refresh of the page, which need only a few small queries."""
+    """Read the data for a refresh of the page, which takes only a few small queries."""
     return TaskData(
         task=task,
         site=site,
@@ -208,7 +208,7 @@ def _redacted(function: str, text: str, size: int) -> Document:
 
 
 def document(alias: str, task: Any, name: str) -> str | None:
-    """A whole JSON column as text, redacted. None: it is empty or must not be shown."""
+    """Return a whole JSON column as redacted text, or None if it is empty or must not be shown."""
     found = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
     if found is None or found[0] is None:
         return None
@@ -240,7 +240,7 @@ def _workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mapping[UUI
 
 
 def _entries(id_: UUID) -> Sequence[LogEntry] | None:
-    """The log entries about a task, oldest first. None: they took too long to read."""
+    """Return a task's log entries, oldest first, or None if they take too long to read."""
     try:
         return audit.entries(Task, str(id_), ENTRIES)[::-1]
     except databases.TooSlow:

@@ -169,7 +169,7 @@ def worker(scene: TaskData, id_: UUID | None) -> SafeString | str:
 
 
 def timeline(scene: TaskData) -> list[Event]:
-    """The events of a task, oldest first, and its next one."""
+    """Return the task's past and upcoming events, oldest first."""
     events = [*_enqueued(scene), *_attempted(scene), *_present_run(scene), *_operated(scene), *_last(scene)]
     return sorted(events, key=lambda event: event.when)
 
@@ -181,14 +181,14 @@ def _event(scene: TaskData, when: datetime, kind: str, title: Any, detail: Any =
 def _enqueued(scene: TaskData) -> Iterator[Event]:
     task = scene.task
     detail: SafeString | str = ""
-    is_released = scene.is_linked and task.run_at <= scene.now  # the end of a wait moves `run_at`
+    is_released = scene.is_linked and task.run_at <= scene.now  # releasing a held task changes `run_at`
     if not (scene.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
         detail = _("to run %s later") % span((task.run_at - task.enqueued_at).total_seconds())
     yield _event(scene, task.enqueued_at, "pending", _("Enqueued"), detail)
 
 
 def anew(scene: TaskData) -> set[int]:
-    """The attempts with which counting started at 1 again, after a retry."""
+    """Return the ids of the attempts at which numbering restarted from 1, after a manual retry."""
     pairs = pairwise(scene.attempts)
     return {later.pk for earlier, later in pairs if later.number <= earlier.number}
 
@@ -225,7 +225,7 @@ def _present_run(scene: TaskData) -> Iterator[Event]:
 
 
 def _operated(scene: TaskData) -> Iterator[Event]:
-    """The actions of users. Some have the time of a web server, so their order can be slightly wrong."""
+    """Yield user actions. Some are timed by a web server's clock, so they can be slightly out of order."""
     for entry in scene.entries or ():
         detail = format_html(_("by {}"), name(entry.user.get_username()))
         yield _event(scene, entry.action_time, "person", visible(entry.get_change_message()), detail)

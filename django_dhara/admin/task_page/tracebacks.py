@@ -1,4 +1,4 @@
-"""Tracebacks and stacks in pieces. Frames of the project stand out, and those of libraries are folded."""
+"""Splits tracebacks and stacks, so that the project's frames stand out and library frames are collapsed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.admin.text import visible_lines
 Kind = Literal["own", "foreign", "text"]
 
 _FRAME = re.compile(r'(\s*)File "(.+)", line (\d+)(?:, in (.*))?$')
-#: Paths of code that is not the project's. The group is the package.
+#: Patterns for paths outside the project. The capture group is the package name.
 _FOREIGN = (
     re.compile(r"[\\/](?:site|dist)-packages[\\/]([^\\/]+)"),
     re.compile(r"[\\/]lib(?:64)?[\\/]python3[^\\/]*[\\/]([^\\/]+)"),
@@ -21,7 +21,7 @@ _FOREIGN = (
     re.compile(r"(?:^|[\\/])(django_dhara)[\\/]"),
     re.compile(r"^<(?:frozen )?([^>]+)>$"),
 )
-#: The most packages that a summary of folded frames names.
+#: The maximum number of packages named in a summary of collapsed frames.
 NAMED = 4
 
 
@@ -32,7 +32,7 @@ class Piece(NamedTuple):
     text: str
     #: For folded frames: their number and packages.
     summary: str = ""
-    #: Frames of libraries are open if there are no others.
+    #: Library frames start expanded if there are no project frames.
     is_open: bool = False
 
 
@@ -55,7 +55,7 @@ def pieces(text: str, function: str) -> list[Piece]:
 
 
 def own_frame(text: str, function: str) -> str:
-    """The place of an error: the innermost frame of the project, or else the innermost of all."""
+    """Return where an error was raised: the innermost project frame, or else the innermost frame."""
     top = function.partition(".")[0]
     frames = [part for part in _parts(visible_lines(text).splitlines(), top) if isinstance(part, _Frame)]
     own = [frame for frame in frames if frame.package is None]
@@ -69,7 +69,7 @@ def own_frame(text: str, function: str) -> str:
 
 
 def has_own_frame(text: str) -> bool:
-    """Does it have a frame of the project?"""
+    """Whether a traceback or stack contains a project frame."""
     return any(_is_own(part) for part in _parts(text.splitlines(), ""))
 
 

@@ -1,4 +1,4 @@
-"""Addresses below the page of a task: downloads, refreshes, and stacks."""
+"""The views nested under a task's page: downloads, refreshes and stacks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STACK = "stack"
 
 
 class TaskPageAdmin(ReadOnlyAdmin):
-    """The addresses below the page of a task, except those of actions."""
+    """The views nested under a task's page, other than actions."""
 
     def get_urls(self) -> list[Any]:
         views: list[tuple[str, Any, str]] = [
@@ -101,7 +101,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(f"{address}?{STACK}={command}#dhara-stack")
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
-        """The answer of the worker, or that there is none yet."""
+        """Show the worker's answer, or say that it has not answered yet."""
         if not self.may_see_stacks(request):
             raise PermissionDenied
         task = self._seen(request, task_id)

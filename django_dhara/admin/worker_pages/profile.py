@@ -1,4 +1,4 @@
-"""The data of a worker as text."""
+"""Formats a worker's data for display."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def badge(status: str) -> SafeString:
 
 
 def standing(worker: Any) -> Iterator[SafeString | str]:
-    """Its status, in sentences."""
+    """Yield sentences that describe the worker's status."""
     silence = age(worker.heartbeat_at, worker.now)
     match worker.status:
         case Status.ALIVE:
@@ -100,12 +100,12 @@ def queues(worker: Any) -> SafeString | str:
 
 
 def _names(names: Any) -> SafeString:
-    """Names from a JSON column, whose content may be anything."""
+    """Format names from a JSON column, which may contain any value."""
     return format_html_join(", ", "{}", ((name(one),) for one in (names if isinstance(names, list) else [names])))
 
 
 def slots(worker: Any) -> SafeString | str:
-    """Busy slots of all slots. Coroutines and tasks claimed in advance can exceed the slots."""
+    """Format busy and total slots. Coroutines and tasks claimed in advance can exceed the total."""
     number = worker.running[0].number if worker.running else 0
     shown = f"{min(number, worker.concurrency)}/{worker.concurrency}"
     if number <= worker.concurrency:

@@ -24,7 +24,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
-from django_dhara.admin.lists import MOST, BoundedChangeList, DatabaseFilter, Filter
+from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.text import age, grouped, moment, name, visible, worker_name
@@ -74,7 +74,7 @@ class StatusFilter(Filter):
 
 
 class WorkerChangeList(BoundedChangeList):
-    """The list of workers. One query for all of them reads their running tasks, and one their statistics."""
+    """The worker list. It reads the running tasks of all workers in one query, and their statistics in another."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -184,21 +184,21 @@ class WorkerAdmin(ReadOnlyAdmin):
         return self.may(request, Command.Verb.DRAIN)
 
     def may(self, request: HttpRequest, verb: Command.Verb) -> bool:
-        """May this user send this command? It needs its own permission, and that to view workers."""
+        """Whether the user has both the command's permission and the permission to view workers."""
         own: bool = request.user.has_perm(f"{self.opts.app_label}.{PERMISSIONS[verb]}")
         return own and self.has_view_permission(request)
 
     @admin.action(description=gettext_lazy("Drain"), permissions=["drain"])
     def drain(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
         """Drain workers, after a confirmation, since a drain cannot be undone."""
-        workers = list(queryset[:MOST])
+        workers = list(queryset[:MAX_ROWS])
         if "confirmed" not in request.POST:
             return self._confirmation(request, workers)
         self._order(request, databases.chosen(request), Command.Verb.DRAIN, [worker.pk for worker in workers])
         return None
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Answer 403 to an action without permission. Django would answer "No action selected"."""
+        """Return 403 if the user may not drain workers. Django would say "No action selected"."""
         if request.method == "POST" and not self.has_drain_permission(request):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
@@ -207,7 +207,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         """The confirmation before a drain.
 
         Args:
-            page: for the button of one worker: the address of its page as `back`, and breadcrumbs as `trail`.
+            page: when draining from a worker's page, that page's URL as `back` and its breadcrumbs as `trail`.
         """
         count = len(workers)
         context = {
@@ -239,7 +239,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         ]
 
     def button_view(self, request: HttpRequest, worker_id: UUID, verb: Command.Verb) -> HttpResponse:
-        """A button of the page. It needs a POST; `admin_view` checks the CSRF token. A drain needs a confirmation."""
+        """Handle a button on a worker's page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
             return self.not_pressed(request, self._reverse("change", worker_id))
         if not self.may(request, verb):
@@ -254,13 +254,13 @@ class WorkerAdmin(ReadOnlyAdmin):
         return HttpResponseRedirect(page)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
-        """The page of the worker shows its history."""
+        """Redirect to the worker's page, which already shows its history."""
         return HttpResponseRedirect(self._reverse("change", object_id))
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """The page of a worker. It accepts no POST."""
+        """Show a worker. POST requests are refused."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         worker = self.get_object(request, object_id)

@@ -17,11 +17,11 @@ from django_dhara.database import sql
 from django_dhara.models import Command, Task
 from django_dhara.stats import RANGES, Point, Tally
 
-#: The most running tasks that are named for a worker, in the list and on its page.
+#: The maximum number of running tasks shown for a worker, in the list and on its page.
 NAMED, NAMED_ON_PAGE = 5, 50
-#: The last commands that are searched, and the most that are shown.
+#: How many of the most recent commands are searched, and how many are shown.
 LAST_COMMANDS, COMMANDS = 10_000, 10
-#: The most threads that are shown, and the characters of each stack, counted from its innermost call.
+#: The maximum number of threads to show, and of characters per stack, counted from the innermost call.
 THREADS, STACK = 300, 6000
 
 
@@ -83,7 +83,7 @@ class Stack(NamedTuple):
         return visible_lines(self.text)
 
 
-# The answer can have megabytes. Only the part that is shown is read.
+# The answer can be megabytes long, so only the part that is shown is read.
 _STACKS = f"""/* dhara:stacks */
 SELECT thread, right(text, {STACK}) FROM (
     SELECT answer FROM dhara_command WHERE id = %(id)s AND jsonb_typeof(answer) = 'object') AS command
@@ -94,7 +94,7 @@ CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY threa
 def stacks(alias: str, command: Command) -> list[Stack]:
     """The answer to a STACKS command, likely problems first.
 
-    Stacks in the project's code come first, since such a function may hang. Then follow long stacks, since idle threads
+    Stacks in the project's code come first, since such a function may hang. Longer stacks come next, since idle threads
     have short ones. The main thread is last: it runs the control loop.
     """
     same: dict[str, list[str]] = defaultdict(list)

@@ -1,4 +1,4 @@
-// A bulk change goes on while its page is open: each answer is shown, and the next step is asked for.
+// Runs a bulk change while its page is open: show each response, then request the next step.
 "use strict";
 
 document.addEventListener("DOMContentLoaded", () => {
@@ -22,7 +22,7 @@ document.addEventListener("DOMContentLoaded", () => {
         return answer.json();
     }
 
-    // While another browser makes a step, this one makes none and is answered at once: it waits before it asks again.
+    // If another browser is running a step, our request returns at once without progress. Wait before trying again.
     const pause = () => new Promise((resolve) => { setTimeout(resolve, 500); });
 
     async function go() {

@@ -1,10 +1,10 @@
-/* dharaMorph(old, fresh) makes a part of the page equal to another one and changes only what differs, so that nothing
-   flickers, and focus, selection, scrolling and open parts stay as they are. A row stays itself when others come or go:
-   what had the focus, or was under the pointer, never becomes the button of another row. */
+/* dharaMorph(old, fresh) updates a part of the page to match a new version. It changes only what differs, so nothing
+   flickers, and focus, selection, scroll position and expanded sections are kept. Rows keep their identity when others
+   are added or removed, so the button that has the focus or is under the pointer never turns into another row's. */
 "use strict";
 
 const dharaMorph = (() => {
-    /* What scripts and readers have set is theirs. */
+    /* Keep attributes that were set by scripts or by the user. */
     const KEPT = new Set(["open", "hidden"]);
     const OURS = "[role=status].dhara-said, .dhara-pause, .dhara-readout";
 
@@ -90,8 +90,8 @@ const dharaMorph = (() => {
         return next;
     }
 
-    /* The children, each with what it is known by: its id, of a row the page that it leads to, or which of its kind it
-       is; a text is known by its place only. */
+    /* Returns the children with a key for each: its id, the link target of a row, or its position among elements of the
+       same kind. Text nodes are matched by position only. */
     function keys(parent) {
         const seen = new Map();
         return [...parent.childNodes].map((node) => {

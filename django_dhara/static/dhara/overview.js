@@ -1,5 +1,5 @@
-/* A page with a part that has data-refresh (seconds) refreshes itself: it fetches its own address and changes only what
-   differs (morph.js). While rows of a list are selected nothing moves under them. */
+/* Refreshes the element that has data-refresh (in seconds): fetches the page's URL and applies the differences with
+   morph.js. Refreshing is suspended while rows of a list are selected. */
 "use strict";
 
 (() => {
@@ -55,7 +55,7 @@
         say();
     }
 
-    /* A row that came or went would put another one under a mark, or under an action that is being chosen. */
+    /* Adding or removing rows could shift the list while the user is selecting rows or choosing an action. */
     function isSelecting() {
         return root.querySelector(".action-select:checked, select:focus") !== null;
     }
@@ -103,7 +103,7 @@
         }
     });
 
-    /* What a chart says of the step under the pointer, at once and beside its title. */
+    /* Show the values of the step under the pointer next to the chart's title, without the delay of a tooltip. */
     root.addEventListener("pointerover", (event) => {
         const title = event.target.closest?.(".dhara-hit")?.querySelector("title");
         const readout = event.target.closest?.(".dhara-chart")?.querySelector(".dhara-readout");

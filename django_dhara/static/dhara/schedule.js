@@ -1,4 +1,4 @@
-/* The form of a schedule shows its next runs while somebody types. It asks what its button "Preview" asks. */
+/* Previews a schedule's next runs as the user types, with the same request as the "Preview" button. */
 "use strict";
 
 (() => {
@@ -19,7 +19,7 @@
                 document.getElementById("dhara-preview").replaceChildren(...fresh.childNodes);
             }
         } catch {
-            /* The button is still there. */
+            /* The user can still press "Preview". */
         }
     }
 

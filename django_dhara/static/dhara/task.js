@@ -1,8 +1,8 @@
-/* The page of one task: it looks again by itself until the task has ended, and copies. Without this all of it can be
-   read. */
+/* Refreshes a task's page until the task has finished, and handles the Copy buttons. The page is fully readable without
+   this script. */
 'use strict';
 {
-    // Parts with data-dhara-refresh are fetched anew until they come without it. Nothing is asked while the tab is hidden.
+    // Refetch each part with data-dhara-refresh until it comes back without it. Skip this while the tab is hidden.
     const FAILED_SECONDS = 10;
 
     const seen = () => new Promise((resolve) => {
@@ -23,7 +23,7 @@
     const fetched = async (address) => {
         const response = await fetch(address, {credentials: 'same-origin', cache: 'no-store'});
         if (response.redirected || [403, 404].includes(response.status)) {
-            return null; // logged out, not allowed any more, or gone
+            return null; // logged out, no longer permitted, or deleted
         }
         if (!response.ok) {
             throw new Error(response.statusText);
@@ -31,7 +31,7 @@
         return new DOMParser().parseFromString(await response.text(), 'text/html');
     };
 
-    // A task that has gone on to something else has another state, other buttons and another story.
+    // When the task changes state, its buttons and timeline change too, so update the whole page.
     const renew = async () => {
         const page = await fetched(location.href);
         for (const part of page ? ['.dhara-title', '#content-main'] : []) {
@@ -70,7 +70,7 @@
         }
     };
 
-    // Copying. Where the browser forbids it, the text is selected for the reader to copy.
+    // Copy to the clipboard. If the browser forbids that, select the text so that the user can copy it.
     const text = (source) => {
         const parts = source.matches('pre') ? [source] : [...source.querySelectorAll('pre')];
         return parts.map((part) => part.textContent).join('');
@@ -115,7 +115,7 @@
         }
     };
 
-    // Buttons that are of no use without a script are hidden until there is one.
+    // Buttons that need JavaScript are hidden in the HTML. Reveal them.
     const prepare = () => {
         document.querySelectorAll('[data-dhara-copy]').forEach((button) => { button.hidden = false; });
     };

@@ -1,4 +1,4 @@
-// The list of tasks: select all of a page, a range with shift, and say how many are selected.
+// The task list: select all rows, select a range with Shift, and show how many are selected.
 "use strict";
 
 document.addEventListener("DOMContentLoaded", () => {
@@ -36,14 +36,14 @@ document.addEventListener("DOMContentLoaded", () => {
         last = place;
         show();
     }));
-    // The actions stand behind a hundred rows: from any of them it is one key, which would send the form without an action.
+    // The actions come after up to 100 rows, so Enter on a row jumps to them instead of submitting without an action.
     form.addEventListener("keydown", (event) => {
         if (event.key === "Enter" && event.target.type === "checkbox") {
             event.preventDefault();
             form.elements.action.focus();
         }
     });
-    // A browser that goes back puts the boxes as they were, after this script has run.
+    // After the Back button, the browser restores the checkboxes only after this script has run.
     window.addEventListener("pageshow", show);
     show();
 });
