@@ -47,7 +47,7 @@ def _warehouse(transactional_db, monkeypatch):
 def test_the_buttons_of_a_key_change_only_that_key(browse):
     with browse() as page:
         page.goto(page_of("warehouse"))
-        page.get_by_role("link", name="Change… acme").click()
+        page.get_by_role("link", name="Edit… acme").click()
         page.fill("#id_number", "4")
         page.get_by_role("button", name="Save").click()
         page.get_by_role("button", name="Reset northwind").click()
