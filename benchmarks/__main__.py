@@ -23,13 +23,13 @@ def main(words: Sequence[str] | None = None) -> int:
     try:
         with server.running() as running:
             if running.others():
-                progress.say("benchmarks: another run is going on, on the same server: neither measures anything")
+                progress.say("benchmarks: another run is using the same server, so the figures of both are invalid")
             run = Run(running, given.contenders, given.rounds, given.scale, progress)
             for section in run.sections(given.workloads):
                 sections.append(section)
                 _tell(section, progress, given)
     except KeyboardInterrupt:
-        progress.say("benchmarks: interrupted; what had ended is kept")
+        progress.say("benchmarks: interrupted; the finished workloads are kept")
         return 130
     except (LocalDatabaseError, OSError) as error:
         progress.say(f"benchmarks: {error}")

@@ -1,4 +1,4 @@
-"""The command line: what is wrong with it is one line and exit code 2."""
+"""Parses the command line. A wrong argument prints one line and exits with code 2."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _Thing = TypeVar("_Thing")
 
 @dataclass(frozen=True)
 class Arguments:
-    """What to do. `contenders` begins with ours."""
+    """The parsed arguments. `contenders` starts with django_dhara."""
 
     workloads: list[Workload]
     contenders: list[Contender]
@@ -31,10 +31,10 @@ class Arguments:
 
 
 def parse(words: Sequence[str] | None = None) -> Arguments:
-    """Read the command line, that of the process by default.
+    """Parse `words`, or by default the command line of the process.
 
     Raises:
-        SystemExit: 2, and a line on stderr.
+        SystemExit: with code 2, after printing a line on stderr.
     """
     parser = _parser()
     given = parser.parse_args(words)
@@ -47,7 +47,7 @@ def parse(words: Sequence[str] | None = None) -> Arguments:
         parser.error(str(error))
     if given.rounds < 1:
         parser.error(f"--rounds must be at least 1, not {given.rounds}")
-    keep = not given.quick and (not given.only if given.keep is None else given.keep)
+    keep = not (given.quick or commit) and (not given.only if given.keep is None else given.keep)
     return Arguments(workloads, [OURS, *others], 1 if given.quick else given.rounds, scale, keep, given.json)
 
 
@@ -59,23 +59,25 @@ class _Parser(argparse.ArgumentParser):
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="python -m benchmarks",
-        description="Measure django_dhara beside other queues, on one server, in turns.",
-        epilog="Exit code: 0, or 1 if a contender failed, or 2 for a wrong argument. A missed target is no failure.",
+        description="Measure django_dhara and other queues in turns, on one server.",
+        epilog="Exit code: 0, or 1 if a contender failed, or 2 for a wrong argument. Missed targets do not count.",
     )
     known = ", ".join(WORKLOADS)
     parser.add_argument("workloads", nargs="+", metavar="WORKLOAD", help=f"all, or some of {known}")
     peers = ",".join(peer.name for peer in PEERS)
     beside = parser.add_mutually_exclusive_group()
     beside.add_argument("--peers", metavar="NAMES", help=f"all, none, or some of {peers}; default: all")
-    beside.add_argument("--against", metavar="COMMIT", help="beside django_dhara of that commit, in place of the peers")
+    beside.add_argument(
+        "--against", metavar="COMMIT", help="compare with that commit instead of the peers; not recorded"
+    )
     parser.add_argument(
-        "--only", nargs="+", action="extend", default=[], metavar="TEXT", help="the parts with it in their names"
+        "--only", nargs="+", action="extend", default=[], metavar="TEXT", help="only parts whose names contain it"
     )
     parser.add_argument("--keep", action=argparse.BooleanOptionalAction, help="record it; default: yes, without --only")
     parser.add_argument("--rounds", type=int, default=3, help="how often each is measured; default: 3")
-    parser.add_argument("--quick", action="store_true", help="one round of a tenth: does it work? Nothing is kept")
+    parser.add_argument("--quick", action="store_true", help="one round at a tenth of the size; not recorded")
     parser.add_argument("--long", action="store_true", help="also W8's 15 minutes at 300 tasks/s, and W15's million")
-    parser.add_argument("--json", action="store_true", help="one object on stdout, all else on stderr")
+    parser.add_argument("--json", action="store_true", help="one JSON object on stdout, everything else on stderr")
     return parser
 
 
@@ -100,7 +102,7 @@ def _peers(names: str) -> list[Contender]:
 
 
 def _chosen(kind: str, names: Sequence[str], known: dict[str, _Thing], *, or_none: bool = False) -> list[_Thing]:
-    """The things of these names, each once, in the order of `known`."""
+    """The items with these names, each once, in the order of `known`."""
     for name in names:
         if name != "all" and name not in known:
             also = ["all", *(["none"] if or_none else [])]

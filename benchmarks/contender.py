@@ -29,14 +29,14 @@ class Contender:
             npm when ``ecosystem`` is ``"node"``.
         ecosystem: ``"ours"`` runs in the interpreter of the suite.
         remaining: The tasks not finished yet.
-        settings: One line for ``RESULTS.md``: what it was run with.
+        settings: One line for ``RESULTS.md``: the settings that it runs with.
         needs_redis: Whether a Redis server is started for it, empty for each
             measurement, with its URL in ``BENCH_REDIS``.
         slow: The share of a workload's tasks that it is given, so that a
             slow queue does not take an hour.
         done: The tasks that ended in success, counted as ``remaining`` is.
             Empty: the queue does not keep it.
-        commit: Of ours: the commit whose ``django_dhara`` it runs. Empty: this tree.
+        commit: For django_dhara only: the commit whose ``django_dhara`` it runs. Empty: this tree.
     """
 
     name: str

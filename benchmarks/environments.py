@@ -1,4 +1,4 @@
-"""The environment that a contender's driver runs in: made once, kept in the cache folder, named by what is in it."""
+"""Creates the environment of a contender's driver, and caches it under a name derived from its contents."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.contender import Contender
 
 ROOT = Path(__file__).resolve().parent.parent
 _INSTALL_SECONDS = 900
-#: Foreign settings that would change what a driver does.
+#: Inherited variables that would change what a driver does.
 _FOREIGN = ("PG", "DHARA_", "LOCALDB_", "DJANGO_", "PYTHON", "VIRTUAL_ENV", "NODE_", "BENCH_")
 
 
@@ -47,7 +47,7 @@ def commit_of(revision: str) -> str:
     """The short id of a commit of this repository.
 
     Raises:
-        ValueError: there is none of that name.
+        ValueError: there is no such commit.
     """
     command = ["git", "rev-parse", "--verify", "--short", "--end-of-options", f"{revision}^{{commit}}"]
     with suppress(OSError, subprocess.CalledProcessError):
@@ -56,7 +56,7 @@ def commit_of(revision: str) -> str:
 
 
 def _unpacked(commit: str) -> Path:
-    """A folder with the package of that commit and nothing else: the driver is the same for all commits."""
+    """A folder with only the package of that commit. The driver is the same for all commits."""
     folder = _cache() / f"commit-{commit}"
     if not (folder / "complete").exists():
         folder.mkdir(parents=True, exist_ok=True)

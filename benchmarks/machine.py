@@ -1,4 +1,4 @@
-"""What a run was made on: the machine, and the versions of what matters."""
+"""Describes the machine and the software versions of a run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _TIMES = Path("/proc/stat")
 
 
 def describe(data: str) -> dict[str, str]:
-    """The machine; `data` is a folder on the disk of the database, empty if that is elsewhere."""
+    """Describe the machine. `data` is a folder on the database's disk, or empty if the database is remote."""
     return {
         "cpu": _cpu_model(),
         "cores": str(len(os.sched_getaffinity(0))),
@@ -36,7 +36,7 @@ def describe(data: str) -> dict[str, str]:
 
 
 def versions(server: str) -> dict[str, str]:
-    """What runs here; `server` is PostgreSQL's version."""
+    """The software versions. `server` is PostgreSQL's version."""
     return {
         "django_dhara": f"{django_dhara.__version__} ({_commit()})",
         "PostgreSQL": server,
@@ -47,13 +47,13 @@ def versions(server: str) -> dict[str, str]:
 
 
 def _python() -> str:
-    """Its version, and whether it says that it is an optimized build. Those of pyenv are not, unless asked for."""
+    """Python's version, and whether it is an optimized build. By default, pyenv's builds are not."""
     is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
     return platform.python_version() + (" (optimized build)" if is_optimized else "")
 
 
 class BusyCores:
-    """How many cores of the machine work between 5 % of a drain and its end; 0 without Linux."""
+    """The number of busy cores between 5 % of a drain and its end. It is 0 except on Linux."""
 
     def __init__(self, told: Callable[[float], None]) -> None:
         self._told = told

@@ -31,7 +31,7 @@ def percentiles(values: Sequence[float]) -> dict[str, float]:
 def rate(samples: Samples, low: float, high: float) -> float:
     """Tasks per second between the shares `low` and `high` of what the first sample had.
 
-    Start-up lies before `low`. Between two samples the tasks are taken to end evenly.
+    Startup is excluded by `low`. Between two samples, tasks are assumed to end at an even rate.
     """
     total = samples[0][1]
     seconds = _reached(samples, total * (1 - high)) - _reached(samples, total * (1 - low))

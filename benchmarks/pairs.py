@@ -1,4 +1,4 @@
-"""This tree beside an earlier commit: the ratio within each round, and how sure their mean is."""
+"""Compares this tree with an earlier commit: a ratio for each round, and the confidence interval of their mean."""
 
 from __future__ import annotations
 

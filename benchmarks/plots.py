@@ -1,4 +1,4 @@
-"""Pictures of a section, as SVG, into `plots/`; they need matplotlib, which only they use."""
+"""Draws the plots of a section as SVG files in `plots/`. Only this module needs matplotlib."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _INCHES = (8, 4.5)
 
 
 def draw(section: Mapping[str, Any], say: Callable[[str], None], folder: Path = FOLDER) -> list[str]:
-    """Draw what there is to draw of a section; return the names of the files.
+    """Draw the plots of a section, and return their file names.
 
     Args:
-        say: is told when there is no matplotlib.
+        say: is called with a message if matplotlib is missing.
     """
     drawers = _DRAWERS.get(section["workload"], ())
     if not drawers:
@@ -34,7 +34,7 @@ def draw(section: Mapping[str, Any], say: Callable[[str], None], folder: Path = 
 
 
 def _latencies(section: Mapping[str, Any], folder: Path) -> Iterator[str]:
-    """For each contender, how many per cent of the tasks had started after so many milliseconds."""
+    """For each contender, the percentage of tasks that had started within a given time."""
     with _picture(folder / "w4-latency.svg", "from enqueue to start, ms", "% of the tasks") as axes:
         for name, series in section["series"].items():
             latencies = series.get("latencies", [])

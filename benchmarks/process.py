@@ -1,4 +1,4 @@
-"""Running drivers: each in a process group of its own, which is gone when we are."""
+"""Runs each driver in its own process group, which is killed when the suite ends."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Self
 
 FOLDER = Path(__file__).resolve().parent
-#: How long a worker may take for its end after SIGTERM.
+#: How long a worker may take to exit after SIGTERM.
 _STOP_SECONDS = 40
 _TAIL_LINES = 12
 
 
 class DriverFailed(Exception):
-    """A driver did not do what it was asked; the message is one line, `tail` what it said last.
+    """A driver failed. The message is one line, and `tail` is the end of the driver's output.
 
     Args:
-        what: the line.
+        what: the message.
     """
 
     def __init__(self, what: str, tail: str = "") -> None:
@@ -31,7 +31,7 @@ class DriverFailed(Exception):
 
 
 class Process:
-    """A driver at work; use it as a context manager, which ends it.
+    """A running driver. Use it as a context manager, which ends the process.
 
     Args:
         command: the driver's command.
@@ -59,7 +59,7 @@ class Process:
         return self._process.pid
 
     def check(self) -> None:
-        """See that it is still at work.
+        """Check that the driver is still running.
 
         Raises:
             DriverFailed
@@ -68,7 +68,7 @@ class Process:
             raise self.failure(f"`{self._words}` ended by itself with exit code {self._process.returncode}")
 
     def finish(self, seconds: float) -> None:
-        """Wait for its end, at most so long.
+        """Wait for the driver to exit, with a timeout.
 
         Raises:
             DriverFailed: it is late, or its exit code is not 0.
@@ -82,7 +82,7 @@ class Process:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """A block in which it does nothing."""
+        """Suspend the driver for the duration of the block."""
         self._process.send_signal(signal.SIGSTOP)
         try:
             yield
@@ -90,7 +90,7 @@ class Process:
             self._process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """Ask it to end, and wait for that; what does not listen is killed. Its figures are taken before."""
+        """Ask the driver to exit, and kill it if it does not. Read its figures before calling this."""
         with suppress(ProcessLookupError):
             self._process.terminate()
         with suppress(subprocess.TimeoutExpired):
@@ -98,19 +98,19 @@ class Process:
         self.kill()
 
     def kill(self) -> None:
-        """End all that is left of it."""
+        """Kill the remaining processes of the driver."""
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
     def failure(self, what: str) -> DriverFailed:
-        """An error with what the driver said last."""
+        """An error with the end of the driver's output."""
         self._output.seek(0)
         lines = self._output.read().decode(errors="replace").splitlines()
         return DriverFailed(what, "\n".join(lines[-_TAIL_LINES:]))
 
     def cpu_seconds(self) -> float:
-        """What it and its children have used of the processors so far."""
+        """The CPU time that the driver and its children have used so far."""
         return sum(_cpu_seconds(pid) for pid in _family(self.pid))
 
 
@@ -127,7 +127,7 @@ def _family(pid: int) -> list[int]:
 
 
 def _cpu_seconds(pid: int) -> float:
-    """By the scheduler's own count in nanoseconds; the usual one ticks a hundred times a second."""
+    """Uses the scheduler's count in nanoseconds, because the usual count has a resolution of only 10 ms."""
     total = 0
     for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"):
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""How far a run is, on stderr: a bar on a terminal, elsewhere a line now and then."""
+"""Shows the progress of a run on stderr: a bar on a terminal, and otherwise an occasional line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _DRAW_SECONDS = 0.1
 
 
 class Progress:
-    """Told of steps and of the share of the step under way; shows both.
+    """Shows the finished steps and the progress of the current one.
 
     Args:
         total: how many steps there are.
@@ -31,17 +31,17 @@ class Progress:
         self._show()
 
     def told(self, share: float) -> None:
-        """The step under way is done to this share."""
+        """Set the finished share of the current step."""
         self._share = min(max(share, 0.0), 1.0)
         self._show()
 
     def step_done(self) -> None:
-        """The step has ended, well or not."""
+        """The step has ended, successfully or not."""
         self._done, self._share = self._done + 1, 0.0
         self._show()
 
     def say(self, line: str) -> None:
-        """A line that stays."""
+        """Print a line that the bar does not overwrite."""
         self._wipe()
         print(line, file=self._stream, flush=True)
         self._next = 0.0

@@ -1,4 +1,4 @@
-"""What is kept of the runs: `results.json` with the newest section of each workload, and `RESULTS.md` made from it."""
+"""Records the latest run of each workload in `results.json`, and generates `RESULTS.md` from it."""
 
 from __future__ import annotations
 
@@ -10,81 +10,83 @@ from typing import Any
 from benchmarks import table
 
 FOLDER = Path(__file__).resolve().parent
-#: Workloads stand in the order of their numbers.
+#: By workload, in the order of their numbers.
 Sections = dict[str, Mapping[str, Any]]
 
 
 def load(folder: Path = FOLDER) -> Sections:
-    """The sections of earlier runs."""
+    """The recorded sections."""
     path = folder / "results.json"
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
 
 
 def keep(section: Mapping[str, Any], plots: list[str], folder: Path = FOLDER) -> None:
-    """Put a section in the place of its workload's last one, and write both files.
+    """Replace the recorded section of a workload, and write both files.
 
     Args:
-        plots: names of the pictures of this section.
+        plots: the file names of this section's plots.
     """
     sections = load(folder)
     sections[section["workload"]] = {**section, "plots": plots}
-    ordered = dict(sorted(sections.items(), key=lambda item: (int(item[0].split()[0][1:]), item[0])))
+    ordered = dict(sorted(sections.items(), key=lambda item: int(item[0][1:])))
     (folder / "results.json").write_text(json.dumps(ordered, indent=1) + "\n", encoding="utf-8")
     (folder / "RESULTS.md").write_text(render(ordered), encoding="utf-8")
 
 
 def render(sections: Sections) -> str:
-    """The page."""
-    return "\n".join([*_head(), *(line for section in sections.values() for line in _section(section))])
+    """The text of RESULTS.md."""
+    return "\n".join([_HEAD, *(line for section in sections.values() for line in _section(section)), *_setup(sections)])
 
 
-_HEAD = (
-    "Written by `python -m benchmarks` from `results.json`; a workload's section is as of its newest run. Figures are",
-    "medians of the rounds, and ratios are within one run: contenders took turns on the same server. The last column",
-    "is our figure divided by theirs. What each workload does, and by which rules, is in [README.md](README.md).",
-)
+_HEAD = """\
+# Results
 
+This page shows the latest recorded run of each workload. `python -m benchmarks` generates it from
+[results.json](results.json), which also has the figures of every round. [README.md](README.md) explains the method, and
+[REASONS.md](REASONS.md#missed-targets) explains the missed targets, including those of runs that are not recorded here.
 
-def _head() -> Iterator[str]:
-    yield "# Results"
-    yield ""
-    yield from _HEAD
-    yield ""
+Figures are medians of the rounds, or the maximum where a target concerns the worst case. The `ratio` column is
+django-dhara's main figure divided by that row's. Each target has a required value, and some also have a more ambitious
+goal. The workloads were [run at different times](#setup), so compare figures only within one workload.
+"""
 
 
 def _section(section: Mapping[str, Any]) -> Iterator[str]:
-    yield f"## {section['workload']}: {section['title']}"
-    yield ""
-    yield section["measures"]
-    yield ""
-    yield f"Predicted before the run: {section['prediction']}"
-    yield ""
+    yield from (f"## {section['workload']}: {section['title']}", "")
+    yield from (section["measures"], "")
+    yield from (f"Prediction before the run: {section['prediction']}", "")
     yield from table.markdown(section)
     for row, reason in section["failed"].items():
-        yield f"- {row} failed: {reason}"
-    yield from ["", *(f"![{name}](plots/{name})" for name in section.get("plots", [])), ""]
-    yield from _circumstances(section)
-    yield ""
+        yield from (f"- {row} failed: {reason}", "")
+    for name in section.get("plots", []):
+        yield from (f"![{name}](plots/{name})", "")
 
 
-def _circumstances(section: Mapping[str, Any]) -> Iterator[str]:
-    yield f"<details><summary>{section['date']}: machine, versions, settings, every round</summary>"
-    yield ""
-    yield f"- Machine: {_pairs(section['machine'])}"
-    yield f"- Versions: {_pairs(section['versions'])}"
-    yield f"- PostgreSQL: {_pairs(section['server'])}"
-    for name, settings in section["contenders"].items():
-        yield f"- {name}: {settings}"
-    for name, row in section["rows"].items():
-        yield f"- Rounds of {name}: {'; '.join(_round(section, each) for each in row['rounds'])}"
-    yield ""
-    yield "</details>"
+def _setup(sections: Sections) -> Iterator[str]:
+    """The conditions that all runs share, a table of those that differ, and the settings of each contender."""
+    runs = {name: _conditions(section) for name, section in sections.items()}
+    values = {key: {run.get(key, "") for run in runs.values()} for run in runs.values() for key in run}
+    varying = [key for key, found in values.items() if len(found) > 1]
+    shared = ", ".join(f"{key} {min(found)}" for key, found in values.items() if key not in varying)
+    yield from ("## Setup", "", f"All runs: {shared}.", "")
+    if varying:
+        rows = [[name, *(run.get(key, "") for key in varying)] for name, run in runs.items()]
+        yield from table.piped([["", *varying], *rows])
+    yield from ("### Contenders", "", *_contenders(sections), "")
 
 
-def _round(section: Mapping[str, Any], figures: Mapping[str, float]) -> str:
-    digits = {metric["name"]: metric["digits"] for metric in section["metrics"]}
-    return ", ".join(f"{name} {table.figure(value, digits.get(name, 2))}" for name, value in figures.items())
+def _conditions(section: Mapping[str, Any]) -> dict[str, str]:
+    run = {"date": section["date"][:10], "rounds": str(section["rounds"])}
+    return {**run, **section["versions"], **section["machine"], **section["server"]}
 
 
-def _pairs(values: Mapping[str, str]) -> str:
-    return ", ".join(f"{name} {value}" for name, value in values.items())
+def _contenders(sections: Sections) -> Iterator[str]:
+    """One line for each contender, or several if its settings differed between runs."""
+    used: dict[str, dict[str, list[str]]] = {}
+    for workload, section in sections.items():
+        for name, settings in section["contenders"].items():
+            used.setdefault(name, {}).setdefault(settings, []).append(workload)
+    for name, variants in used.items():
+        for settings, workloads in variants.items():
+            where = f" ({', '.join(workloads)})" if len(variants) > 1 else ""
+            yield f"- **{name}**{where}: {settings}"

@@ -1,4 +1,4 @@
-"""A run: every contender in every workload, in turn, round after round; what comes out is plain data."""
+"""Measures the contenders in turns, for each workload and round, and returns the results as plain data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.workloads.workload import Outcome, Scale, Workload
 
 
 class Section(TypedDict):
-    """What is kept of one workload: this is what `results.json` and `--json` hold."""
+    """The results of one workload, as they appear in `results.json` and in the output of `--json`."""
 
     workload: str
     title: str
@@ -49,7 +49,7 @@ class Run:
     """Contenders on one server.
 
     Args:
-        contenders: ours, the limit and the peers, in the order of the table.
+        contenders: django_dhara, the baseline and the peers, in the order of the table.
         rounds: how often each is measured.
     """
 
@@ -144,7 +144,7 @@ def steps(
 ) -> Iterator[tuple[str, Contender]]:
     """What is measured in round `number`, from 0: all contenders one after the other, part by part.
 
-    The two of a pair change places each round, so that neither gains from being the first.
+    With `--against`, the two commits swap places each round, so that neither gains from going first.
     """
     in_turn = contenders[::-1] if scale.against and number % 2 else contenders
     for part in filter(scale.includes, workload.parts(scale)):
@@ -166,7 +166,7 @@ def _row(workload: Workload, contender: Contender, part: str) -> str:
 
 
 def _paired(section: Section, workload: Workload, commit: str) -> Section:
-    """The section under a name of its own, so that the comparison with the peers stays."""
+    """The section as a comparison with an earlier commit, which replaces the workload's targets."""
     rounds = {name: row["rounds"] for name, row in section["rows"].items()}
     return section | {
         "workload": f"{workload.name} against {commit}",

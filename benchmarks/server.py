@@ -1,7 +1,6 @@
 """The PostgreSQL that a run measures on: a private one with durable commits, or the one that BENCH_DATABASE_URL names.
 
-Nothing is measured in a database that anything was measured in before: each measurement gets a copy of a template,
-which is made once.
+No database is reused: each measurement gets a copy of a template, which is created once.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from example_project.localdb.cluster import Cluster
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server as LocalServer
 
-#: Beside what every private server runs with. Checkpoints are the suite's own (`Server.checkpoint`): one that came by
-#: itself in the middle of a measurement would hit one contender and spare the next.
+#: Added to the settings of every private server. Only the suite starts checkpoints (`Server.checkpoint`), because an
+#: automatic one in the middle of a measurement would slow down one contender and not the next.
 SETTINGS = {
     "shared_buffers": "1GB",
     "max_wal_size": "8GB",
@@ -32,7 +31,7 @@ SETTINGS = {
     "pg_stat_statements.track": "top",
     "pg_stat_statements.max": "10000",
 }
-#: What RESULTS.md says of the server, whoever started it.
+#: The settings that RESULTS.md reports, for any server.
 TOLD = (
     "fsync", "synchronous_commit", "full_page_writes", "shared_buffers", "max_connections", "autovacuum",
     "autovacuum_naptime", "max_wal_size", "checkpoint_timeout",
@@ -47,7 +46,7 @@ class _Cluster(Cluster):
 
 
 class Server:
-    """A running server, by an administrator's session.
+    """A running server, accessed through an administrator's session.
 
     Args:
         dsn: of a role that may create databases and read pg_stat_statements.
@@ -58,7 +57,7 @@ class Server:
         #: The folder of its data, where the disk is timed; empty if it is not on this machine.
         self.data = data
         self._admin = psycopg.connect(dsn, autocommit=True, application_name=_NAME)
-        #: Databases of this run that are there.
+        #: The databases of this run that still exist.
         self.made: list[str] = []
         self.query("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
 
@@ -68,7 +67,7 @@ class Server:
         return cursor.fetchall() if cursor.description else []
 
     def environment(self, database: str) -> dict[str, str]:
-        """The environment variables that tell a driver of one of the databases here."""
+        """The environment variables that point a driver to a database on this server."""
         given = {**conninfo_to_dict(self.dsn), "dbname": database}
         split = {_VARIABLES[name]: str(value) for name, value in given.items() if name in _VARIABLES}
         return {"BENCH_DSN": _url(given), **split}
@@ -87,13 +86,13 @@ class Server:
         self.query(sql.SQL("ALTER DATABASE {} ALLOW_CONNECTIONS false").format(sql.Identifier(database)))
 
     def drop(self, database: str) -> None:
-        """Drop it with whoever is connected."""
+        """Drop a database, even if sessions are connected."""
         self.query(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(database)))
         if database in self.made:
             self.made.remove(database)
 
     def sweep(self) -> None:
-        """Drop what runs have left that were killed; only for a server that no other machine uses."""
+        """Drop the databases that killed runs have left. Only for a server that no other machine uses."""
         for (database,) in self.query("SELECT datname FROM pg_database WHERE datname ~ '^bench_[0-9]+_'"):
             if not Path(f"/proc/{database.split('_')[1]}").exists():
                 self.drop(database)
@@ -104,11 +103,11 @@ class Server:
         return int(self.query(statement, [_NAME])[0][0])
 
     def checkpoint(self) -> None:
-        """Leave nothing of the past to be written while we measure."""
+        """Flush earlier writes, so that they do not disturb the measurement."""
         self.query("CHECKPOINT")
 
     def settings(self) -> dict[str, str]:
-        """What it runs with, as far as it matters here."""
+        """The server's settings that affect the results."""
         rows = self.query("SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY (%s)", [list(TOLD)])
         found = dict(rows)
         return {name: found[name] for name in TOLD if name in found}
@@ -117,7 +116,7 @@ class Server:
         return str(self.query("SHOW server_version")[0][0])
 
     def close(self) -> None:
-        """Drop what was made here."""
+        """Drop the databases of this run."""
         for database in list(self.made):
             self.drop(database)
         self._admin.close()

@@ -1,4 +1,4 @@
-"""A disk that takes 2 ms to flush, as rented ones do: a wrapper around the server's `fdatasync`."""
+"""A disk that takes 2 ms to flush, like a cloud disk: a wrapper around the server's `fdatasync`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A section as a table: for the terminal, and for RESULTS.md."""
+"""Formats a section as tables, for the terminal and for RESULTS.md."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from typing import Any
 
 #: The widest table that a terminal shows.
 WIDTH = 120
-_REASON = 60
+#: With more metrics than this, RESULTS.md shows one per row.
+_MAX_COLUMNS = 10
 
 
 def lines(section: Mapping[str, Any]) -> Iterator[str]:
     """A section for the terminal."""
     yield f"{section['workload']}  {section['title']}{'  (--quick: no measurement)' if section['quick'] else ''}"
     yield ""
-    yield from _aligned([heads(section), *rows(section)])
+    yield from _aligned(_figures(section))
     for row, reason in section["failed"].items():
         yield f"  {row} FAILED: {reason}"[:WIDTH]
     yield ""
@@ -24,14 +25,27 @@ def lines(section: Mapping[str, Any]) -> Iterator[str]:
 
 def markdown(section: Mapping[str, Any]) -> Iterator[str]:
     """The two tables of a section for RESULTS.md."""
-    yield from _piped([heads(section), *rows(section)])
-    yield from _piped(_judged(section))
+    figures = _figures(section)
+    if len(section["metrics"]) > _MAX_COLUMNS:
+        figures = [list(column) for column in zip(*figures, strict=True)]
+    yield from piped(figures)
+    yield from piped(_judged(section))
+
+
+def _figures(section: Mapping[str, Any]) -> list[list[str]]:
+    """The table of medians, without the columns that have no figure."""
+    table = [heads(section), *rows(section)]
+    used = [column for column in range(len(table[0])) if column == 0 or any(line[column] for line in table[1:])]
+    return [[line[column] for column in used] for line in table]
 
 
 def _judged(section: Mapping[str, Any]) -> list[list[str]]:
     if "pairs" in section:
-        return [["this tree by the earlier one", "ratio", "95 % interval", "rounds", "must", ""], *_pairs(section)]
-    return [["target", "measured", "must", "", "aim", ""], *verdicts(section)]
+        return [
+            ["this tree / the earlier commit", "ratio", "95 % interval", "rounds", "required", ""],
+            *_pairs(section),
+        ]
+    return [["target", "measured", "required", "", "goal", ""], *verdicts(section)]
 
 
 def _pairs(section: Mapping[str, Any]) -> Iterator[list[str]]:
@@ -49,11 +63,11 @@ def _pairs(section: Mapping[str, Any]) -> Iterator[list[str]]:
 
 def heads(section: Mapping[str, Any]) -> list[str]:
     """The titles of the columns."""
-    return ["", *(metric["title"] for metric in section["metrics"]), "ours beside it"]
+    return ["", *(metric["title"] for metric in section["metrics"]), "ratio"]
 
 
 def rows(section: Mapping[str, Any]) -> Iterator[list[str]]:
-    """Medians, a row for each contender and the prediction, the failed ones included."""
+    """A row of medians for each contender, including those that failed, and a row for the prediction."""
     metrics = section["metrics"]
     for name, row in section["rows"].items():
         ratio = row["ratios"].get(section["primary"])
@@ -64,7 +78,8 @@ def rows(section: Mapping[str, Any]) -> Iterator[list[str]]:
             yield [name, "failed", *[""] * len(metrics)]
     for name, published in section.get("published", {}).items():
         yield [name, *(figure(published.get(m["name"]), m["digits"]) for m in metrics), ""]
-    yield ["predicted", *(figure(section["predicted"].get(m["name"]), m["digits"]) for m in metrics), ""]
+    if section["predicted"]:
+        yield ["predicted", *(figure(section["predicted"].get(m["name"]), m["digits"]) for m in metrics), ""]
 
 
 def verdicts(section: Mapping[str, Any]) -> Iterator[list[str]]:
@@ -81,19 +96,15 @@ def verdicts(section: Mapping[str, Any]) -> Iterator[list[str]]:
 
 
 def figure(value: float | None, digits: int) -> str:
-    """A number with its thousands apart; nothing where there is none."""
+    """A number with thousands separators, or an empty string for None."""
     return "" if value is None else f"{value:,.{digits}f}"
 
 
 def _measured(verdict: Mapping[str, Any]) -> str:
     if verdict["beside"]:
         ratio = verdict["ratio"]
-        return f"without {_shortened(verdict['beside'])}" if ratio is None else f"{ratio:.2f} x {verdict['beside']}"
+        return "not measured" if ratio is None else f"{ratio:.2f} x {verdict['beside']}"
     return "not measured" if verdict["value"] is None else f"{verdict['value']:,.4g}"
-
-
-def _shortened(names: str) -> str:
-    return names if len(names) <= 30 else f"{names[:27]}..."
 
 
 def _bound(verdict: Mapping[str, Any], which: str) -> str:
@@ -107,7 +118,7 @@ def _word(verdict: Mapping[str, Any], which: str) -> str:
     held = verdict[f"{which}_held"]
     if verdict[which] is None:
         return ""
-    return "?" if held is None else "held" if held else "MISSED"
+    return "?" if held is None else "met" if held else "MISSED"
 
 
 def _aligned(table: list[list[str]]) -> Iterator[str]:
@@ -117,7 +128,8 @@ def _aligned(table: list[list[str]]) -> Iterator[str]:
         yield "  ".join(["", first.strip().ljust(widths[0]), *rest]).rstrip()
 
 
-def _piped(table: list[list[str]]) -> Iterator[str]:
+def piped(table: list[list[str]]) -> Iterator[str]:
+    """A Markdown table, whose first row is the header."""
     head, *body = table
     yield f"| {' | '.join(head)} |"
     yield "|---" + "|---:" * (len(head) - 1) + "|"

@@ -1,4 +1,4 @@
-"""Targets as data: what a figure of ours has to reach, alone or beside another's of the same run."""
+"""Targets: the value that a figure has to reach, either absolute or relative to another figure of the same run."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ class Target:
     """One target.
 
     Args:
-        row: whose figure, a row of the workload's table.
+        row: the row of the workload's table.
         metric: which figure.
-        must: what closes the issue: a figure, or a ratio where there is an `of`.
-        aim: what we are after.
+        must: the required value, which is a ratio if `of` is given.
+        aim: a more ambitious goal.
         at_most: smaller is better.
-        of: rows with whose best the figure is compared; those that were not run do not count.
-        of_metric: the figure of theirs; the same by default.
-        says: what stands in the table in the place of the figure's name and rows.
+        of: the figure is compared with the best of these rows. Rows that were not run are ignored.
+        of_metric: the metric of those rows; `metric` by default.
+        says: the target's label in the table; by default it is built from the metric and rows.
     """
 
     row: str
@@ -37,7 +37,7 @@ class Target:
 
 @dataclass(frozen=True)
 class Verdict:
-    """What became of a target; `must_held` and `aim_held` are None where that cannot be said."""
+    """Whether a target was met. `must_held` and `aim_held` are None if that is unknown."""
 
     says: str
     value: float | None
@@ -92,5 +92,5 @@ def _held(value: float | None, bound: float, at_most: bool) -> bool | None:
 def _words(target: Target) -> str:
     words = f"{target.row}: {target.metric}"
     if target.of:
-        words += f" beside {' or '.join(target.of)}"
+        words += f" vs. {' or '.join(target.of)}"
     return words

@@ -18,7 +18,7 @@ from benchmarks.measure import rare_pause
 from benchmarks.process import DriverFailed, Process
 from benchmarks.server import Server
 
-#: What drivers write their times into.
+#: The tables into which drivers write their times.
 _TABLES = """
     CREATE TABLE bench_call (seconds double precision);
     CREATE TABLE bench_sent (i integer, at double precision);
@@ -27,7 +27,7 @@ _TABLES = """
     CREATE TABLE bench_timed (name text, seconds double precision);
 """
 _SETUP_SECONDS, _FILL_SECONDS = 120.0, 900.0
-#: A queue of which nothing ends for so long does not work. django-ox can take a minute to close a batch.
+#: A queue that finishes no task for this long has failed. django-ox can take a minute to close a batch.
 _STALL_SECONDS = 75.0
 #: Counting takes a tenth of one session's time at most, and is fine enough for the end of a drain.
 _SHARE, _PAUSE_MIN_SECONDS, _PAUSE_MAX_SECONDS = 10, 0.005, 0.5
@@ -36,7 +36,7 @@ Told = Callable[[float], None]
 
 
 class Counters(NamedTuple):
-    """What the server has counted so far: in this database, and of WAL also in all (autovacuum's, for one)."""
+    """The server's counters for this database, and the WAL of the whole server (including autovacuum's)."""
 
     statements: float
     commits: float
@@ -46,7 +46,7 @@ class Counters(NamedTuple):
 
 
 class Lane:
-    """A contender made ready: installed, and with a template of its database.
+    """An installed contender, with a template of its database.
 
     Raises:
         NotInstalled, DriverFailed
@@ -78,7 +78,7 @@ class Lane:
             self.server.drop(database)
 
     def further_template(self, name: str, statements: Sequence[str | tuple[object, ...]], workload: str = "") -> str:
-        """A further template, made when first asked for: this contender's after SQL and commands of its driver."""
+        """Another template, created on first use by applying SQL and driver commands to the contender's template."""
         template = self._name(name)
         if template in self.server.made:
             return template
@@ -101,7 +101,7 @@ class Lane:
 
 
 class Trial:
-    """A contender's database, while it lasts.
+    """A contender's database for one measurement.
 
     Args:
         stack: what is started here ends with it.
@@ -131,7 +131,7 @@ class Trial:
 
     @contextmanager
     def workers(self, count: int, slots: int, *flags: str) -> Iterator[list[Process]]:
-        """So many worker processes; they are asked to end when the block does."""
+        """Start worker processes, and stop them at the end of the block."""
         with ExitStack() as stack:
             workers = [stack.enter_context(self.start("worker", "--slots", slots, *flags)) for _ in range(count)]
             yield workers
@@ -139,7 +139,7 @@ class Trial:
                 worker.check()
                 worker.stop()
 
-    # ------------------------------------------------------------------------------------------- what became of it
+    # ----------------------------------------------------------------------------------------------------- results
 
     def query(self, statement: str) -> list[tuple[Any, ...]]:
         """Ask the database, on a session of the suite's own."""
@@ -168,11 +168,11 @@ class Trial:
     def drain(
         self, workers: Sequence[Process], told: Told, left: Callable[[], float] | None = None, *, rarely: bool = False
     ) -> list[tuple[float, float]]:
-        """Wait until nothing remains; return how that went, as samples of (time, remaining).
+        """Wait until no task remains, and return the progress as samples of (time, remaining).
 
         Args:
-            told: is told which share is done, from 0 to 1.
-            left: what to ask instead of `remaining`.
+            told: is called with the finished share, from 0 to 1.
+            left: a function to call instead of `remaining`.
             rarely: only the beginning and the end are needed. Counting takes time from workers that fill all cores.
 
         Raises:
@@ -201,8 +201,8 @@ class Trial:
         self.drain(workers, told)
 
     def counters(self) -> Counters:
-        """What the server has counted, less what was asked here. Sessions that ended are counted in full; take it
-        when the workers have ended."""
+        """The server's counters, without the suite's own queries. Only sessions that have ended are counted in full,
+        so call this after the workers have exited."""
         self._let_go()
         [(statements, commits, *wal)] = self._lane.server.query(
             """
@@ -235,7 +235,7 @@ class Trial:
 
 
 def no_progress(share: float) -> None:
-    """For those who do not want to be told."""
+    """A progress callback that does nothing."""
 
 
 __all__ = ["Counters", "DriverFailed", "Lane", "Trial", "no_progress"]

@@ -258,7 +258,7 @@ def test_the_page_has_figures_ratios_targets_and_circumstances(section):
     page = results.render({"W2": section})
     for text in (
         "## W2: A title", "What is expected.", "| django-dhara | 12,346 |  |", "| peer | 10,000 | 1.23 x |",
-        "| beside the peer | 1.23 x peer | ≥ 0.9 x | held | ≥ 1.2 x | held |", "| broken | failed |",
+        "| beside the peer | 1.23 x peer | ≥ 0.9 x | met | ≥ 1.2 x | met |", "| broken | failed |",
         "broken failed: it does not start", "| predicted | 12,000 |", "a processor", "fsync on", "its | settings",
     ):  # fmt: skip
         assert text in page
@@ -272,17 +272,25 @@ def test_the_page_keeps_the_sections_of_other_workloads(section, tmp_path):
     assert [line for line in page.splitlines() if line.startswith("## ")] == [
         "## W2: The new one",
         "## W10: The old one",
+        "## Setup",
     ]
     assert "![w2.svg](plots/w2.svg)" in page
 
 
-def test_a_pair_is_kept_beside_the_comparison_with_the_peers(section, tmp_path):
+def test_a_comparison_with_an_earlier_commit_is_printed_but_not_recorded(section, monkeypatch):
+    monkeypatch.setattr(arguments, "commit_of", str)
+    assert not arguments.parse(["W2", "--against", "abc", "--keep"]).keep
     pair = {"row": "ours", "metric": "rate", **pairs.judge([0.99, 1.0, 1.01], at_most=False)}
-    results.keep({**section, "workload": "W2 against abc", "pairs": [pair]}, [], tmp_path)
-    results.keep(section, [], tmp_path)
-    assert list(results.load(tmp_path)) == ["W2", "W2 against abc"]
-    page = (tmp_path / "RESULTS.md").read_text(encoding="utf-8")
-    assert "| ours: tasks/s | 1.000 | 0.975 to 1.025 | 0.990 to 1.010 | ≥ 0.98 | ? |" in page
+    shown = [" ".join(line.split()) for line in table.lines({**section, "pairs": [pair]})]
+    assert "ours: tasks/s 1.000 0.975 to 1.025 0.990 to 1.010 ≥ 0.98 ?" in shown
+
+
+def test_the_page_lists_shared_conditions_once_and_the_others_for_each_workload(section):
+    other = {**section, "workload": "W3", "versions": {"PostgreSQL": "15.18"}, "contenders": {"peer": "changed"}}
+    page = results.render({"W2": section, "W3": other})
+    assert page.count("a processor") == 1
+    for text in ("| W2 | 18.6 |", "| W3 | 15.18 |", "**peer** (W2): its | settings", "**peer** (W3): changed"):
+        assert text in page
 
 
 def test_the_kept_page_is_made_from_the_kept_results():

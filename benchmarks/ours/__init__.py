@@ -1,4 +1,4 @@
-"""The queue of this repository, and the limit: the same statements from a bare psycopg connection."""
+"""django_dhara, and the baseline: the same statements from a bare psycopg connection."""
 
 from benchmarks.contender import Contender
 
@@ -17,8 +17,8 @@ OURS = Contender(
     ecosystem="ours",
     remaining=_REMAINING,
     done=_DONE,
-    settings="manage.py dhara_worker --concurrency SLOTS, all else by default (finished tasks stay, fences, reaper and "
-    "pruner on); PREPARED_ENQUEUES on; logging at WARNING",
+    settings="manage.py dhara_worker --concurrency SLOTS with default settings (finished tasks are kept; fencing, "
+    "reaper and pruner are on); prepared statements on (PREPARED_ENQUEUES); logging at WARNING",
 )
 BARE = Contender(
     name="bare",
@@ -27,6 +27,6 @@ BARE = Contender(
     ecosystem="ours",
     remaining=_REMAINING,
     done=_DONE,
-    settings="the limit: psycopg, prepared, autocommit; W1: django_dhara's claim and settle, 500 at a time, no "
-    "function is run; W2: INSERT of the same row; W3: COPY of the same rows",
+    settings="psycopg with prepared statements and autocommit; W1: django_dhara's claim and settle, 500 at a time, "
+    "no function is run; W2: INSERT of the same row; W3: COPY of the same rows",
 )

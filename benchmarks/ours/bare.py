@@ -1,4 +1,4 @@
-"""The limit: what PostgreSQL does at most with our statements and our rows, when nothing of ours stands in between."""
+"""The baseline: django_dhara's statements and rows, sent from a plain psycopg connection."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _COLUMNS = (
 
 
 def connect() -> psycopg.Connection[Any]:
-    """A session as the worker has it: autocommit, statements prepared."""
+    """Open a session like the worker's, with autocommit and prepared statements."""
     return psycopg.connect(harness.DSN, autocommit=True)
 
 
@@ -59,7 +59,7 @@ class Loop:
         endings = [Ending(claim.id, claim.lease, Completed("null"), 0.0) for claim in claims]
         while endings:
             answers = lifecycle.settle(self._execute, self._worker, endings, max_interrupted=20)
-            # Rows that another's claim is just looking at come again.
+            # Rows that another claim has briefly locked are tried again.
             endings = [ending for ending, answer in zip(endings, answers, strict=True) if answer == Settled(None)]
 
     def _execute(self, statement: str, parameters: Mapping[str, Any]) -> list[tuple[Any, ...]]:

@@ -1,11 +1,11 @@
-"""How many tasks are completed, counted so that each is read about once however many there are."""
+"""Counts completed tasks incrementally, so that each row is read about once."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
-#: After so long a task that was completed is seen by everybody: statements of a worker take less.
+#: After this time a completed task is visible to all sessions, because a worker's statements take less.
 _OVERLAP = "interval '2 s'"
 _RATE = """
     WITH done AS (SELECT finished_at AS at FROM dhara_task WHERE state = 'COMPLETED' AND {where}),
@@ -17,7 +17,7 @@ _RATE = """
 
 
 def exact_rate(ask: Callable[[str], Sequence[tuple[Any, ...]]], count: int, where: str = "true") -> float:
-    """Tasks a second between 5 and 100 % of the first `count` completed, by their rows. Samples are some % coarser."""
+    """The rate between 5 and 100 % of the first `count` completed tasks. Rows are more exact than samples."""
     [(speed,)] = ask(_RATE.format(where=where, start=count // 20, rest=count - count // 20))
     return float(speed)
 
@@ -36,9 +36,9 @@ class Done:
         self._beginning, self._settled = self._since, 0
 
     def count(self) -> int:
-        """The number as of now. Those of the last seconds are counted again: they commit in any order.
+        """The current count. The tasks of the last few seconds are counted again, because they commit in any order.
 
-        If there are none of those, all are counted again the next time, in case a commit came later still.
+        If there are none, all tasks are counted again next time, in case a commit came even later.
         """
         [(settled, all_, until)] = self._ask(
             f"SELECT count(*) FILTER (WHERE finished_at < now() - {_OVERLAP}), count(*), "

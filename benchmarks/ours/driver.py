@@ -1,4 +1,4 @@
-"""The driver of our contender: the commands of every driver, and those that only we can be asked for.
+"""django_dhara's driver. It has the commands of every driver, and these:
 
 claims COUNT            claim COUNT times 100 tasks, settle them; the seconds of each claim go into bench_call (W7)
 feed COUNT BACKLOG      enqueue COUNT calls of noop in bulk, never more than BACKLOG ahead of the worker (W8)
@@ -34,12 +34,12 @@ from benchmarks.ours.done import Done
 from benchmarks.peers.shared import harness
 from django_dhara import enqueue_many
 
-#: Calls that one enqueue_many gets.
+#: The number of calls in one enqueue_many.
 _CHUNK = 10_000
-#: Those that `feed` sends at a time.
+#: The number of calls that `feed` sends at a time.
 _MEAL = 2_000
 _CLAIM = 100
-#: Claims before those that count: a worker's statements are prepared once for its life.
+#: Warm-up claims, which are not timed. A worker prepares its statements only once.
 _UNMEASURED = 10
 #: Commands by their modules. These are imported when needed, since `--against` runs this file on earlier commits.
 _ELSEWHERE = {
@@ -97,7 +97,7 @@ def worker(slots: int) -> None:
 
 
 def claims(count: str) -> None:
-    """Time the claim where the table is as it is; settling in between is not timed."""
+    """Time claims on the table as it is. The settles in between are not timed."""
     from benchmarks.ours import bare
 
     seconds = []
@@ -112,7 +112,7 @@ def claims(count: str) -> None:
 
 
 def feed(count: str, backlog: str) -> None:
-    """Keep the worker fed; how far it is comes from the index of finished tasks, each entry of which is read once."""
+    """Keep the backlog filled. Progress comes from the index of finished tasks, whose entries are read once."""
     producer, sent = Producer(), 0
     with psycopg.connect(harness.DSN, autocommit=True) as connection:
         done = Done(lambda statement: connection.execute(statement).fetchall())
@@ -125,7 +125,7 @@ def feed(count: str, backlog: str) -> None:
 
 
 def pace(seconds: str, rate: str) -> None:
-    """Enqueue at an even rate; what fell behind is made up for."""
+    """Enqueue at an even rate, and catch up after falling behind."""
     began = time.monotonic()
     for i in range(int(float(seconds) * float(rate))):
         time.sleep(max(0.0, began + i / float(rate) - time.monotonic()))

@@ -1,4 +1,4 @@
-"""The flows of W15, and a clock around the worker's statements."""
+"""The flows of W15, and timers around the worker's statements."""
 
 import atexit
 import time

@@ -5,13 +5,13 @@ import time
 from benchmarks.peers.shared import harness
 from django_dhara import Limit, enqueue_many, task
 
-#: Not a multiple of a worker's poll, so that the calls meet all its phases.
+#: Not a multiple of a worker's poll, so that the calls arrive in all its phases.
 _PROBE_SECONDS = 0.37
 
 
 @task(limits=[Limit(1, per="key")])
 def keyed(i, key):
-    """Return at once. A probe first writes down when it started."""
+    """Return at once. A probe first records its start time."""
     if key.startswith("probe"):
         harness.stamp(i)
 
@@ -23,7 +23,7 @@ def serial(i):
 
 @task(limits=[Limit(harness.LIMIT)] if harness.LIMIT else [])
 def watched(i):
-    """Take a moment, and write down from when to when."""
+    """Wait briefly, and record the start and end times."""
     harness.watch()
 
 

@@ -1,4 +1,4 @@
-"""The program of W11: asks for each page of the admin COUNT times, in one process and without a network.
+"""The program of W11: requests each page of the admin COUNT times, in one process and without a network.
 
 bench_sent gets the seconds of each request by the number of its page, and bench_started those of the longest query of
 the page.
@@ -31,7 +31,7 @@ from benchmarks.workloads.pages import PAGES
 from django_dhara.admin.dead_letters.grouping import letters
 from django_dhara.models import Task
 
-#: Requests of each page that do not count: templates are compiled, statements prepared.
+#: Warm-up requests for each page, which compile templates and prepare statements.
 _UNMEASURED = 2
 
 
@@ -47,7 +47,7 @@ def main(count: int) -> None:
                 began = time.perf_counter()
                 answer = client.get(address.format(**chosen))
                 seconds = time.perf_counter() - began
-            # A list that takes too long is stopped, and leads back to itself: its time tells.
+            # A list that takes too long is stopped and redirects to itself. Its time shows that.
             if answer.status_code not in (200, 302):
                 raise SystemExit(f"{address}: {answer.status_code}")
             if place >= _UNMEASURED:
@@ -56,7 +56,7 @@ def main(count: int) -> None:
 
 
 def _chosen(client: Client) -> dict[str, object]:
-    """What the pages of one thing are of."""
+    """The objects whose detail pages are requested."""
     return {
         "dead_task": Task.objects.filter(state="DEAD").values_list("pk", flat=True)[0],
         "group": urlencode(letters("default").groups[0].parameters),
@@ -65,7 +65,7 @@ def _chosen(client: Client) -> dict[str, object]:
 
 
 def _linked(client: Client, kind: str) -> str:
-    """The end of the first address that a list leads to."""
+    """The last part of the first URL that a list links to."""
     page = client.get(f"/admin/dhara/{kind}/").content.decode()
     found = re.search(rf'href="/admin/dhara/{kind}/([^"]+/change/[^"]*)"', page)
     if found is None:

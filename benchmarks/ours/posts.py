@@ -21,7 +21,7 @@ _START_SECONDS = 20
 
 
 def serve(port: str) -> None:
-    """Become gunicorn, as many deployments have it: a few processes with a few threads each."""
+    """Replace this process with gunicorn, in a typical setup: a few processes with a few threads each."""
     flags = ["--workers", str(PROCESSES), "--threads", str(THREADS), "--log-level", "warning"]
     words = [
         sys.executable,
@@ -67,7 +67,7 @@ def _await_site(port: int) -> None:
 
 
 class _Calls:
-    """The calls that are left, each at its time."""
+    """Hands out the remaining calls, each when it is due."""
 
     def __init__(self, count: int, rate: float) -> None:
         self._numbers = iter(range(count))

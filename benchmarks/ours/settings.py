@@ -1,4 +1,4 @@
-"""Django settings of our contender: what the documentation recommends, and nothing that it leaves out."""
+"""Django settings for django_dhara's runs: only what the documentation recommends."""
 
 import os
 
@@ -34,6 +34,6 @@ LOGGING = {
     "disable_existing_loggers": False,
     "handlers": {"stderr": {"class": "logging.StreamHandler"}},
     "root": {"handlers": ["stderr"], "level": "WARNING"},
-    # Django's own loggers take INFO from the start, which is two lines for each run.
+    # Django's loggers are at INFO by default, which would log two lines for each run.
     "loggers": {"django": {"level": "WARNING"}},
 }

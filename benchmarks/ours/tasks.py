@@ -1,4 +1,4 @@
-"""The functions of the contract (`benchmarks/README.md`) as tasks."""
+"""The functions that every driver provides (see `benchmarks/README.md`), as tasks."""
 
 import asyncio
 import time
@@ -32,7 +32,7 @@ async def asleep(i):
 
 @task
 def stamp(i):
-    """Write down when it started."""
+    """Record the start time."""
     harness.stamp(i)
 
 

@@ -1,4 +1,4 @@
-"""The addresses of the site of W9."""
+"""The URLs of the site of W9."""
 
 from django.urls import include, path
 

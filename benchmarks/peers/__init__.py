@@ -1,4 +1,4 @@
-"""The queues that ours is measured against, each at its best documented settings for the workload.
+"""The queues that django_dhara is compared with, each at its best documented settings for the workload.
 
 A driver is a program of a few lines in the peer's own environment; ``shared/`` holds what the Python ones share.
 """
@@ -15,7 +15,7 @@ _DJANGO = "Django==6.1.3"
 
 
 def _unacknowledged(variables: Mapping[str, str]) -> int:
-    """What is in the queue, and what a worker holds."""
+    """The number of messages that are queued or held by a worker."""
     return count(variables["BENCH_REDIS"], ("LLEN", "celery"), ("HLEN", "unacked"))
 
 
@@ -23,11 +23,11 @@ PEERS: tuple[Contender, ...] = (
     Contender(
         name="graphile-worker",
         driver=("node", "peers/graphile-worker/driver.mjs"),
-        # It asks for Node 22; the second package is one, whatever the machine has.
+        # It needs Node 22 or later. The second package provides Node, whatever the machine has.
         requirements=("graphile-worker@0.18.0", "node@24.21.0"),
         ecosystem="node",
         remaining="SELECT count(*) FROM graphile_worker._private_jobs",
-        settings="its performance page: 24 concurrent jobs, 25 connections, local queue 500, completions batched "
+        settings="as on its performance page: 24 concurrent jobs, 25 connections, local queue 500, completions batched "
         "without delay; W5: concurrent jobs = slots, local queue slots + 1; finished jobs are deleted",
     ),
     Contender(
@@ -100,7 +100,7 @@ PEERS: tuple[Contender, ...] = (
         requirements=("django-tasks-db==0.13.0", _DJANGO, _PSYCOPG),
         ecosystem="python",
         remaining="SELECT count(*) FROM django_tasks_database_dbtaskresult WHERE status IN ('READY', 'RUNNING')",
-        settings="CONN_MAX_AGE=None; a worker runs one task at a time, in W5, too; --interval 1 s, in W4 0.1 s; "
+        settings="CONN_MAX_AGE=None; a worker runs one task at a time, even in W5; --interval 1 s, in W4 0.1 s; "
         "W3: enqueue in one transaction, as there is no bulk call",
         slow=0.05,
         done="SELECT count(*) FROM django_tasks_database_dbtaskresult WHERE status = 'SUCCESSFUL'",

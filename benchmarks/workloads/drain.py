@@ -1,4 +1,4 @@
-"""W1, W5, W10, W18: a backlog is worked off."""
+"""W1, W5, W10, W18: workers drain a backlog."""
 
 from __future__ import annotations
 
@@ -26,12 +26,13 @@ class W1(Workload):
     name = "W1"
     title = "Drain of no-op tasks"
     measures = (
-        "Tasks a second from a backlog of 60,000 calls of a function that does nothing (a slow peer gets fewer), one "
-        "worker process and then two, and what a task costs the server with one."
+        "One worker process, and then two, run a backlog of 60,000 tasks that do nothing. Slow peers get fewer tasks. "
+        "The cost per task is measured with one process."
     )
     prediction = (
-        "0.9 x graphile-worker, 22,000/s: 30 microseconds of Python and 35 of the server's for each task, on 1.4 "
-        "cores. Two processes keep 1.8 busy, which is 1.3 times as fast. A claim and a settle take 600 tasks each."
+        "22,000 tasks/s, or 0.9 x graphile-worker. Each task takes 30 microseconds in Python and 35 in the server, on "
+        "1.4 cores. Two processes keep 1.8 cores busy, which is 1.3 times as fast. Each claim and each settle handles "
+        "600 tasks."
     )
     predicted = {"rate": 22_000, "rate_2": 28_600, "statements": 0.0035, "commits": 0.0035, "wal": 840}
     metrics = (
@@ -43,17 +44,17 @@ class W1(Workload):
     )
     primary = "rate"
     targets = (
-        Target(US, "rate", 0.9, 1.2, of=(GRAPHILE,), says="1 process beside graphile-worker"),
-        Target(US, "rate", 1.3, of=(PGQUEUER,), says="1 process beside pgqueuer"),
-        Target(US, "rate", 14, of=(*DJANGO_PEERS, CELERY), says="1 process beside the best of Django's and Celery"),
-        Target(US, "rate", 0.3, 0.5, of=(LIMIT,), says="1 process beside the bare loop"),
-        Target(US, "rate_2", 1.3, 1.7, of=(US,), of_metric="rate", says="2 processes beside 1"),
+        Target(US, "rate", 0.9, 1.2, of=(GRAPHILE,), says="1 process vs. graphile-worker"),
+        Target(US, "rate", 1.3, of=(PGQUEUER,), says="1 process vs. pgqueuer"),
+        Target(US, "rate", 14, of=(*DJANGO_PEERS, CELERY), says="1 process vs. the best Django queue or Celery"),
+        Target(US, "rate", 0.3, 0.5, of=(LIMIT,), says="1 process vs. the bare loop"),
+        Target(US, "rate_2", 1.3, 1.7, of=(US,), of_metric="rate", says="2 processes vs. 1"),
         Target(US, "statements", 0.02, 0.01, at_most=True, says="statements per task"),
         Target(US, "commits", 0.02, 0.01, at_most=True, says="commits per task"),
         Target(US, "wal", 900, 700, at_most=True, says="WAL bytes per task"),
     )
     paired = ("rate", "rate_2")
-    when_paired = "In a pair, the backlog is copied from a template and the rate is read from the tasks' rows."
+    when_paired = "With --against, the backlog is copied from a template and the rate is read from the task rows."
     _TASKS, _SLOTS = 60_000, 20
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
@@ -82,16 +83,20 @@ class W1(Workload):
 
 class W5(Workload):
     name = "W5"
-    title = "The original's load: functions that wait"
-    measures = "Tasks a second of functions that wait 50 to 200 ms, 125 on average: 20 at once, and 200 coroutines."
-    prediction = "160/s with 20 slots and 1,600/s with 200, which is all that the slots can give: no slot is ever idle."
+    title = "Functions that wait"
+    measures = (
+        "Functions wait 50 to 200 ms, 125 ms on average. One worker runs them in 20 slots, and then as 200 coroutines."
+    )
+    prediction = (
+        "160 tasks/s with 20 slots and 1,600 with 200. That is the theoretical maximum, with no slot ever idle."
+    )
     predicted = {"rate": 160, "theory": 1.0}
-    metrics = (Metric("rate", "tasks/s", 1), Metric("theory", "share of theory", 3))
+    metrics = (Metric("rate", "tasks/s", 1), Metric("theory", "share of the maximum", 3))
     primary = "rate"
     _ASYNC = f"{US}, 200 coroutines"
     targets = (
-        Target(US, "theory", 0.99, says="20 slots beside theory"),
-        Target(_ASYNC, "theory", 0.99, says="200 coroutines beside theory"),
+        Target(US, "theory", 0.99, says="20 slots: share of the maximum"),
+        Target(_ASYNC, "theory", 0.99, says="200 coroutines: share of the maximum"),
     )
     _SECONDS, _MEAN_SECONDS = 15, 0.125
 
@@ -111,7 +116,7 @@ class W5(Workload):
         with lane.trial("W5 async" if is_async else "W5") as trial:
             trial.run("fill", "sleep", count)
             with trial.workers(1, slots, *(["--async"] if is_async else [])) as workers:
-                # Not to the very end: the last functions run beside empty slots, whoever runs them.
+                # Stop at 95 %: with any queue, some slots are empty while the last functions run.
                 speed = rate(trial.drain(workers, told), 0.05, 0.95)
         return Outcome({"rate": speed, "theory": speed / theory})
 
@@ -119,8 +124,8 @@ class W5(Workload):
 class W10(Workload):
     name = "W10"
     title = "A burst"
-    measures = "What becomes of a backlog of 5,800 tasks, each of which writes a row on a connection of its own."
-    prediction = "5,800 of 5,800 completed, each started exactly once."
+    measures = "One worker runs a backlog of 5,800 tasks, each of which writes a row on a separate connection."
+    prediction = "All 5,800 tasks complete, and each starts exactly once."
     predicted = {"lost": 0, "repeated": 0, "unfinished": 0}
     metrics = (
         Metric("lost", "never started", worst=True),
@@ -151,8 +156,11 @@ class W10(Workload):
 class W18(Workload):
     name = "W18"
     title = "Short functions"
-    measures = "Functions that wait 1 ms, with 1, 5 and 20 slots: tasks a second, and the share of busy slots."
-    prediction = "0.9 with 1 and 5 slots, since tasks are claimed ahead. With 20, Python is the limit: 8,000/s."
+    measures = "One worker with 1, 5 and 20 slots runs functions that wait 1 ms."
+    prediction = (
+        "With 1 and 5 slots, the slots are busy for 0.9 of the time, because tasks are prefetched. With 20 slots, "
+        "Python limits the rate to 8,000 tasks/s."
+    )
     predicted = {"busy": 0.9}
     metrics = (Metric("rate", "tasks/s"), Metric("busy", "slots busy", 2))
     primary = "rate"

@@ -12,16 +12,17 @@ from benchmarks.workloads.workload import CELERY, GRAPHILE, LIMIT, US, Metric, O
 class W2(Workload):
     name = "W2"
     title = "Single enqueue"
-    measures = "Enqueues a second from one thread, each in a transaction of its own, and what one takes (3,000 calls)."
+    measures = "One thread enqueues 3,000 tasks, each in its own transaction."
     prediction = (
-        "0.85 x the bare INSERT: one statement, one flush, and 80 microseconds more Python, Django's cursor included."
+        "0.85 x the rate of a bare INSERT. An enqueue is one statement and one flush, plus 80 microseconds of Python "
+        "including Django's cursor."
     )
     predicted = {"rate": 1_350, "p50": 0.7, "p99": 1.3}
     metrics = (Metric("rate", "enqueues/s"), Metric("p50", "p50 ms", 2), Metric("p99", "p99 ms", 2))
     primary = "rate"
     targets = (
-        Target(US, "rate", 0.85, 0.95, of=(LIMIT,), says="enqueues/s beside a bare INSERT of the same row"),
-        Target(US, "p99", 1.0, at_most=True, of=(CELERY,), says="p99 beside Celery's delay"),
+        Target(US, "rate", 0.85, 0.95, of=(LIMIT,), says="enqueues/s vs. a bare INSERT of the same row"),
+        Target(US, "p99", 1.0, at_most=True, of=(CELERY,), says="p99 vs. Celery's delay"),
     )
     paired = ("rate", "p50")
     _CALLS = 3_000
@@ -40,16 +41,17 @@ class W2(Workload):
 class W3(Workload):
     name = "W3"
     title = "Bulk enqueue"
-    measures = "Rows a second when 100,000 tasks are enqueued at once (a slow peer gets fewer)."
+    measures = "100,000 tasks are enqueued at once. Slow peers get fewer tasks."
     prediction = (
-        "45,000/s, 1.2 x graphile-worker: 14 microseconds of the server's and 8 of checks and encoding for each task."
+        "45,000 tasks/s, or 1.2 x graphile-worker. Each task takes 14 microseconds in the server and 8 for validation "
+        "and encoding."
     )
     predicted = {"rate": 45_000}
     metrics = (Metric("rate", "tasks/s"),)
     primary = "rate"
     targets = (
-        Target(US, "rate", 0.35, 0.5, of=(LIMIT,), says="tasks/s beside COPY of the same rows"),
-        Target(US, "rate", 0.9, 1.5, of=(GRAPHILE,), says="tasks/s beside graphile-worker"),
+        Target(US, "rate", 0.35, 0.5, of=(LIMIT,), says="tasks/s vs. COPY of the same rows"),
+        Target(US, "rate", 0.9, 1.5, of=(GRAPHILE,), says="tasks/s vs. graphile-worker"),
     )
     _TASKS = 100_000
 

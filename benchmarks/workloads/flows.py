@@ -13,7 +13,7 @@ from benchmarks.trial import Lane, Told, Trial
 from benchmarks.workloads.workload import CELERY, US, Metric, Outcome, Scale, Workload
 
 _SLOTS = 20
-#: What is compared with as many plain tasks: the driver's command, the number of tasks, and the worker processes.
+#: The driver's command, the number of tasks and of worker processes. Each case is compared with plain tasks.
 _CASES = {
     "graphs, 1 process": ("graphs", 50_000, 1),
     "graphs, 2 processes": ("graphs", 50_000, 2),
@@ -32,15 +32,15 @@ class W15(Workload):
     name = "W15"
     title = "Graphs and large sets"
     measures = (
-        "No-op tasks in flows, each beside as many plain ones. 10,000 graphs of five tasks: one, three after it, one "
-        "after these. One set with a closing task and two worker processes, with the seconds from the end of the last "
-        "member to the closing function's first line. The settle, and the marking of links that follows it, are timed "
-        "in the workers."
+        "No-op tasks in flows are compared with the same number of plain tasks. There are 10,000 graphs of five tasks: "
+        "a first task, three that wait for it, and one that waits for those three. A set has a closing task and is run "
+        "by two worker processes. Its closing time runs from the end of the last member to the first line of the "
+        "closing function. The workers time each settle, and the marking of links that follows it."
     )
     prediction = (
-        "Graphs reach 0.6 of the plain rate: beside the ten updates of five tasks, six links are marked and four tasks "
-        "released. A set leaves the settle as it is, since links have a statement of their own. The closing task "
-        "starts after 0.1 s."
+        "Graphs reach 0.6 of the plain rate: in addition to the ten updates of five tasks, six links are marked and "
+        "four tasks are released. A set does not slow down the settle, because links are marked in a separate "
+        "statement. The closing task starts after 0.1 s."
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
@@ -96,15 +96,15 @@ class W16(Workload):
     name = "W16"
     title = "An import with a closing step"
     measures = (
-        "10,000 tasks that insert a row each, and one task after all of them, with one idle worker process of 20 "
-        "threads: seconds from just before the enqueue, and the lines of code in each `importing.py`. Celery uses a "
-        "chord, and also needs the setting of a result backend (Redis). django-ox uses a batch of its app oxpull, and "
-        "also needs that app, its backend and a schedule in the settings. The schedule closes batches once a minute, "
-        "so its wait for the closing step is chance, and it is measured once."
+        "An idle worker process with 20 threads runs 10,000 tasks that insert one row each, and then one closing task. "
+        "Times start just before the enqueue. The lines of code are those of each `importing.py`. Celery uses a chord, "
+        "and also needs a result backend (Redis). django-ox uses a batch from its oxpull app, and also needs that app, "
+        "its backend and a schedule in the settings. That schedule closes batches once a minute, so the wait for the "
+        "closing step is a matter of chance, and django-ox is measured only once."
     )
     prediction = (
-        "3 s: half a second for the enqueue, and 4,000 inserts a second. Celery takes five times as long, with as many "
-        "lines. django-ox adds members one by one, and takes ten times as long to the last row."
+        "3 s: half a second for the enqueue, and 4,000 inserts per second. Celery takes five times as long, with the "
+        "same number of lines. django-ox adds members one by one, and takes ten times as long to reach the last row."
     )
     predicted = {"enqueue": 0.5, "rows": 3, "seconds": 3}
     metrics = (
@@ -115,8 +115,8 @@ class W16(Workload):
     )
     primary = "rows"
     targets = (
-        Target(US, "seconds", 1, 0.2, at_most=True, of=(CELERY, _OX), says="seconds beside the faster peer"),
-        Target(US, "lines", 1, at_most=True, of=(CELERY, _OX), says="lines beside the shorter peer"),
+        Target(US, "seconds", 1, 0.2, at_most=True, of=(CELERY, _OX), says="seconds vs. the faster peer"),
+        Target(US, "lines", 1, at_most=True, of=(CELERY, _OX), says="lines vs. the shorter peer"),
     )
     _ROWS = 10_000
 
@@ -147,5 +147,5 @@ def _started_after(trial: Trial, condition: str) -> float:
 
 
 def _lines(folder: str) -> int:
-    """Those that are not empty, after the docstring."""
+    """The number of non-empty lines after the docstring."""
     return sum(map(bool, (FOLDER / folder / "importing.py").read_text(encoding="utf-8").splitlines()[1:]))

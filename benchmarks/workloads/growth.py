@@ -1,4 +1,4 @@
-"""W7: the table has grown; it is filled by SQL, with rows as the queue itself leaves them."""
+"""W7: large tables. They are filled by SQL, with rows like those that the queue writes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from benchmarks.trial import Lane, Told, Trial
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
 _DRAINED = 60_000
-#: Ids as UUIDv7 makes them: in the order of the rows, so that the index grows where it does in life.
+#: Ids ascend like those of UUIDv7, so that the index grows as it does in production.
 _ID = "(lpad(to_hex({first} + i), 12, '0') || '7' || left(md5(i::text), 3) || 'a' || right(md5(i::text), 15))::uuid"
-#: Finished rows were written once and updated twice; the dead versions are long vacuumed.
+#: Finished rows are inserted as they look once their dead versions have been vacuumed.
 _ROWS = """
     INSERT INTO dhara_task (id, backend, function, queue, priority, run_at, payload, max_attempts, state, enqueued_at,
                             lease, worker_id, started_at, attempted_at, finished_at, result)
@@ -27,7 +27,7 @@ _NOT_FINISHED = "0, NULL, NULL, NULL, NULL, NULL"
 _FINISHED = """1, '00000000-0000-4000-8000-000000000001', now() - interval '1 h', now() - interval '1 h',
            now() - interval '1 h' + make_interval(secs => i / 1000.0), 'null'"""
 _DUE = "now() - interval '2 h' + make_interval(secs => i / 1000.0)"
-#: What is in the table, in the order in which it came there.
+#: The rows of each table, in the order of insertion.
 _SHAPES: dict[str, tuple[dict[str, object], ...]] = {
     "empty": ({"count": _DRAINED},),
     "1 M finished, 200,000 pending": ({"count": 1_000_000, "state": "COMPLETED"}, {"count": 200_000}),
@@ -37,26 +37,26 @@ _SHAPES: dict[str, tuple[dict[str, object], ...]] = {
     ),
     "50 queues, 200,000 pending": ({"count": 200_000, "queue": "'queue-' || i % 50"},),
 }
-#: Before ANALYZE has seen it, and after: the plan must not hang on that.
+#: Before and after ANALYZE. The query plan must not depend on it.
 _STATES = ("fresh", "analyzed")
 
 
 class W7(Workload):
     name = "W7"
-    title = "Growth"
+    title = "Large tables"
     measures = (
-        "Tasks a second of one worker process while 60,000 no-op tasks are drained from tables that hold more than "
-        "those, and what one claim of 100 tasks takes: before the table's first ANALYZE, and after it."
+        "One worker process runs 60,000 no-op tasks from a table that also contains other rows. Claims of 100 tasks "
+        "are timed separately. Each table is measured before its first ANALYZE (fresh) and after it (analyzed)."
     )
     prediction = (
-        "Every shape drains as fast as the table that holds nothing else (0.95 to 1.05 x): a claim walks the few lanes "
-        "of the ready index and reads only what it takes. p99 of a claim 5 ms, 8 ms with 50 queues."
+        "Every table drains as fast as the otherwise empty one (0.95 to 1.05 x), because a claim jumps along the index "
+        "of ready tasks and reads only the rows that it takes. The p99 of a claim is 5 ms, or 8 ms with 50 queues."
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (Metric("rate", "tasks/s"), Metric("p50", "claim p50 ms", 2), Metric("p99", "claim p99 ms", 2))
     primary = "rate"
     paired = ("rate",)
-    when_paired = "In a pair, single claims are not timed and the rate is read from the tasks' rows."
+    when_paired = "With --against, single claims are not timed and the rate is read from the task rows."
     _SLOTS, _CLAIMS = 20, 200
 
     def parts(self, scale: Scale) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""W13, W14: what limits cost, whether they hold, and whom full keys hold up."""
+"""W13, W14: what limits cost, whether they are enforced, and whether full keys delay other tasks."""
 
 from __future__ import annotations
 
@@ -29,16 +29,18 @@ class W13(Workload):
     name = "W13"
     title = "Limits"
     measures = (
-        "No-op tasks a second with one worker process and with two: 60,000 without a limit, 60,000 over 10,000 keys "
-        "with limit 1 each, and 500 under one limit of 1. Then the most functions of 100 ms that run at once in two "
-        "processes, by their own records: under a limit of 5; while the older process still has 10 in its code; and "
-        "when the limit meets 100,000 PENDING tasks, with the seconds from the first claim until all of them are held. "
-        "pgqueuer has no keys. [LIMITS.md](LIMITS.md) compares the designs, also with Solid Queue's."
+        "The first rows are rates of no-op tasks: 60,000 without a limit, 60,000 spread over 10,000 keys with a limit "
+        "of 1 each, and 500 under a single limit of 1. The other rows show how many functions of 100 ms run at once in "
+        "two processes, by the functions' own records. The limit is 5 from the start, or is lowered to 5 while the "
+        "older process still has 10 in its code, or is added while 100,000 tasks are PENDING. The last case also times "
+        "how long it takes from the first claim until all tasks are held. pgqueuer has no keys. [LIMITS.md](LIMITS.md) "
+        "compares the designs, including Solid Queue's."
     )
     prediction = (
-        "10,000 keys reach 0.4 of the unlimited rate: a task also reads and writes the row of its key. One key makes "
-        "300/s: a read, a take and a settle for each task. Never more than 5 run at once, but 10 with pgqueuer while a "
-        "process has that number. The backlog is held after 8 s, at a claim and an update for each task."
+        "10,000 keys reach 0.4 of the unlimited rate, because each task also reads and writes the row of its key. One "
+        "key reaches 300 tasks/s, with a read, a claim and a settle for each task. No more than 5 functions run at "
+        "once, but pgqueuer runs 10 while a process still has that limit. The backlog is held after 8 s, with a claim "
+        "and an update for each task."
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
@@ -123,7 +125,7 @@ def _runs(trial: Trial) -> float:
     return trial.number("SELECT count(*) FROM bench_run")
 
 
-#: A worker elsewhere runs the first task of each key, and goes on with it.
+#: Pretends that another worker keeps running the first task of each key.
 _OCCUPY = """
     UPDATE dhara_task SET state = 'RUNNING', lease = 1, lease_until = now() + interval '1 day', started_at = now(),
                           attempted_at = now(), worker_id = '00000000-0000-4000-8000-000000000001'
@@ -136,14 +138,14 @@ class W14(Workload):
     name = "W14"
     title = "Behind full keys"
     measures = (
-        "100,000 tasks wait for keys whose only slot is taken. One worker process drains 60,000 unlimited no-op tasks "
-        "beside them. Then it gets 12 tasks of the limited function with free keys: from just before the enqueue call "
-        "to the function's first line."
+        "100,000 tasks wait for keys whose only slot is taken, while one worker process runs 60,000 unlimited no-op "
+        "tasks. Then 12 tasks of the limited function are enqueued with free keys, and timed from just before the "
+        "enqueue call to the first line of the function."
     )
     prediction = (
-        "A free key starts after 10 ms behind one full key, since the walk jumps over its tasks, and after 300 ms "
-        "behind 10,000, each of which is looked at. Unlimited tasks lose nothing beside one key, and a tenth beside "
-        "10,000: a worker spends that share of its time on looking."
+        "A task with a free key starts after 10 ms behind one full key, whose tasks the scan skips. It starts after "
+        "300 ms behind 10,000 full keys, each of which is checked. Unlimited tasks lose nothing with one full key. "
+        "With 10,000 they lose a tenth, the share of its time that a worker spends checking keys."
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
@@ -156,7 +158,7 @@ class W14(Workload):
         Target(_ONE_FULL, "longest", 100, at_most=True, says="a free key behind one full key: ms"),
         Target(_MANY_FULL, "longest", 500, at_most=True, says="a free key behind 10,000 full keys: ms"),
         *(
-            Target(row, "rate", 0.9, 0.97, of=(_NONE_FULL,), says=f"unlimited tasks/s beside {row}")
+            Target(row, "rate", 0.9, 0.97, of=(_NONE_FULL,), says=f"unlimited tasks/s with {row}")
             for row in (_ONE_FULL, _MANY_FULL)
         ),
     )

@@ -10,7 +10,7 @@ from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
-#: They are due when the worker has begun to drain.
+#: The schedules become due after the worker has started to drain the backlog.
 _SCHEDULES = """
     INSERT INTO dhara_schedule (backend, name, source, function, payload, options, cron, next_slot, due_at)
     SELECT 'default', 'nightly ' || i, 'PROGRAM', 'benchmarks.ours.tasks.noop', jsonb_build_object('args',
@@ -24,14 +24,15 @@ _LATE = "SELECT extract(epoch FROM max(at) - max(slot))::float8, count(*) FROM d
 
 class W12(Workload):
     name = "W12"
-    title = "Midnight"
+    title = "Many schedules due at once"
     measures = (
-        "10,000 schedules that are due at the same moment, beside a backlog of 100,000 no-op tasks and one worker "
-        "process: seconds until the last of them has its task, and tasks a second of the backlog with and without them."
+        "10,000 schedules become due at the same moment while one worker process runs a backlog of 100,000 no-op "
+        "tasks. The table shows the time until the last schedule has enqueued its task, and the rate of the backlog "
+        "with and without the schedules."
     )
     prediction = (
-        "2.5 s: 20 statements for 500 schedules each, which take 50 ms beside 20 ms of Python for the next slots. "
-        "The worker claims in between, so the backlog is drained at 0.7 of its usual rate."
+        "2.5 s, for 20 statements of 500 schedules each. Each takes 50 ms, plus 20 ms of Python to compute the next "
+        "slots. The worker claims tasks in between, so the backlog drains at 0.7 of its usual rate."
     )
     predicted: ClassVar[dict[str, float]] = {"seconds": 2.5}
     metrics = (Metric("seconds", "seconds to the last task", 2, worst=True), Metric("rate", "other tasks/s"))
@@ -39,7 +40,7 @@ class W12(Workload):
     _ALONE, _TOGETHER = "without schedules", "10,000 schedules"
     targets = (
         Target(_TOGETHER, "seconds", 5, 2.5, at_most=True, says="seconds to the last task"),
-        Target(_TOGETHER, "rate", 0.5, 0.7, of=(_ALONE,), says="other tasks/s beside those without schedules"),
+        Target(_TOGETHER, "rate", 0.5, 0.7, of=(_ALONE,), says="other tasks/s"),
     )
     _TASKS, _COUNT, _SLOTS = 100_000, 10_000, 20
 

@@ -1,4 +1,4 @@
-"""W11: the pages of the admin beside five million tasks."""
+"""W11: the admin's pages with five million tasks."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
-#: Every page, by name. `{dead_task}` is the id of a task that died, `{group}` says a group of dead letters, `{queue}`
-#: and `{worker}` end an address.
+#: Every page, by name. `{dead_task}` is the id of a dead task, `{group}` selects a group of dead letters, and
+#: `{queue}` and `{worker}` are the last part of a URL.
 PAGES = {
     "overview": "/admin/dhara/",
     "overview, 24 hours": "/admin/dhara/?range=24h",
@@ -52,7 +52,7 @@ _PENDING = {
 _ENDED = {**_PENDING, "lease": 1, "worker": _WORKER}
 _DEAD_AT = "now() - make_interval(secs => {count} - i)"
 _DONE_AT = "now() - make_interval(secs => ({count} - i) / 8.0)"
-#: Workers, and functions that each of them ran in each minute.
+#: Statistics for each worker, function and minute.
 _MINUTES = """
     INSERT INTO dhara_{table} ({key}, backend, queue, function, completed, failed, dead, run_seconds, wait_seconds,
                                run_histogram, wait_histogram)
@@ -65,7 +65,7 @@ _MINUTES = """
 """
 _EACH = {"key": "start", "table": "quarter", "worker": "", "workers": ""}
 _BIN = "date_bin('{}', now(), '2000-01-01') - make_interval({})"
-#: As workers fold them: the histograms of a minute are in one row.
+#: Workers merge the histograms of a minute into one row.
 _FOLDED = """
     UPDATE dhara_minute SET run_histogram = '{}', wait_histogram = '{}'
     WHERE right(worker_id::text, 1) <> '0' AND minute < now() - interval '2 min'
@@ -81,7 +81,7 @@ _ATTEMPTS = """
     SELECT id, 1, 1, worker_id, started_at, 'FAILED', error_class, 'it broke', repeat('a line of it' || chr(10), 40)
     FROM dhara_task WHERE state = 'DEAD'
 """
-#: What workers leave of a week, from the newest: minutes of each, quarters, two hours.
+#: A week of statistics as workers keep it, newest first: per minute, per 15 minutes, and per two hours.
 _HISTORY = (
     _MINUTES.format(
         table="minute",
@@ -103,14 +103,14 @@ _HISTORY = (
 
 class W11(Workload):
     name = "W11"
-    title = "Pages"
+    title = "Admin pages"
     measures = (
-        "Milliseconds at the server for each page of the admin, median of 20 requests, beside 4.9 million finished, "
-        "50,000 dead and 50,000 pending tasks and a week of statistics of 10 workers and 30 functions."
+        "The server-side time of each admin page, as the median of 20 requests. The database has 4.9 million finished, "
+        "50,000 dead and 50,000 pending tasks, and a week of statistics for 10 workers and 30 functions."
     )
     prediction = (
-        "The overview 90 ms, of 24 hours 135 ms, of 7 days 160 ms; "
-        "lists and pages 40 ms: each reads a bounded number of rows."
+        "The overview takes 90 ms, 135 ms for 24 hours and 160 ms for 7 days. Lists and other pages take 40 ms, "
+        "because each reads a bounded number of rows."
     )
     predicted: ClassVar[dict[str, float]] = {
         "overview": 90,

@@ -1,4 +1,4 @@
-"""W9: the original's load test, against our HTTP API."""
+"""W9: a load test of the HTTP API."""
 
 from __future__ import annotations
 
@@ -11,22 +11,23 @@ from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told, Trial, no_progress
 from benchmarks.workloads.workload import US, Metric, Outcome, Scale, Workload
 
-_PUBLISHED = "the original, as published"
+_PUBLISHED = "another queue, as published"
 
 
 class W9(Workload):
     name = "W9"
-    title = "The original's load test over HTTP"
+    title = "Load test over HTTP"
     measures = (
-        "Tasks are posted to `POST /api/v1/tasks` of a site under gunicorn (2 processes of 8 threads) by 16 clients "
-        "with a token, and run by one worker with 20 slots; each waits 50 to 200 ms, 125 on average. 3,000 at 100/s: "
-        "from enqueued to completed, by the database. 4,000 at 200/s, which is more than 20 slots can take: tasks a "
-        "second. Clients, site, worker and PostgreSQL share the machine; the original's figures are of another one."
+        "16 clients with a token send tasks to `POST /api/v1/tasks` of a site under gunicorn (2 processes of 8 "
+        "threads). One worker with 20 slots runs them, and each waits 50 to 200 ms, 125 ms on average. First, 3,000 "
+        "tasks at 100/s measure the time from enqueued to completed, by the database's clock. Then 4,000 tasks at "
+        "200/s, which is more than 20 slots can handle, measure the rate. The clients, site, worker and PostgreSQL "
+        "share the machine. The latency targets are figures that were published for another queue, on another machine."
     )
     prediction = (
-        "All completed. At 100/s p50 135, p95 205 and p99 215 ms: the function's own 125, 192 and 198, an insert, a "
-        "wake-up and a settle; 12 of 20 slots are in use. At saturation 158/s, which is what slots can give but for "
-        "the few milliseconds in which the processors are the site's."
+        "All tasks complete. At 100/s, 12 of 20 slots are in use, and p50, p95 and p99 are 135, 205 and 215 ms: the "
+        "function's own 125, 192 and 198 ms, plus an insert, a wake-up and a settle. At saturation the rate is 158 "
+        "tasks/s, just below the maximum of the slots, because the site takes a few milliseconds of CPU time."
     )
     predicted: ClassVar[dict[str, float]] = {"unfinished": 0, "p50": 135, "p95": 205, "p99": 215, "rate": 158}
     metrics = (
@@ -35,8 +36,8 @@ class W9(Workload):
         Metric("p95", "p95 ms"),
         Metric("p99", "p99 ms"),
         Metric("rate", "tasks/s at saturation", 1),
-        Metric("answer_p50", "answer p50 ms at 100/s", 1),
-        Metric("answer_p99", "answer p99 ms", 1),
+        Metric("answer_p50", "response p50 ms at 100/s", 1),
+        Metric("answer_p99", "response p99 ms", 1),
     )
     primary = "p50"
     published: ClassVar[dict[str, dict[str, float]]] = {_PUBLISHED: {"p50": 181, "p95": 299, "p99": 380, "rate": 148}}
@@ -48,7 +49,7 @@ class W9(Workload):
         Target(US, "rate", 157, says="saturation: tasks/s of 160"),
     )
     _SLOTS = 20
-    #: Of each part: tasks, and how many are posted in a second.
+    #: For each part: the number of tasks, and how many are posted per second.
     _PARTS: ClassVar[dict[str, tuple[int, int]]] = {"100/s": (3_000, 100), "saturation": (4_000, 200)}
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
@@ -77,7 +78,7 @@ def _free_port() -> int:
 
 
 def _finished(trial: Trial) -> list[tuple[Any, ...]]:
-    """Of each completed task, when it ended and how long that took from its enqueue, in seconds."""
+    """For each completed task, when it ended and how long after its enqueue, in seconds."""
     return trial.query("""
         SELECT extract(epoch FROM finished_at)::float8, extract(epoch FROM finished_at - enqueued_at)::float8
         FROM dhara_task WHERE function LIKE '%.sleep' AND state = 'COMPLETED' ORDER BY 1
@@ -91,7 +92,7 @@ def _latencies(trial: Trial) -> dict[str, float]:
 
 
 def _rate(trial: Trial) -> dict[str, float]:
-    """Between 5 and 95 % of the tasks, as in W5: the last ones run beside empty slots."""
+    """The rate between 5 and 95 % of the tasks, as in W5: some slots are empty while the last ones run."""
     ended = [at for at, _ in _finished(trial)]
     low, high = int(len(ended) * 0.05), int(len(ended) * 0.95)
     return {"rate": (high - low) / (ended[high] - ended[low])}

@@ -1,4 +1,4 @@
-"""W4, W17, W6: a worker that has little to do, or nothing."""
+"""W4, W17, W6: a worker that has little or nothing to do."""
 
 from __future__ import annotations
 
@@ -13,24 +13,29 @@ from benchmarks.trial import Lane, Told, Trial, no_progress
 from benchmarks.workloads.workload import CELERY, GRAPHILE, LIMIT, US, Metric, Outcome, Scale, Workload
 
 _SLOTS = 20
-#: After the first task, for whatever a worker does when it has just started.
+#: The pause after the first task, in which a worker finishes starting up.
 _SETTLE_SECONDS = 2.0
 
 
 class W4(Workload):
     name = "W4"
     title = "Pick-up latency"
-    measures = "From just before the enqueue call to the function's first line: 300 tasks at 20/s, one idle worker."
-    prediction = "p50 4.5 ms, 1.15 x Celery: an insert and its flush, a NOTIFY, a claim by id and its flush."
+    measures = (
+        "An idle worker receives 300 tasks, 20 per second. Latency is the time from just before the enqueue call to "
+        "the first line of the function."
+    )
+    prediction = (
+        "A p50 of 4.5 ms, or 1.15 x Celery, for an insert and its flush, a NOTIFY, and a claim by id and its flush."
+    )
     predicted = {"p50": 4.5, "p95": 6, "p99": 7}
     metrics = tuple(Metric(f"p{percent}", f"p{percent} ms", 1) for percent in (50, 95, 99))
     primary = "p50"
     targets = (
-        Target(US, "p50", 1.3, 1.0, at_most=True, of=(CELERY,), says="p50 beside Celery + Redis"),
-        Target(US, "p99", 1.2, 0.8, at_most=True, of=(CELERY,), says="p99 beside Celery + Redis"),
+        Target(US, "p50", 1.3, 1.0, at_most=True, of=(CELERY,), says="p50 vs. Celery + Redis"),
+        Target(US, "p99", 1.2, 0.8, at_most=True, of=(CELERY,), says="p99 vs. Celery + Redis"),
     )
     paired = ("p50",)
-    when_paired = "In a pair, a round has 60 tasks."
+    when_paired = "With --against, a round has 60 tasks."
     _TASKS, _FEW, _PER_SECOND = 300, 60, 20
 
     def measure(self, lane: Lane, part: str, scale: Scale, told: Told) -> Outcome:
@@ -52,12 +57,14 @@ class W4(Workload):
 class W17(W4):
     name = "W17"
     title = "Pick-up latency on a slow disk"
-    measures = "W4 with 150 tasks, on a disk that takes 2 ms to flush; also with DURABLE_CLAIMS off."
-    prediction = "W4 and two flushes, 8.5 ms, 0.85 x graphile-worker; 6 ms with one flush."
+    measures = (
+        "The same as W4, with 150 tasks, on a disk that takes 2 ms to flush. It is also run with DURABLE_CLAIMS off."
+    )
+    prediction = "8.5 ms, or 0.85 x graphile-worker: the latency of W4 plus two flushes. With one flush, 6 ms."
     predicted = {"p50": 8.5}
     _EARLY = f"{US}, DURABLE_CLAIMS off"
     targets = (
-        Target(US, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="p50 beside graphile-worker"),
+        Target(US, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="p50 vs. graphile-worker"),
         Target(_EARLY, "p50", 1.0, 0.7, at_most=True, of=(GRAPHILE,), says="the same with DURABLE_CLAIMS off"),
     )
     paired = ()
@@ -81,15 +88,18 @@ class W17(W4):
 def latencies_of(trial: Trial, count: int) -> list[float]:
     rows = trial.query("SELECT (s.at - sent.at) * 1000 FROM bench_sent AS sent JOIN bench_started AS s USING (i)")
     if len(rows) != count:
-        raise DriverFailed(f"{len(rows)} of {count} calls wrote down when they started")
+        raise DriverFailed(f"{len(rows)} of {count} calls recorded their start")
     return [milliseconds for (milliseconds,) in rows]
 
 
 class W6(Workload):
     name = "W6"
     title = "Idle cost"
-    measures = "What an idle worker asks of the server and of a processor, over 20 seconds."
-    prediction = "1.6 statements a second: the poll, two others in five seconds and two in ten; 0.2 % of a core."
+    measures = "The statements and CPU time of an idle worker, over 20 seconds."
+    prediction = (
+        "1.6 statements per second: the poll, two statements every five seconds and two every ten. The worker uses 0.2 "
+        "% of a core."
+    )
     predicted = {"statements": 1.6, "cpu": 0.2}
     metrics = (Metric("statements", "statements/s", 2), Metric("cpu", "% of a core", 3))
     primary = "statements"

@@ -1,4 +1,4 @@
-"""W8: somebody keeps an old snapshot, and nothing that is deleted or updated meanwhile can be vacuumed."""
+"""W8: a transaction holds an old snapshot, so rows that are deleted or updated meanwhile cannot be vacuumed."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ class W8(Workload):
     name = "W8"
     title = "An old snapshot held open"
     measures = (
-        "Tasks a second of one worker process while 500,000 no-op tasks pass through, enqueued in bulk beside it with "
-        "a backlog of 20,000 at most: as it is, and with a REPEATABLE READ session (a report, pg_dump) that is older "
-        "than all of them. With --long also 15 minutes at 300 tasks/s."
+        "One worker process runs 500,000 no-op tasks while another process enqueues them in bulk, keeping the backlog "
+        "at 20,000 or less. This is measured with and without a REPEATABLE READ transaction that is older than all "
+        "tasks, such as a report or pg_dump. --long adds 15 minutes at 300 tasks/s."
     )
     prediction = (
-        "0.9 x, and flat: a claim begins at the place of the last one, and only a tenth of the time goes into looks "
-        "that walk over the dead entries of the ready index."
+        "0.9 x the rate without the snapshot, with no decline over time. A claim starts where the previous one did, "
+        "and only a tenth of the time goes into full scans that read the dead index entries."
     )
     predicted: ClassVar[dict[str, float]] = {}
     metrics = (
@@ -44,11 +44,11 @@ class W8(Workload):
         Target(_WITH, "rate", 0.8, 0.95, of=(_WITHOUT,), says="500,000 tasks: tasks/s"),
         Target(_WITH, "last", 0.8, 0.95, of=(_WITHOUT,), says="the last 100,000 of them: tasks/s"),
         Target(_LONG + _WITH, "rate", 0.8, 0.95, of=(_LONG + _WITHOUT,), says="15 minutes at 300/s: tasks/s"),
-        Target(_LONG + _WITH, "last", 0.8, 0.95, of=(_LONG + _WITHOUT,), says="the last 3 of them: tasks/s"),
+        Target(_LONG + _WITH, "last", 0.8, 0.95, of=(_LONG + _WITHOUT,), says="the last 3 minutes: tasks/s"),
     )
     _TASKS, _BACKLOG, _SLOTS = 500_000, 20_000, 20
     _LONG_SECONDS, _PER_SECOND = 900.0, 300
-    _PATIENCE_SECONDS = 3600.0
+    _TIMEOUT_SECONDS = 3600.0
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
         return (_WITHOUT, _WITH, *((_LONG + _WITHOUT, _LONG + _WITH) if scale.long else ()))
@@ -71,7 +71,7 @@ class W8(Workload):
         done = Done(trial.query)
         with trial.workers(1, self._SLOTS) as workers, trial.start("feed", count, self._BACKLOG) as feeder:
             samples = trial.drain(workers, told, lambda: count - done.count())
-            feeder.finish(self._PATIENCE_SECONDS)
+            feeder.finish(self._TIMEOUT_SECONDS)
         figures = {"rate": rate(samples, 0.05, 1.0), "last": rate(samples, 0.8, 1.0)}
         return Outcome(figures | _claims_and_waits(trial), {"churn": _per_second(trial)})
 
@@ -84,7 +84,7 @@ class W8(Workload):
                 for process in workers:
                     process.check()
                 time.sleep(1)
-            feeder.finish(self._PATIENCE_SECONDS)
+            feeder.finish(self._TIMEOUT_SECONDS)
             trial.drain(workers, no_progress)
         series = _per_second(trial)
         ended = [tasks for _, tasks in series]
@@ -102,7 +102,7 @@ def _snapshot(trial: Trial, *, held: bool) -> Iterator[None]:
         session.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         session.execute("SELECT count(*) FROM dhara_task")
         yield
-        session.execute("SELECT count(*) FROM dhara_task")  # it was held to the end, or this fails
+        session.execute("SELECT count(*) FROM dhara_task")  # fails unless the snapshot was held to the end
 
 
 def _per_second(trial: Trial) -> list[list[float]]:

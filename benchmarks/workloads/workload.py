@@ -1,4 +1,4 @@
-"""What a workload is: what it asks of a contender, what it predicts, and what has to come out."""
+"""The base class of workloads: what is measured, the prediction, and the targets."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.ours import BARE, OURS
 from benchmarks.targets import Target
 from benchmarks.trial import Lane, Told
 
-#: The peers that are Django's own kind, and what most Django projects have instead.
+#: The peers that are Django apps.
 DJANGO_PEERS = ("dj-queue", "django-tasks-db", "django-ox", "django-vtasks")
 CELERY = "celery"
 GRAPHILE = "graphile-worker"
@@ -25,8 +25,8 @@ class Metric:
     """A figure, and how it is shown.
 
     Args:
-        digits: after the point.
-        worst: the rounds' largest is what counts, not their median.
+        digits: the number of decimal places.
+        worst: report the maximum of the rounds instead of their median.
     """
 
     name: str
@@ -37,11 +37,11 @@ class Metric:
 
 @dataclass(frozen=True)
 class Scale:
-    """How much of everything: all of it, or a tenth for a look whether things work."""
+    """The size of a run: full, or a tenth for a quick check."""
 
     quick: bool = False
     long: bool = False
-    #: The commit that this tree is paired with. A pair needs many rounds, so workloads keep each of them short.
+    #: The commit of `--against`. Such a comparison needs many rounds, so workloads keep each round short.
     against: str = ""
     #: Only the parts that have one of these texts in their names; empty: all.
     only: tuple[str, ...] = ()
@@ -50,7 +50,7 @@ class Scale:
         return not self.only or any(text in part for text in self.only)
 
     def count(self, full: int, contender: Contender | None = None) -> int:
-        """How many tasks: of `full`, the contender's share, and few if it has to be quick."""
+        """The number of tasks: the contender's share of `full`, and fewer in a quick run."""
         share = contender.slow if contender else 1.0
         return max(int(full * share * (0.1 if self.quick else 1.0)), min(full, 200))
 
@@ -60,7 +60,7 @@ class Scale:
 
 @dataclass
 class Outcome:
-    """What one measurement gave: figures, and lists for the plots."""
+    """The result of one measurement: figures, and series for the plots."""
 
     figures: dict[str, float]
     series: dict[str, list[Any]] = field(default_factory=dict)
@@ -71,14 +71,14 @@ class Workload(ABC):
 
     name: ClassVar[str]
     title: ClassVar[str]
-    #: One sentence: what it measures.
+    #: The method, as RESULTS.md describes it.
     measures: ClassVar[str]
-    #: Said before the run, in words and in figures of our row.
+    #: The prediction made before the run, in words and as figures for django_dhara's row.
     prediction: ClassVar[str]
     predicted: ClassVar[Mapping[str, float]]
     metrics: ClassVar[tuple[Metric, ...]]
     targets: ClassVar[tuple[Target, ...]]
-    #: Figures that others have published, by row: shown beside ours, and compared with nothing.
+    #: Figures that others have published, by row: they are only shown, without a ratio.
     published: ClassVar[Mapping[str, Mapping[str, float]]] = {}
     #: The figure by which rows are compared with ours.
     primary: ClassVar[str]
@@ -87,7 +87,7 @@ class Workload(ABC):
     when_paired: ClassVar[str] = ""
 
     def parts(self, scale: Scale) -> tuple[str, ...]:
-        """What it consists of."""
+        """The names of its parts."""
         return ("",)
 
     def takes(self, contender: Contender, part: str) -> bool:
@@ -107,7 +107,7 @@ class Workload(ABC):
         """Measure one contender once.
 
         Args:
-            told: is told how far it is, from 0 to 1.
+            told: is called with the progress, from 0 to 1.
 
         Raises:
             DriverFailed

@@ -1,4 +1,4 @@
-"""Celery with Redis and no results, which nobody reads here: threads, late acknowledgement, much prefetched if short.
+"""Celery with Redis: threads, late acknowledgement, no results, and a large prefetch for short tasks.
 
 Late acknowledgement is what makes Celery run a task at least once, as the other queues do; it is also faster here.
 """
@@ -33,7 +33,7 @@ def noop(i):
 
 @app.task(name="sleep")
 def sleep(i):
-    """Stand for input and output."""
+    """Simulate I/O."""
     time.sleep(harness.nap(i))
 
 
@@ -45,7 +45,7 @@ def hold(i):
 
 @app.task(name="stamp")
 def stamp(i):
-    """Write down the time."""
+    """Record the start time."""
     harness.stamp(i)
 
 

@@ -13,7 +13,7 @@ from django.db import transaction
 
 
 def many(task, numbers):
-    """Enqueue all in one transaction, which spares a commit each."""
+    """Enqueue all in one transaction, which saves a commit for each task."""
     with transaction.atomic():
         for i in numbers:
             task.enqueue(i)

@@ -23,7 +23,7 @@ async def noop(i):
 
 @job()
 async def sleep(i):
-    """Stand for input and output."""
+    """Simulate I/O."""
     await asyncio.sleep(harness.nap(i))
 
 
@@ -35,7 +35,7 @@ async def hold(i):
 
 @job()
 async def stamp(i):
-    """Write down the time."""
+    """Record the start time."""
     await harness.astamp(i)
 
 
@@ -53,7 +53,7 @@ class Producer:
         await self.oban.enqueue(_FUNCTIONS[function].new(i))
 
     async def many(self, function, count):
-        """Enqueue many by a call."""
+        """Enqueue many jobs in one call."""
         for first in range(0, count, _CHUNK):
             numbers = range(first, min(first + _CHUNK, count))
             await self.oban.enqueue_many(_FUNCTIONS[function].new(i) for i in numbers)

@@ -20,7 +20,7 @@ class Producer:
         await app.tasks[function].defer_async(i=i)
 
     async def many(self, function, count):
-        """Defer many by a call."""
+        """Defer many jobs in one call."""
         for first in range(0, count, _CHUNK):
             jobs = [{"i": i} for i in range(first, min(first + _CHUNK, count))]
             await app.tasks[function].batch_defer_async(*jobs)

@@ -1,4 +1,4 @@
-"""The app and its tasks: a module of their own, as procrastinate wants it."""
+"""The app and its tasks, in a separate module as procrastinate requires."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ async def noop(i):
 
 @app.task(name="sleep")
 async def sleep(i):
-    """Stand for input and output."""
+    """Simulate I/O."""
     await asyncio.sleep(harness.nap(i))
 
 
@@ -27,5 +27,5 @@ async def hold(i):
 
 @app.task(name="stamp")
 async def stamp(i):
-    """Write down the time."""
+    """Record the start time."""
     await harness.astamp(i)

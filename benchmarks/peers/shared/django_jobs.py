@@ -13,7 +13,7 @@ def noop(i):
 
 @task
 def sleep(i):
-    """Stand for input and output."""
+    """Simulate I/O."""
     time.sleep(harness.nap(i))
 
 
@@ -25,5 +25,5 @@ def hold(i):
 
 @task
 def stamp(i):
-    """Write down the time."""
+    """Record the start time."""
     harness.stamp(i)

@@ -58,7 +58,7 @@ class Producer:
 
 
 def producer(many):
-    """Return what opens a connection and gives a `Producer`, as the harness wants it."""
+    """Return the function that the harness calls to open a connection and get a `Producer`."""
 
     @contextlib.contextmanager
     def opening():

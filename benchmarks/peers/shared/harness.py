@@ -1,7 +1,7 @@
 """What the Python drivers share: the command line of a driver, and the tables that the suite reads afterwards.
 
 A driver gives `main` three things: how to set up, a *producer* (a context manager around what an application would keep
-open, with `one(function, i)` and `many(function, count)`; of either colour, sync or async), and how to run a worker.
+open, with `one(function, i)` and `many(function, count)`; either sync or async), and how to run a worker.
 """
 
 import argparse
@@ -40,7 +40,7 @@ def hold(i):
 
 
 def stamp(i):
-    """Write down when stamp(i) started."""
+    """Record when stamp(i) started."""
     _write(_STARTED, i, time.time())
 
 
@@ -50,7 +50,7 @@ async def astamp(i):
 
 
 def watch():
-    """Take a moment, and write down from when to when."""
+    """Wait briefly, and record the start and end times."""
     began = time.time()
     time.sleep(_WATCHED_SECONDS)
     _write(_RAN, began, time.time())
@@ -64,14 +64,14 @@ async def awatch():
 
 
 def _write(statement, *values):
-    """Over a connection of this thread."""
+    """Write over this thread's connection."""
     if not hasattr(_own, "connection"):
         _own.connection = psycopg.connect(DSN, autocommit=True)
     _own.connection.execute(statement, values)
 
 
 async def _awrite(statement, *values):
-    """Over one of as many connections as a worker with threads would have."""
+    """Write over a pool with as many connections as a threaded worker would have."""
     async with _places:
         connection = _idle.pop() if _idle else await psycopg.AsyncConnection.connect(DSN, autocommit=True)
         await connection.execute(statement, values)
