@@ -1,7 +1,7 @@
-"""The figures of all recorded runs, and the part of README.md that is made of them.
+"""Generates the figures in README.md from the recorded runs.
 
-A record is a line of JSON in `results.jsonl`: `python -m tests.chaos --record` appends one for each run and writes the
-page anew. A run that failed stays, until its fault is mended and somebody removes the line and says so in the commit.
+`python -m tests.chaos --record` appends a line of JSON to `results.jsonl` for each run, and updates the page. A failed
+run stays there until its bug is fixed. The commit that removes the line must say so.
 """
 
 import json
@@ -17,13 +17,13 @@ HERE = Path(__file__).parent
 RECORDS = HERE / "results.jsonl"
 PAGE = HERE / "README.md"
 
-#: Codes of the faults that have a witness, and what to call them.
+#: The codes of the faults and events that are counted, and their descriptions.
 FAULTS = {
     "F1": "worker or child process killed while running a task",
     "F2": "late write of a run that had lost its task, refused",
-    "F3": "worker starved",
+    "F3": "worker starved of CPU time",
     "F4": "server crashed",
-    "F5": "sessions ended",
+    "F5": "fault that ended one or more sessions",
     "F5c": "session of the settle thread ended in mid-statement",
     "F6": "failover to a standby",
     "F7": "PgBouncer restarted or paused",
@@ -49,7 +49,7 @@ FAULTS = {
     "reclaimed": "... repeated by its worker",
     "ran twice": "... not repeated in time, so that the function started twice",
     "cancels": "cancel that took effect",
-    "released": "task released after those that it waited for",
+    "released": "task released after the tasks that it waited for",
     "racers": "enqueue whose idempotency key was taken",
 }
 TIMES = {
@@ -60,7 +60,7 @@ TIMES = {
 
 
 def record(results):
-    """Append runs to the records, and write the page."""
+    """Append runs to the records, and update the page."""
     with RECORDS.open("a", encoding="utf-8") as file:
         for result in results:
             file.write(json.dumps(result.as_dict()) + "\n")
@@ -68,7 +68,7 @@ def record(results):
 
 
 def page(text):
-    """The text of the page with its figures as the records have them."""
+    """The text of the page, with the figures from the records."""
     head, begin, rest = text.partition("<!-- begin figures -->\n")
     _, end, tail = rest.partition("\n<!-- end figures -->")
     assert begin, "the page has no part for figures"
@@ -79,8 +79,8 @@ def page(text):
 def figures():
     """The generated part of the page."""
     runs = [json.loads(line) for line in RECORDS.read_text(encoding="utf-8").splitlines()]
-    blocks = [_summary(runs), _targets(runs), _profiles(runs), _faults(runs), _recoveries(runs), _notes(runs)]
-    blocks += [_mixed(runs), _machines(runs)]
+    blocks = [_summary(runs), _machines(runs), _profiles(runs), _targets(runs), _faults(runs), _mixed(runs)]
+    blocks += [_recoveries(runs), _waits(runs), _endurance(runs)]
     return "\n\n".join(filter(None, blocks))
 
 
@@ -90,14 +90,14 @@ def _summary(runs):
     vacuous = sum(run["verdict"] == "VACUOUS" for run in runs)
     return (
         f"**{violations} violations** in {tasks:,} tasks, {len(runs)} runs, {minutes:,.0f} minutes under faults. "
-        f"Runs whose faults hit too rarely to prove anything: {vacuous}."
+        f"Runs with too few faults to prove anything: {vacuous}."
     )
 
 
 def _targets(runs):
-    """What a whole night should have, and what was recorded. After a violation there are no rates."""
+    """The targets for an overnight run, and the recorded counts. After a violation, no failure rates are given."""
     failed = any(run["violations"] for run in runs)
-    rows = ["| trials | wanted | recorded | failure rate below, in % |", "|---|--:|--:|--:|"]
+    rows = ["| trials | target | recorded | failure rate is below, % |", "|---|--:|--:|--:|"]
     for what, wanted, count in TARGETS:
         if n := count(runs):
             rows.append(f"| {what} | {wanted:,} | {n:,} | {'see above' if failed else f'{300 / n:.2g}'} |")
@@ -113,7 +113,7 @@ def _tasks(*, pressed):
 
 
 def _sessions(runs):
-    """Ended in all profiles; those of L are all listeners."""
+    """The sessions ended in all profiles. Those of profile L are all listeners."""
     return sum(run["hits"].get("sessions", 0) for run in runs)
 
 
@@ -125,17 +125,17 @@ def _living(runs):
     return sum(run.get("lived", {}).get("n", 0) for run in runs)
 
 
-#: What, how many of it a night should have, and how many there were.
+#: The kind of trial, its target for an overnight run, and the function that counts it.
 TARGETS = (
     ("tasks at 500/s or more (profile E)", 1_000_000, _tasks(pressed=True)),
     ("tasks in the other profiles", 200_000, _tasks(pressed=False)),
     ("kills while running a task", 1_000, _hits("F1")),
     ("late writes refused", 300, _hits("F2")),
     ("crashes of the server", 200, _hits("F4")),
-    ("live runs kept over an outage of two leases or more", 300, _living),
+    ("live runs that survived an outage of two leases or more", 300, _living),
     ("failovers", 50, _hits("F6")),
     ("sessions ended", 1_000, _sessions),
-    ("... of LISTEN sessions, without a lost wake-up", 100, _listeners),
+    ("... of them LISTEN sessions, without a lost wake-up", 100, _listeners),
     ("enqueues whose idempotency key was taken", 100_000, _hits("racers")),
     ("cancels", 20_000, _hits("cancels")),
     ("workers stopped by SIGTERM, exit code 0", 500, _hits("F16")),
@@ -143,12 +143,11 @@ TARGETS = (
 
 
 def _profiles(runs):
-    rows = ["| profile | faults, load | runs | seeds | minutes | tasks | violations |", "|---|---|--:|---|--:|--:|--:|"]
-    for name in dict.fromkeys(run["profile"] for run in runs):
+    rows = ["| profile | faults and load | runs | minutes | tasks | violations |", "|---|---|--:|--:|--:|--:|"]
+    for name in sorted({run["profile"] for run in runs}):
         mine = [run for run in runs if run["profile"] == name]
-        seeds = ", ".join(str(run["seed"]) for run in mine)
         rows.append(
-            f"| {name} | {mine[-1]['title']} | {len(mine)} | {seeds} | {sum(run['minutes'] for run in mine):g} "
+            f"| {name} | {PROFILES[name].title} | {len(mine)} | {sum(run['minutes'] for run in mine):g} "
             f"| {sum(run['tasks'] for run in mine):,} | {sum(len(run['violations']) for run in mine)} |"
         )
     return "\n".join(rows)
@@ -163,7 +162,8 @@ def _faults(runs):
 
 def _mixed(runs):
     hits = sum((Counter(run["hits"]) for run in runs if PROFILES[run["profile"]].is_mixed), Counter())
-    rows = ["| in the mixed profile | count |", "|---|--:|", *(f"| {name} | {hits[name]:,} |" for name in FLOORS)]
+    rows = ["| in the mixed profile | count |", "|---|--:|"]
+    rows += [f"| {name} | {f'{hits[name]:,}' if hits[name] else 'none recorded'} |" for name in FLOORS]
     return "\n".join(rows) if hits else ""
 
 
@@ -178,31 +178,47 @@ def _recoveries(runs):
     return "\n".join(rows)
 
 
-def _notes(runs):
-    """Figures of single runs."""
-    lines = []
-    for run in runs:
-        name = f"{run['profile']}, seed {run['seed']}"
-        if run["profile"] == "E":
-            lines.append(f"{name}: {run['tasks'] / run['minutes'] / 60:,.0f} tasks a second")
-        if run["minutes"] >= 20 and run["megabytes an hour"]:
-            growths = ", ".join(f"{growth:+.1f}" for growth in run["megabytes an hour"].values())
-            lines.append(f"{name}: memory growth of each worker in the last half of the run, in MB/h: {growths}")
-        for key, what in SPREADS.items():
-            if found := run.get(key):
-                lines.append(f"{name}: {what}, n {found['n']:,}, p99 {found['p99']} s, max {found['max']} s")
-    return "\n".join(f"- {line}" for line in lines)
+def _waits(runs):
+    """Each kind of wait, from the latest run that measured it."""
+    rows = ["| wait, in the latest run of its profile | n | p99 | max |", "|---|--:|--:|--:|"]
+    for key, what in WAITS.items():
+        for run in [run for run in runs if run.get(key)][-1:]:
+            wait = run[key]
+            rows.append(f"| {what} ({run['profile']}) | {wait['n']:,} | {wait['p99']} s | {wait['max']} s |")
+    return "\n".join(rows)
 
 
-#: Figures of a run that are told of each.
-SPREADS = {
-    "calm": "wait of harmless tasks without misbehaving ones",
-    "poisoned": "... beside misbehaving ones",
+#: The waits that some profiles measure, and their descriptions.
+WAITS = {
+    "calm": "of harmless tasks, without misbehaving functions",
+    "poisoned": "of harmless tasks, with misbehaving functions",
     "handed back": "from the release by a stopping worker until the next claim",
 }
 
 
+def _endurance(runs):
+    """The rate of the latest run of profile E, and the memory growth in the latest long run of each profile."""
+    lines = [
+        f"The latest run of profile E averaged {run['tasks'] / run['minutes'] / 60:,.0f} tasks per second."
+        for run in runs
+        if run["profile"] == "E"
+    ][-1:]
+    long_runs = {run["profile"]: run for run in runs if run["minutes"] >= 20 and run["megabytes an hour"]}
+    for name, run in long_runs.items():
+        growths = ", ".join(f"{growth:+.1f}" for growth in run["megabytes an hour"].values())
+        lines.append(f"In the second half of a long run of profile {name}, the workers' memory grew by {growths} MB/h.")
+    return "\n".join(lines)
+
+
 def _machines(runs):
-    """Each kind of machine and of software that the records come from, once; the commits are in the records."""
-    lines = dict.fromkeys(re.sub(r" \([0-9a-f]+(-dirty)?\)", "", run["on"]) for run in runs)
-    return "\n".join(f"- {line}" for line in lines)
+    """The dates, and each machine and version once. The records also have the commits."""
+    dates, machines, software = [], [], []
+    for run in runs:
+        date, machine, versions = re.fullmatch(r"(\S+): (.*?); (.*)", run["on"]).groups()
+        dates.append(date)
+        machines.append(machine)
+        software += re.sub(r" \(.*?\)", "", versions).split(", ")
+    return (
+        f"The runs were recorded from {min(dates)} to {max(dates)}, on {' and '.join(dict.fromkeys(machines))}.\n"
+        f"Versions: {', '.join(sorted(set(software), key=str.lower))}."
+    )

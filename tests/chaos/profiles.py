@@ -127,14 +127,14 @@ PROFILES = {
     for profile in (
         Profile(
             "A",
-            "owners: long tasks, workers killed and frozen, the server crashing",
+            "ownership: long tasks; killed and frozen workers, server crashes",
             Load(PLAIN, LONG, rate=10),
             (Lane({**_KILLS, "freeze": 5}, 1.0), Lane(_DATABASE, 4.0)),
             floors={"F1": 3, "F2": 1, "F4": 1, "F5": 2},
         ),
         Profile(
             "B",
-            "cancels and revivals, workers killed and frozen, sessions ended",
+            "cancels and revivals; killed and frozen workers, ended sessions",
             Load(PLAIN, MIXED, rate=15),
             (Lane({**_KILLS, "freeze": 5}, 1.5), Lane({"end sessions": 1, "end some sessions": 3}, 3.0)),
             floors={"F1": 2, "F2": 0.5, "F5": 2, "cancels": 60},
@@ -142,7 +142,7 @@ PROFILES = {
         ),
         Profile(
             "C",
-            "enqueueing: rollbacks, savepoints, racers, bulk; the server crashing, sessions ended, the network cut",
+            "enqueueing: rollbacks, savepoints, key races, bulk; server crashes, ended sessions, network cuts",
             Load(ALL_MODES, {**SHORT, "effect": 10}, racers=25),
             (Lane(_DATABASE, 5.0), Lane({"cut": 3, "slow network": 2, "refuse": 1}, 4.0)),
             floors={"F4": 1, "F5": 2, "F8": 2, "racers": 200},
@@ -150,7 +150,7 @@ PROFILES = {
         ),
         Profile(
             "D",
-            "network: slow, cut, refusing and silent; no slots left, small timeouts",
+            "network: slow, cut, refusing and silent; no free connections, short timeouts",
             Load(ALL_MODES, MIXED, rate=20),
             (
                 Lane({"cut": 3, "slow network": 3, "refuse": 2, "silence": 3}, 3.0),
@@ -164,7 +164,7 @@ PROFILES = {
         ),
         Profile(
             "DP",
-            "everything through PgBouncer in transaction mode, which is restarted and paused; sessions ended",
+            "everything through PgBouncer in transaction mode, which is restarted and paused; ended sessions",
             Load(ALL_MODES, MIXED, rate=20),
             (
                 Lane({"restart pooler": 3, "pause pooler": 3, "crash": 1}, 4.0),
@@ -187,7 +187,7 @@ PROFILES = {
         ),
         Profile(
             "DR",
-            "the database's default isolation is REPEATABLE READ; owners and sessions as in A",
+            "the database's default isolation is REPEATABLE READ; worker and session faults as in A",
             Load(ALL_MODES, ABOVE),
             (Lane({**_KILLS, "freeze": 5}, 1.5), Lane(_DATABASE, 5.0)),
             floors={"F1": 2, "F2": 0.5, "F4": 1, "F5": 2, "E009": 0.1, "refused atomic": 2},
@@ -196,7 +196,7 @@ PROFILES = {
         ),
         Profile(
             "DS",
-            "the database's default isolation is SERIALIZABLE; owners and sessions as in A",
+            "the database's default isolation is SERIALIZABLE; worker and session faults as in A",
             Load(ALL_MODES, ABOVE),
             (Lane({**_KILLS, "freeze": 5}, 1.5), Lane(_DATABASE, 5.0)),
             floors={"F1": 2, "F2": 0.5, "F4": 1, "F5": 2, "E009": 0.1, "refused atomic": 2},
@@ -205,7 +205,7 @@ PROFILES = {
         ),
         Profile(
             "E",
-            "pressure: hundreds of tasks a second; held snapshots and logs, locks, slow writes, a full disk",
+            "pressure: hundreds of tasks a second; old snapshots, retained WAL, locks, slow writes, a full disk",
             Load({"bulk": 1}, {"instant": 1}, rate=5, bulk=100),
             (
                 Lane({"slow writes": 2, "lock table": 2, "fill disk": 1}, 5.0),
@@ -223,7 +223,7 @@ PROFILES = {
         ),
         Profile(
             "K",
-            "clerk: settles by the hundred; its session ended in mid-statement, the server crashing, workers killed",
+            "settle thread: large batches; its session ended mid-statement, server crashes, killed workers",
             Load({"bulk": 1}, {"instant": 1}, rate=0.6, bulk=500),
             (
                 Lane({"end clerks": 6, "end sessions": 1, "crash": 1, "crash long": 1}, 2.0),
@@ -245,7 +245,7 @@ PROFILES = {
         ),
         Profile(
             "FS",
-            "time: the server's own clock steps an hour forward, again and again, and back for seconds",
+            "time: the server's clock repeatedly jumps forward by an hour, and back by seconds",
             Load({"plain": 40, "ahead": 60}, {**MIXED, "flaky": 20}),
             (Lane({"clock forward": 2, "clock back": 1}, 5.0), Lane({"kill worker": 1, "end some sessions": 1}, 6.0)),
             floors={"F10s": 4},
@@ -263,7 +263,7 @@ PROFILES = {
         ),
         Profile(
             "H",
-            "deploys: one worker after the other is told to stop, and started anew",
+            "deploys: workers are stopped and restarted one after another",
             Load(PLAIN, LONG, rate=12),
             (Lane({"stop and start": 1}, 0.3), Lane({"stop and start": 1}, 0.3)),
             workers=((), (), (), (), ("--processes", "2")),
@@ -271,7 +271,7 @@ PROFILES = {
         ),
         Profile(
             "O",
-            "order: one worker with one slot, priorities; the server crashing, sessions ended",
+            "order: one worker with one slot, priorities; server crashes, ended sessions",
             Load({"ranked": 1}, {"brief": 1}, rate=0.25, bulk=80),
             (Lane({"crash": 1, "end sessions": 1, "end some sessions": 2}, 5.0),),
             workers=(("--concurrency", "1", "--async-concurrency", "0"),),
@@ -281,7 +281,7 @@ PROFILES = {
         ),
         Profile(
             "W",
-            "flows: graphs, sets, parts and callbacks; workers killed and frozen, sessions ended, the server crashing",
+            "flows: graphs, sets, parts and callbacks; killed and frozen workers, ended sessions, server crashes",
             Load({"flow": 1}, {"instant": 1}, rate=1, bulk=250),
             (
                 Lane({"kill worker": 3, "freeze": 1}, 15.0),
@@ -296,7 +296,7 @@ PROFILES = {
         ),
         Profile(
             "N",
-            "claims that are not durable: the server crashing right after a claim",
+            "claims that are not durable: the server crashes right after a claim",
             Load({"bulk": 1}, {"brief": 35, "slow": 20, "effect": 25, "async": 5, "flaky": 5, "once": 10}, rate=4),
             (Lane({"crash after claim": 1}, 1.0),),
             workers=(("--concurrency", "16"), ("--concurrency", "16"), ("--processes", "2")),
@@ -309,7 +309,7 @@ PROFILES = {
         ),
         Profile(
             "L",
-            "listeners: their sessions ended again and again; six workers that hardly poll, each with few tasks",
+            "listeners: their sessions are ended repeatedly; six workers that rarely poll, each with few tasks",
             Load({"plain": 1}, {"instant": 1}, rate=1.5, queues=6),
             (Lane({"end listeners": 1}, 0.7),),
             workers=tuple(("--poll-interval", "30", "--queues", f"q{number}") for number in range(6)),
@@ -321,7 +321,7 @@ PROFILES = {
         ),
         Profile(
             "M",
-            "mixed: all features at once, beside operators; workers killed and frozen, the server crashing",
+            "mixed: all features at once, with operators; killed and frozen workers, server crashes",
             Load({}, {}, rate=12),
             (
                 Lane({"kill busy worker": 4, "kill child": 1, "freeze": 3}, 3.0),
