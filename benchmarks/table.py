@@ -7,7 +7,7 @@ from typing import Any
 
 #: The widest table that a terminal shows.
 WIDTH = 120
-#: With more metrics than this, RESULTS.md shows one per row.
+#: With more metrics than this, the table shows one per row.
 _MAX_COLUMNS = 10
 
 
@@ -25,10 +25,7 @@ def lines(section: Mapping[str, Any]) -> Iterator[str]:
 
 def markdown(section: Mapping[str, Any]) -> Iterator[str]:
     """The two tables of a section for RESULTS.md."""
-    figures = _figures(section)
-    if len(section["metrics"]) > _MAX_COLUMNS:
-        figures = [list(column) for column in zip(*figures, strict=True)]
-    yield from piped(figures)
+    yield from piped(_figures(section))
     yield from piped(_judged(section))
 
 
@@ -36,6 +33,8 @@ def _figures(section: Mapping[str, Any]) -> list[list[str]]:
     """The table of medians, without the columns that have no figure."""
     table = [heads(section), *rows(section)]
     used = [column for column in range(len(table[0])) if column == 0 or any(line[column] for line in table[1:])]
+    if len(section["metrics"]) > _MAX_COLUMNS:
+        return [[line[column] for line in table] for column in used]
     return [[line[column] for column in used] for line in table]
 
 
