@@ -241,7 +241,11 @@ def test_a_member_of_a_header_has_no_chain_to_stop(app, echo):
 
 @pytest.mark.parametrize(
     "change",
-    [lambda chain, step: chain.pop(), lambda chain, step: chain.append(step), lambda chain, step: chain[0]["args"]],
+    [
+        lambda chain, step: chain.pop(),
+        lambda chain, step: chain.append(step),
+        lambda chain, step: chain[0].__setitem__("args", []),
+    ],
 )
 def test_the_steps_of_a_running_chain_cannot_be_edited(app, echo, change):
     edit = app.task(bind=True)(lambda self: change(self.request.chain, echo.s()) and None)
@@ -249,6 +253,22 @@ def test_the_steps_of_a_running_chain_cannot_be_edited(app, echo, change):
     run_all()
     with pytest.raises(NotSupported, match=r"use self\.replace\(\)"):
         result.get()
+
+
+def test_reading_the_steps_of_a_running_chain_warns(app, echo):
+    names = app.task(bind=True)(lambda self: [each["task"] for each in self.request.chain])
+    result = (names.s() | echo.s()).delay()
+    with pytest.warns(UserWarning, match="cannot be read"):
+        run_all()
+    assert result.get() == [None]
+
+
+def test_a_unique_task_stops_the_chain_of_a_call_that_was_merged_into_it(app, echo):
+    stop = app.task(bind=True, dhara={"unique": Unique()})(lambda self: setattr(self.request, "chain", None))
+    first, result = stop.delay(), (stop.si() | echo.s()).delay()
+    other = echo.native.using(after=first.native, metadata={"celery": "imported"}).enqueue(7)
+    run_all()
+    assert (first.state, result.state, AsyncResult(other.id).get()) == ("SUCCESS", "REVOKED", 7)
 
 
 def in_celerys_form(name, *args, options=(), **kwargs):

@@ -347,3 +347,27 @@ def test_a_rate_limit_is_a_rate_beside_the_tasks_own_limits(app, limit, number, 
 def test_a_task_can_opt_out_of_the_default_rate_limit(app, add, echo):
     app.conf.task_default_rate_limit, echo.rate_limit = "1/m", 0
     assert (len(add.native.limits), len(echo.native.limits)) == (1, 0)
+
+
+def hide_all(function, payload):
+    return {}
+
+
+def test_the_arguments_of_an_exception_are_not_stored_if_arguments_are_redacted(app, settings):
+    settings.DHARA = {"REDACT": f"{__name__}.hide_all"}
+    login = app.task(lambda password: password.encode("ascii"))
+    result = login.delay("hunter2é")
+    run_all()
+    assert "hunter2" not in f"{result.traceback} {result.native.progress}"
+    assert "UnicodeEncodeError" in str(result.result)
+
+
+def test_progress_that_looks_like_a_note_does_no_harm(app):
+    @app.task(bind=True)
+    def confuse(self):
+        self.request.dhara.progress({"celery": {"attempt": 1, "error": "ValueError"}})
+        raise ValueError("plain")
+
+    result = confuse.delay()
+    run_all()
+    assert result.result.args == ("plain",)

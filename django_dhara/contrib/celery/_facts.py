@@ -26,21 +26,27 @@ def metadata(
         FLOW: {name: value for name, value in (flow or {}).items() if value},
         ORDER: order,
     }
-    return {key: part for key, part in parts.items() if part} or None
+    return {key: each for key, each in parts.items() if each} or None
 
 
 def metadata_of(result: TaskResult) -> dict[str, Any]:
     return getattr(result.task, "metadata", None) or {}
 
 
+def part(metadata: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """`REQUEST` or `FLOW` of some metadata. Other code may have used the same key for something else."""
+    found = metadata.get(key)
+    return found if isinstance(found, dict) else {}
+
+
 def id_of(result: TaskResult) -> str:
     """The id by which Celery's code knows the task."""
-    return str(metadata_of(result).get(REQUEST, {}).get("id", result.id))
+    return str(part(metadata_of(result), REQUEST).get("id", result.id))
 
 
 def request_of(result: TaskResult, metadata: Mapping[str, Any]) -> Context:
     """The request of a task, with its arguments as they are stored."""
-    facts, flow = _values.decode(metadata.get(REQUEST, {})), metadata.get(FLOW, {})
+    facts, flow = _values.decode(part(metadata, REQUEST)), part(metadata, FLOW)
     headers = {name: value for name, value in facts.get("headers", {}).items() if not hasattr(Context, name)}
     id_, task = facts.get("id", result.id), result.task
     request = Context(headers, id=id_, root_id=id_, task=task.module_path, args=result.args, kwargs=result.kwargs)

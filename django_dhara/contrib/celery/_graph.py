@@ -78,11 +78,11 @@ def started_by(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
 
 
 def _parent(metadata: dict[str, Any]) -> Any:
-    return metadata.get(_facts.REQUEST, {}).get("parent_id")
+    return _facts.part(metadata, _facts.REQUEST).get("parent_id")
 
 
 def _role(metadata: dict[str, Any]) -> Any:
-    return metadata.get(_facts.FLOW, {}).get("role")
+    return _facts.part(metadata, _facts.FLOW).get("role")
 
 
 def _waiters(task: UUID) -> set[UUID]:

@@ -6,6 +6,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
 from django_dhara.contrib.celery._unmapped import keywords, missing_attribute
+from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 
 if TYPE_CHECKING:
@@ -73,22 +74,27 @@ class Context:
         return getattr(self, name, default)
 
 
-class Follower:
-    """Stands for a task in `request.chain`, `callbacks` or `errbacks`. That task is a row already, not a signature."""
+class Follower(dict[str, Any]):
+    """Stands for a task in `request.chain`, `callbacks` or `errbacks`, as an empty signature: it is a row already."""
 
     def __init__(self, attribute: str) -> None:
-        self.attribute = attribute
-
-    def __repr__(self) -> str:
-        return "<waiting task>"
-
-    def refuse(self, *args: Any) -> Never:
-        raise NotSupported(
-            f"request.{self.attribute} can be counted, emptied or set to None, but its tasks cannot be read or "
-            "changed: they are enqueued already. To decide what runs next, use self.replace()."
+        super().__init__(task=None, args=(), kwargs={}, options={})
+        self._message = (
+            f"request.{attribute} can be counted, emptied or set to None, but its tasks cannot be read or changed: "
+            "they are enqueued already. To decide what runs next, use self.replace()."
         )
 
-    __getitem__ = __setitem__ = get = refuse
+    def __getitem__(self, key: str) -> Any:
+        return self.get(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        warn(self._message)
+        return super().get(key, default)
+
+    def refuse(self, *args: Any) -> Never:
+        raise NotSupported(self._message)
+
+    __setitem__ = refuse
 
 
 class ExceptionInfo:

@@ -59,7 +59,7 @@ def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapp
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
 
     def finish(state: str, value: Any) -> Any:
-        _drop_followers(request, context, metadata.get(_facts.FLOW, {}))
+        _drop_followers(request, context, _facts.part(metadata, _facts.FLOW))
         try:
             return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
         except Exception as error:
@@ -85,11 +85,11 @@ def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, A
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
     """Keep the times that the row does not: the countdown of a later step, and the expiry of a slot or a retry."""
-    facts, result = metadata.get(_facts.REQUEST, {}), context.task_result
+    facts, result = _facts.part(metadata, _facts.REQUEST), context.task_result
     if "pause" in facts and context.checkpoint is None:
         context.save_checkpoint("paused")
         raise Snooze(facts["pause"])
-    is_retry = context.failures and metadata.get(_facts.FLOW, {}).get("retries_expire")
+    is_retry = context.failures and _facts.part(metadata, _facts.FLOW).get("retries_expire")
     due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
     if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
         raise Cancel(EXPIRED)
@@ -117,7 +117,8 @@ def _drop_followers(request: Context, context: RunContext, flow: Mapping[str, An
         now = request.get(name) or ()
         if now and not (len(now) == flow.get(name) and all(isinstance(each, Follower) for each in now)):
             Follower(name).refuse()
-    if dropped := [name for name in _facts.FOLLOWERS if flow.get(name) and not request.get(name)]:
+    # A unique task can have followers that it has not counted: those of the calls that were merged into it.
+    if dropped := [name for name in _facts.FOLLOWERS if name in vars(request) and not request.get(name)]:
         _lookup.cancel(list(_graph.followers(context.task_result.id, request.id, dropped)))
 
 

@@ -46,8 +46,9 @@ class Place:
     #: The id of the task that it retries or replaces, which it takes over.
     continues: str | None = None
     when: When | None = None
-    #: The attribute of its parent's request that lists it, and how many tasks its own attributes list.
+    #: The attribute of its parent's request that lists it, or "body" if it follows a group.
     role: str | None = None
+    #: How many tasks the attributes of its own request list.
     followers: Mapping[str, int] = field(default_factory=dict)
     #: Attributes of its request, such as `parent_id`.
     facts: Mapping[str, Any] = field(default_factory=dict)
@@ -66,9 +67,9 @@ class Place:
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
-            root_id = _facts.metadata_of(parent).get(_facts.REQUEST, {}).get("root_id")
+            root_id = _facts.part(_facts.metadata_of(parent), _facts.REQUEST).get("root_id")
             facts |= {"parent_id": _facts.id_of(parent), "root_id": root_id or _facts.id_of(parent)}
-        header = result.header if isinstance(result, GroupResult) else ()
+        header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self, after=after, inputs=(before,), role=role if parent else self.role, facts=facts, header=header
         )

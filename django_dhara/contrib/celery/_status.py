@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django_dhara.access.redaction import is_redacting
 from django_dhara.contrib.celery import _graph, _lookup, _notes, _order, _values, states
 from django_dhara.contrib.celery.exceptions import TaskError, TaskRevokedError
 from django_dhara.errors import PayloadError, ResultMissing
@@ -70,6 +71,8 @@ def _value_of(result: TaskResult) -> Any:
 
 def note_on(error: BaseException) -> dict[str, Any] | None:
     """The note that `exception_of` needs, unless the message of the exception is its only argument."""
+    if is_redacting():  # `args` can hold more of the task's arguments than the message does
+        return None
     with suppress(Exception):  # `str()` and `repr()` are the project's code; the message is stored anyway
         text = str(error)
         is_plain = text == text.strip() and not hasattr(error, "__notes__") and all(type(x) is str for x in error.args)
@@ -92,8 +95,8 @@ def exception_of(result: TaskResult) -> Exception:
     shown = error.exception_class_path.removeprefix("builtins.")
     message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
     choices = [[message] if message else []]
-    if error.exception_class_path.endswith(f".{note.get('error')}"):
-        choices.insert(0, _values.decode(_order.restored(note["args"], note["order"])))
+    if error.exception_class_path.endswith(f".{note.get('error')}") and isinstance(note.get("args"), list):
+        choices.insert(0, _values.decode(_order.restored(note["args"], note.get("order"))))
     kind = _loaded(error.exception_class_path)
     for args in choices if isinstance(kind, type) and issubclass(kind, Exception) else ():
         with suppress(Exception):  # it needs other arguments

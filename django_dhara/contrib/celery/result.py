@@ -131,8 +131,8 @@ class AsyncResult:
             return None
         started = _graph.started_by(found.id, str(self.id))
         if found.state == State.COMPLETED:
-            started |= _graph.followers(found.id, str(self.id), ("chain", "callbacks"))
-        return _grouped({str(id_): each.get(_facts.REQUEST, {}) for id_, each in started.items()}, str(self.id))
+            started |= _graph.followers(found.id, str(self.id), ("chain", "body", "callbacks"))
+        return _grouped({str(id_): _facts.part(each, _facts.REQUEST) for id_, each in started.items()}, str(self.id))
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
         """This result and those of all its descendants, each with its value. It waits for each of them."""
