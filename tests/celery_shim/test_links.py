@@ -137,6 +137,23 @@ def test_links_wait_for_retries_and_replacements(app, add, fail, tell, heard):
     assert Counter(heard) == Counter([6, failed.id])
 
 
+def test_the_links_of_a_call_are_added_to_those_of_a_chord(echo, fail, tell, heard):
+    for member in (echo.s(), fail.s()):
+        flow = chord([member], echo.s()).on_error(tell.si("own errback"))
+        flow.link(tell.si("own callback"))
+        flow.apply_async(link=tell.si("callback"), link_error=tell.si("errback"))
+    run_all()
+    assert sorted(heard) == ["callback", "errback", "own callback", "own errback"]
+
+
+def test_a_task_that_a_group_has_replaced_fails_like_the_body_of_a_chord(app, echo, fail, report, heard):
+    swap = app.task(name="swap", bind=True)(lambda self: self.replace(group(fail.s(), echo.s())))
+    result = swap.apply_async(link_error=report.s())
+    run_all(include_scheduled=True)
+    [(request, error, _)] = heard
+    assert (request.id, type(error), type(error.__cause__)) == (result.id, ChordError, ValueError)
+
+
 def test_a_task_can_drop_its_links(app, tell, heard):
     @app.task(bind=True)
     def alone(self, number):

@@ -59,7 +59,7 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
     context = self.request.dhara
     assert context is not None
     own, dead = _lookup.find(row_id), _graph.dead_upstream(context.task_result.id)
-    is_header = own is not None and own.started_at is None and (dead is None or dead.id != own.id)
+    is_header = own is not None and _is_body(own, dead)
     if is_header and _graph.is_waiting_for_work(row_id):  # Celery tells the body when the whole header has ended
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
@@ -71,6 +71,14 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
         call(request, *_failure(dead, is_header=is_header))
     else:
         call.apply_async((request.id,), parent_id=request.id)
+
+
+def _is_body(own: TaskResult, dead: TaskResult | None) -> bool:
+    """Whether a task has failed as the body of a chord. So has one that a group with a dead member has replaced."""
+    if dead is None or own.started_at is None:
+        return own.started_at is None and (dead is None or dead.id != own.id)
+    own_group, group_id = (_facts.metadata_of(each).get(_facts.REQUEST, {}).get("group") for each in (own, dead))
+    return group_id not in (None, own_group)
 
 
 def _failure(dead: TaskResult | None, *, is_header: bool) -> tuple[Exception, str | None]:

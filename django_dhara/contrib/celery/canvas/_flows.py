@@ -311,6 +311,13 @@ class chord(chain):  # noqa: N801 - Celery's name
         super().set_immutable(immutable)
         self["tasks"][0].set_immutable(immutable)
 
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        """The links of the call are added to those of the chord. For other signatures they replace them."""
+        call = self.clone()
+        for name in _LINKS:
+            call.extend_list_option(name, options.pop(name, None))
+        return chain.apply_async(call, args, kwargs, **options)
+
     def _close(self, last: Signature) -> None:
         """Unlike a chain, a chord uses `link()` of its body, so a group as its body has each callback once."""
         if self.id and not last.id:
