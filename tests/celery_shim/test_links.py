@@ -176,9 +176,8 @@ def test_an_errback_runs_although_its_task_was_revived_in_the_meantime(app, fail
 
 
 def test_an_errback_is_called_in_the_queue_and_with_the_headers_of_its_task(app, fail, heard):
-    signals.before_task_publish.connect(lambda headers, **named: headers.update(tenant="acme"))
     signals.task_prerun.connect(lambda task, **named: heard.append((task.name, task.request.tenant)))
-    fail.apply_async(queue="far", link_error=app.task(lambda *failure: None).s())
+    fail.apply_async(queue="far", headers={"tenant": "acme"}, link_error=app.task(lambda *failure: None).s())
     run_all(queues=["far"])
     assert heard == [("fail", "acme"), ("celery.errback", "acme")]
 

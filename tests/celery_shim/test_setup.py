@@ -105,6 +105,7 @@ def test_a_wrong_entry_costs_no_other(app, add):
         (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W130", "all workers together"),
         (lambda app: app.conf.update(task_default_rate_limit="9/m"), "W130", "echo (9/m)"),
         (lambda app: app.task(soft_time_limit=2, time_limit=1)(lambda: 1), "W131", "Lower soft_time_limit"),
+        (lambda app: app.task(time_limit=1, on_failure=print)(lambda: 1), "W132", "link_error"),
         (lambda app: app.add_periodic_task(5, app.signature("echo"), qeue="a"), "W102", "'queue'"),
         (lambda app: app.conf.update(task_serializer="pickle"), "W103", "Pass the id"),
         (lambda app: app.conf.update(always_eager=True), "W103", "task_always_eager"),

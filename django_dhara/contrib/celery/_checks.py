@@ -66,10 +66,18 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
         if getattr(task, name, None) not in (None, False, "json"):
             yield Warning(f"The option {name!r} of {task.name} has no effect.", hint=REMEDIES[name], id="dhara.W102")
     yield from _check_rate(task)
+    yield from _check_time_limits(task)
+
+
+def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
     soft, hard = _options.setting(task, "soft_time_limit"), _options.setting(task, "time_limit")
     if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
         message = f"The soft_time_limit of {task.name} ({soft}) is above its time_limit ({hard}). Celery refuses that."
         yield Warning(message, hint="Lower soft_time_limit. Until then, both end at time_limit.", id="dhara.W131")
+    if hard and not soft and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
+        message = f"on_failure of {task.name} is not called if the task exceeds its time_limit. Celery 5.7 calls it."
+        hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
+        yield Warning(message, hint=hint, id="dhara.W132")
 
 
 def _check_rate(task: Task) -> Iterator[CheckMessage]:

@@ -45,7 +45,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
             each.enqueue(_sending.Place().following(result, "callbacks"))
         row, place = enqueued_by(result), _sending.Place().following(result, "errbacks")
         for each in errbacks:
-            relay = _loading.task_named(ERRBACK).si(each, row.id).set(queue=row.task.queue_name)
+            relay = _loading.task_named(ERRBACK).si(each, row.id)
+            relay.set(queue=row.task.queue_name, headers=options.get("headers"))
             relay.enqueue(replace(place, after=after_of([row, *header]), when="dead"))
     return result
 
