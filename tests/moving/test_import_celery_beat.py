@@ -78,7 +78,8 @@ def test_a_task_of_celery_keeps_its_arguments_and_options():
     assert "Its option exchange is dropped." in apply()
     ours, facts = Schedule.objects.get(), {"headers": {"tenant": 1}, "lasts": 9}
     assert _arguments.decode(**ours.payload) == ([UUID(int=7), b"a"], {"context": 1})
-    assert ours.options == {"queue_name": "slow", "priority": -3, "metadata": {"celery": facts}}
+    metadata = {"celery": facts, "celery.flow": {"retries_expire": True}}
+    assert ours.options == {"queue_name": "slow", "priority": -3, "metadata": metadata}
 
 
 def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
