@@ -8,12 +8,13 @@ from django_dhara import _moved
 if TYPE_CHECKING:
     from django_dhara import limits, schedules
     from django_dhara.errors import Cancel, Discard, Retry, Snooze
+    from django_dhara.events.topics import Topic, on, publish
     from django_dhara.flows import Flow, batch, chain
     from django_dhara.limits import Limit, Rate
-    from django_dhara.operate.operations import cancel, enqueue_many, pause, resume, revive, run_now
-    from django_dhara.recurrence import cron, every
+    from django_dhara.operate.tasks import cancel, pause, resume, revive, run_now
+    from django_dhara.schedules.options import cron, every
     from django_dhara.tasks import Call, Task, task
-    from django_dhara.topics import Topic, on, publish
+    from django_dhara.tasks.calls import enqueue_many
     from django_dhara.unique import Unique
 
 __all__ = [
@@ -53,11 +54,12 @@ _HOME = {
     **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("Flow", "batch", "chain"), "flows"),
     **dict.fromkeys(("Limit", "Rate"), "limits"),
-    **dict.fromkeys(("cancel", "enqueue_many", "pause", "resume", "revive", "run_now"), "operate.operations"),
-    **dict.fromkeys(("cron", "every"), "recurrence"),
+    **dict.fromkeys(("cancel", "pause", "resume", "revive", "run_now"), "operate.tasks"),
+    **dict.fromkeys(("cron", "every"), "schedules"),
     **dict.fromkeys(("Call", "Task", "task"), "tasks"),
-    **dict.fromkeys(("Topic", "on", "publish"), "topics"),
+    **dict.fromkeys(("Topic", "on", "publish"), "events"),
     "Unique": "unique",
+    "enqueue_many": "tasks.calls",
 }
 
 
@@ -65,7 +67,7 @@ _moved.install()
 
 
 def __getattr__(name: str) -> Any:
-    if name in _moved.MOVED or name in ("limits", "schedules"):
+    if name in _moved.MOVED or name in _moved.REPLACED:
         return import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -21,7 +21,8 @@ class DharaConfig(AppConfig):
         _end_at_sigterm()
 
     def ready(self) -> None:
-        from django_dhara import checks, project
+        from django_dhara import checks
+        from django_dhara.conf import project
         from django_dhara.telemetry import counters, log_receivers
 
         checks.install()

@@ -17,35 +17,20 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from django_dhara import conf, registry, routes
+from django_dhara import _moved, conf
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
+from django_dhara.conf import routes
 from django_dhara.database import sql
-from django_dhara.dependencies import inputs
-from django_dhara.dependencies.after import after_of
-from django_dhara.encoding import payload
-from django_dhara.errors import PayloadError
+from django_dhara.flows import Flow, inputs
+from django_dhara.flows.operations import count
+from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
-from django_dhara.tasks import Call, Task
+from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks.after import after_of
+from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
-
-#: In characters. The index that a claim scans contains the name, and PostgreSQL limits the size of an index entry.
-MAX_QUEUE_NAME_LENGTH = 255
-
-
-def check_queue(name: object, label: str) -> None:
-    """Check that a queue can have this name.
-
-    Args:
-        label: what the error message calls the name.
-
-    Raises:
-        PayloadError: it cannot.
-    """
-    text = payload.check_text(name, label, max_length=MAX_QUEUE_NAME_LENGTH)
-    if "," in text or text != text.strip():  # the worker's --queues is a list with commas
-        raise PayloadError(f"{label} {text!r} must not contain a comma, or start or end with a space")
 
 
 #: Size of the cache of valid tasks in `validate_task`.
@@ -165,6 +150,10 @@ class QueueBackend(BaseTaskBackend):
         """Record the start of a task with `Unique(replace=True)`. False: a newer call with its key has started."""
         raise NotImplementedError
 
+    def flow_of(self, member: TaskResult) -> Flow:
+        """See `TaskResult.flow`."""
+        return Flow(member)
+
     def count_flow(self, member: UUID) -> dict[str, int]:
         """The number of tasks in each state that occurs in a flow."""
         raise NotImplementedError
@@ -205,13 +194,13 @@ class DharaBackend(QueueBackend):
 
     @cached_property
     def _enqueue_plain(self) -> Callable[..., TaskResult | None]:
-        from django_dhara.enqueue_plain import enqueue_plain
+        from django_dhara.enqueue.plain import enqueue_plain
 
         return enqueue_plain
 
     @cached_property
     def _enqueue(self) -> Callable[[DharaBackend, list[Call]], Sequence[TaskResult]]:
-        from django_dhara.enqueue import enqueue
+        from django_dhara.enqueue.general import enqueue
 
         return enqueue
 
@@ -233,7 +222,7 @@ class DharaBackend(QueueBackend):
         return transaction.atomic(using=self.settings.database)
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
-        from django_dhara.dependencies.connect import add_parts
+        from django_dhara.flows.link_tasks import add_parts
 
         with self.atomic():
             results = self.enqueue_many(calls)
@@ -244,28 +233,24 @@ class DharaBackend(QueueBackend):
         return inputs.read(self.settings.database, task)
 
     def start_unique(self, task: UUID, key: bytes) -> bool:
-        from django_dhara.lifecycle import twins
+        from django_dhara.unique import keys
 
         revivable = max(self.settings.retain_dead_seconds, self.settings.retain_canceled_seconds)
-        return twins.record_start(sql.on(self.settings.database), key, task, seconds=revivable)
+        return keys.record_start(sql.on(self.settings.database), key, task, seconds=revivable)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
-        from django_dhara.flows import count
-
         return count(self.settings.database, member)
 
     def waits_for(self, task: UUID) -> str | None:
-        from django_dhara.dependencies.explain import waits_for
+        from django_dhara.flows.explain import waits_for
 
         return waits_for(self.settings.database, task)
 
     def watch(self, task: str, seconds: float) -> Any:
-        from django_dhara.dependencies.watch import Watch
-
         return Watch(self, task, seconds)
 
     def check(self, **kwargs: Any) -> list[Any]:
-        """Run the system checks of this alias; see `checks.py`."""
+        """Run the system checks of this alias; see `checks/`."""
         from django_dhara.checks import check_backend
 
         return list(check_backend(self))
@@ -285,3 +270,7 @@ def _as_uuid(result_id: str) -> UUID:
         return UUID(str(result_id))
     except ValueError:
         raise TaskResultDoesNotExist(result_id) from None
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

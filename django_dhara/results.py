@@ -14,16 +14,18 @@ from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 from django.utils import timezone
 
-from django_dhara import celery_names, registry
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
+from django_dhara.database import sql
+from django_dhara.database.schema import if_present
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
 from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
 from django_dhara.humanize import plain
 from django_dhara.states import State
-from django_dhara.task_options import NoDelay
-from django_dhara.tasks import Task, backend_of
+from django_dhara.tasks import Task, celery_hints, registry
+from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.options import NoDelay
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -78,7 +80,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     reason: str | None = field(default=None, compare=False)
 
     if not TYPE_CHECKING:
-        __getattr__ = celery_names.missing_attribute
+        __getattr__ = celery_hints.missing_attribute
 
     def __post_init__(self) -> None:
         """Skip what Django does here: the arguments are already normalised."""
@@ -106,9 +108,8 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     @property
     def flow(self) -> Flow:
         """This task and all tasks that are connected to it by dependencies."""
-        from django_dhara.flows import Flow
-
-        return Flow(self)
+        flow: Flow = backend_of(self.task).flow_of(self)
+        return flow
 
     def waits_for(self) -> str | None:
         """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use", or None if it is not HELD."""
@@ -367,8 +368,6 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     from django.db.models import OuterRef, TextField
     from django.db.models.functions import Cast, JSONObject
 
-    from django_dhara.database import sql
-    from django_dhara.lifecycle.held import if_present
     from django_dhara.models import Attempt
 
     attempts = Attempt.objects.filter(task_id=OuterRef("id")).order_by("id")

@@ -36,8 +36,10 @@ if __name__ == "__main__":
 from django.core.management.base import CommandParser
 
 import django_dhara
-from django_dhara import conf, doctor, enqueue, errors, project, results, retry, signals, states, tasks
+from django_dhara import conf, doctor, errors, results, retry, signals, states, tasks
 from django_dhara.api import openapi, problems, urls  # noqa: F401 - the addresses declare all calls
+from django_dhara.conf import project
+from django_dhara.enqueue import general
 from django_dhara.run import execution
 from django_dhara.telemetry import log_lines
 
@@ -189,7 +191,7 @@ def policies_list() -> str:
 
 def warning_text() -> str:
     """What AliasWarning is."""
-    return f"`django_dhara.enqueue.AliasWarning`: {_text(enqueue.AliasWarning)}"
+    return f"`django_dhara.enqueue.AliasWarning`: {_text(general.AliasWarning)}"
 
 
 def _entry(name: str, thing: Any) -> str:
@@ -333,7 +335,7 @@ def _trouble(trouble: doctor.Trouble) -> str:
 
 
 def limits_table() -> str:
-    """The thresholds of findings, from the `#:` comments in doctor/case.py."""
+    """The thresholds of findings, from the `#:` comments in doctor/context.py."""
     rows = ["| limit | value | what it is |", "|---|---|---|"]
     defaults = doctor.Limits()
     for name, reason in reasons(doctor.Limits).items():

@@ -11,10 +11,13 @@ from django.apps import apps
 from django.db import connection, connections, transaction
 from django.test import TransactionTestCase
 
-from django_dhara import registry
 from django_dhara.database import sql
+from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
-from tests.sessions import Caller, Session
+
+pytest.register_assert_rewrite("tests.support")
+
+from tests.support.sessions import Caller, Session  # noqa: E402
 
 # Container images often forbid bytecode files. Each of the hundreds of processes would then compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -28,13 +31,13 @@ LONG_FILES = (
     "tests/doctor/test_server.py",
     "tests/localdb/test_crashes.py",
     "tests/localdb/test_surroundings.py",
-    "tests/test_admin.py",
-    "tests/test_admin_fleet.py",
-    "tests/test_admin_onetask.py",
-    "tests/test_admin_overview.py",
-    "tests/test_admin_schedules.py",
-    "tests/test_admin_tasks.py",
-    "tests/test_interleavings.py",
+    "tests/admin/test_admin.py",
+    "tests/admin/test_fleet.py",
+    "tests/admin/test_task_page.py",
+    "tests/admin/test_overview.py",
+    "tests/admin/test_schedules.py",
+    "tests/admin/test_task_list.py",
+    "tests/lifecycle/test_interleavings.py",
 )
 
 

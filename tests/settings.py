@@ -37,12 +37,12 @@ if "DHARA_TEST_DB" in os.environ:
         }
     )
 if path := os.environ.get("DHARA_TEST_SPANS"):
-    from tests.observers import trace_to
+    from tests.support.observers import trace_to
 
     trace_to(path)
     INSTALLED_APPS.append("django_dhara.contrib.otel")
 if path := os.environ.get("DHARA_TEST_EVENTS"):
-    from tests.observers import report_to
+    from tests.support.observers import report_to
 
     report_to(path)
     INSTALLED_APPS.append("django_dhara.contrib.sentry")

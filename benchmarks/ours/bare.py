@@ -23,9 +23,9 @@ from django.core.management import call_command
 
 from benchmarks.peers.shared import harness
 from django_dhara import lifecycle
+from django_dhara.encoding.ids import new_id_as_text
 from django_dhara.lifecycle import Claim, Ending, Settled, Wanted
 from django_dhara.states import Completed
-from django_dhara.task_rows import uuid7
 
 _BATCH = 500
 _LEASE_SECONDS = 30.0
@@ -108,7 +108,23 @@ def rows(function: str, first: int, count: int) -> Iterator[tuple[Any, ...]]:
     path, at = f"benchmarks.ours.tasks.{function}", datetime.now(UTC)
     for i in range(first, first + count):
         payload = json.dumps({"args": [i], "kwargs": {}})
-        yield str(uuid7()), "default", path, "default", 0, at, payload, None, None, 5, None, None, None, "PENDING", at
+        yield (
+            new_id_as_text(),
+            "default",
+            path,
+            "default",
+            0,
+            at,
+            payload,
+            None,
+            None,
+            5,
+            None,
+            None,
+            None,
+            "PENDING",
+            at,
+        )
 
 
 def setup() -> None:

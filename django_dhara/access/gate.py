@@ -13,8 +13,8 @@ from typing import Any
 from django.db import Error
 from django.http import HttpRequest, HttpResponse, JsonResponse
 
-from django_dhara import project
 from django_dhara.access import tokens
+from django_dhara.conf import project
 from django_dhara.models import Token
 
 #: The permission that a logged-in user needs.

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 from django.utils.module_loading import import_string
 
-from django_dhara import celery_names, project, registry
+from django_dhara.conf import project
+from django_dhara.tasks import celery_hints, registry
 from django_dhara.telemetry import log_lines
 
 
@@ -69,7 +70,7 @@ def shown_event(subscribers: Iterable[str], text: str) -> Shown:
 
 
 def _redacted(function: str, text: str) -> Any:
-    if function in celery_names.BUILT_IN_TASKS:  # the project's function would not recognize the calls in them
+    if function in celery_hints.BUILT_IN_TASKS:  # the project's function would not recognize the calls in them
         return {"args": ["…"], "kwargs": {}}
     answer = json.loads(text)
     for name in _names(function):

@@ -19,10 +19,10 @@ from django.db.models.functions import Now
 from django.http import HttpRequest
 from django.views.decorators.debug import sensitive_variables
 
-from django_dhara import databases
-from django_dhara.backend import check_queue
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import Token
+from django_dhara.tasks import backends
+from django_dhara.tasks.options import check_queue
 
 #: read: see tasks, queues, workers and counts. enqueue: add tasks. operate: cancel, retry, pause and resume.
 SCOPES = ("read", "enqueue", "operate")
@@ -38,7 +38,7 @@ MAX_NAME_LENGTH = 100
 
 def alias() -> str:
     """The alias of the database that holds the tokens: the first one with a queue."""
-    return databases.aliases()[0]
+    return backends.aliases()[0]
 
 
 @sensitive_variables("secret")

@@ -8,7 +8,7 @@ from django.http import HttpRequest
 
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
-from django_dhara.databases import aliases
+from django_dhara.tasks.backends import aliases
 
 __all__ = ["PARAMETER", "TooSlow", "aliases", "chosen", "named", "now", "time_limit"]
 

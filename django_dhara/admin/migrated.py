@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from django_dhara.admin import databases
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.database import sql
-from django_dhara.scheduling import tick
+from django_dhara.schedules import tick
 
 
 def has_tables(alias: str) -> bool:

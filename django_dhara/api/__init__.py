@@ -1,24 +1,27 @@
 """The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. It calls the same functions as user code.
 
-urls.py        the addresses, and what applies to every call: authentication, body, problems, ETag
-service.py     the django-ninja API, and how an endpoint is declared
-access.py      sessions with permissions, bearer tokens, and a limit for wrong tokens
-decision.py    decides whether a caller may read or change a row
-body.py        reads a body of strict JSON, up to a maximum size
-problems.py    turns every error into a problem document (RFC 9457)
-schemas.py     requests and answers
-planned.py     those of schedules and events
-limited.py     those of limits
-tasks.py       tasks: enqueue, list, show, cancel, retry
-calls.py       turns a request into a call of a registered function
-finding.py     turns the filters of a request into a search
-changes.py     cancel or retry all tasks that match
-flows.py       the flow of a task: count, cancel, retry, delete
-limits.py      limits: list, show, set a number, pause
-schedules.py   schedules: list, show, set, pause, run now, remove
-events.py      topics and events: list, publish
-fleet.py       queues, workers, counts
-openapi.py     the OpenAPI description, and a page made from it
+urls.py              the addresses, and what applies to every call: authentication, body, problems, ETag
+service.py           the django-ninja API, and how an endpoint is declared
+access.py            sessions with permissions, bearer tokens, and a limit for wrong tokens
+decision.py          decides whether a caller may read or change a row
+scope.py             the backend and the queues that a request is about
+body.py              reads a body of strict JSON, up to a maximum size
+problems.py          turns every error into a problem document (RFC 9457)
+schemas.py           requests and answers
+schedule_schemas.py  those of schedules
+event_schemas.py     those of events
+limit_schemas.py     those of limits
+tasks.py             tasks: enqueue, list, show, cancel, retry
+enqueue.py           turns a request into a call of a registered function
+serializers.py       turns rows into answers
+filters.py           turns the filters of a request into a search
+bulk.py              cancel or retry all tasks that match
+flows.py             the flow of a task: count, cancel, retry, delete
+limits.py            limits: list, show, set a number, pause
+schedules.py         schedules: list, show, set, pause, run now, remove
+events.py            topics and events: list, publish
+fleet.py             queues, workers, counts
+openapi.py           the OpenAPI description, and a page made from it
 """
 
 from django.core.exceptions import ImproperlyConfigured

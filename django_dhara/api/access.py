@@ -11,9 +11,9 @@ from django.core.cache import cache
 from django.http import HttpRequest
 from django.middleware.csrf import CsrfViewMiddleware
 
-from django_dhara import project
 from django_dhara.access import tokens
 from django_dhara.api.problems import Problem
+from django_dhara.conf import project
 from django_dhara.telemetry import log_lines
 
 _SAFE = ("GET", "HEAD", "OPTIONS", "TRACE")

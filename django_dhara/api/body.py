@@ -12,8 +12,8 @@ from django.http import HttpRequest
 from django.urls.converters import UUIDConverter
 from ninja.parser import Parser
 
-from django_dhara import project
 from django_dhara.api.problems import MAX_ERRORS, Problem
+from django_dhara.conf import project
 
 #: The most tasks that one task can wait for.
 MAX_AFTER = 10_000

@@ -13,12 +13,12 @@ from contextlib import suppress
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
-from django_dhara import models, registry
+from django_dhara import models
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
-from django_dhara.dependencies.links import chunks
+from django_dhara.database.sql import chunks
 from django_dhara.search.flow import is_within
-from django_dhara.tasks import Task
+from django_dhara.tasks import Task, registry
 
 
 class FlowOf(NamedTuple):

@@ -14,9 +14,9 @@ from django.http import HttpRequest
 from ninja import Query
 from ninja.responses import Status
 
-from django_dhara import models, search, topics
+from django_dhara import models, search
 from django_dhara.access import redaction
-from django_dhara.api import calls, decision, finding, planned, scope, shown
+from django_dhara.api import decision, enqueue, event_schemas, filters, scope, serializers
 from django_dhara.api.access import PUBLISH, SEE_EVENTS, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
@@ -24,15 +24,16 @@ from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError
-from django_dhara.search.moments import readable
+from django_dhara.events import topics
+from django_dhara.search.times import readable
 from django_dhara.stats.schedules import published
 from django_dhara.tasks import Task
 
 _TAG = "events"
 
 
-@endpoint("POST", "/events", tag=_TAG, needs=PUBLISH, answers={201: planned.Published})
-def publish_event(request: HttpRequest, item: planned.NewEvent) -> Status[planned.Published]:
+@endpoint("POST", "/events", tag=_TAG, needs=PUBLISH, answers={201: event_schemas.Published})
+def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[event_schemas.Published]:
     """Publish an event: one task for each subscriber of its topic.
 
     A repeated call publishes another event.
@@ -43,20 +44,20 @@ def publish_event(request: HttpRequest, item: planned.NewEvent) -> Status[planne
     refusal = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
     for subscriber in subscribers:
         decision.require(caller, subscriber.queue_name, refusal)
-    for subscriber in filter(calls.computes_keys, subscribers):
-        calls.check_call(subscriber.bind(**item.payload), {})
+    for subscriber in filter(enqueue.computes_keys, subscribers):
+        enqueue.check_call(subscriber.bind(**item.payload), {})
     try:
         with _transactions(backend, subscribers):
             results = topics.write_event(item.topic, subscribers, item.payload, alias=backend.alias, keep=keep)
             for result in results:
-                calls.check_duplicate(result, caller, "topic")
+                enqueue.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
-        raise calls.unfit(error, {}) from None
-    tasks = [planned.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
-    return Status(201, planned.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
+        raise enqueue.unfit(error, {}) from None
+    tasks = [event_schemas.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
+    return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
 
-def _backend(item: planned.NewEvent, declared: topics.Topic | None) -> DharaBackend:
+def _backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
     """The backend that stores an event. A replay looks only in that of the topic."""
     if declared and item.backend not in (None, declared.backend):
         detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Leave `backend` out."
@@ -64,7 +65,7 @@ def _backend(item: planned.NewEvent, declared: topics.Topic | None) -> DharaBack
     return scope.backend(declared.backend if declared else item.backend)
 
 
-def _keep(item: planned.NewEvent, declared: topics.Topic | None) -> timedelta:
+def _keep(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
     if not 0 <= (item.keep or 0) <= topics.LONGEST.total_seconds():
         raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep")
     return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
@@ -81,8 +82,8 @@ def _transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterato
         yield
 
 
-@endpoint("GET", "/topics", tag=_TAG, needs=SEE_EVENTS, answers={200: planned.Topics})
-def list_topics(request: HttpRequest, query: Query[OfBackend]) -> planned.Topics:
+@endpoint("GET", "/topics", tag=_TAG, needs=SEE_EVENTS, answers={200: event_schemas.Topics})
+def list_topics(request: HttpRequest, query: Query[OfBackend]) -> event_schemas.Topics:
     """List topics, with their subscribers and last events."""
     scope.refuse_unknown(request, OfBackend)
     backend, caller = scope.backend(query.backend), caller_of(request)
@@ -95,14 +96,14 @@ def list_topics(request: HttpRequest, query: Query[OfBackend]) -> planned.Topics
             each.module_path for each in topics.subscribers(name) if decision.allows(caller, each.queue_name)
         ]
         if subscribers or decision.allows(caller, decision.AllQueues()):
-            found.append(planned.Topic(name=name, subscribers=subscribers, published_at=last.get(name)))
-    return planned.Topics(topics=found)
+            found.append(event_schemas.Topic(name=name, subscribers=subscribers, published_at=last.get(name)))
+    return event_schemas.Topics(topics=found)
 
 
-@endpoint("GET", "/events", tag=_TAG, needs=SEE_EVENTS, answers={200: planned.Events})
-def list_events(request: HttpRequest, query: Query[planned.OfTopic]) -> planned.Events:
+@endpoint("GET", "/events", tag=_TAG, needs=SEE_EVENTS, answers={200: event_schemas.Events})
+def list_events(request: HttpRequest, query: Query[event_schemas.OfTopic]) -> event_schemas.Events:
     """List the events of a topic. They are stored for a day, or for as long as the topic keeps them."""
-    scope.refuse_unknown(request, planned.OfTopic)
+    scope.refuse_unknown(request, event_schemas.OfTopic)
     caller, declared = caller_of(request), topics.declared(query.topic)
     backend = scope.backend(query.backend or (declared.backend if declared else None))
     alias = backend.settings.database
@@ -119,32 +120,32 @@ def list_events(request: HttpRequest, query: Query[planned.OfTopic]) -> planned.
     with scope.limited(alias):
         found = list(rows.order_by("-published_at", "-id")[: query.limit + 1])
     page = found[: query.limit]
-    more = finding.encoded(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
+    more = filters.encoded(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
     subscribers = [each.module_path for each in topics.subscribers(query.topic)]
-    return planned.Events(events=[_shown(row, own, subscribers) for row in page], next=more)
+    return event_schemas.Events(events=[_shown(row, own, subscribers) for row in page], next=more)
 
 
 def _position(cursor: str) -> tuple[datetime, UUID]:
     try:
-        at, _, id_ = finding.decoded(cursor).partition(" ")
+        at, _, id_ = filters.decoded(cursor).partition(" ")
         return readable(at), UUID(id_)
     except (ValueError, search.CursorError):
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
 
 
-def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> planned.Event:
+def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
     """An event.
 
     Args:
         own: the functions whose tasks are shown; None: all.
         subscribers: those of today, which may be others than at the time of the event.
     """
-    tasks = shown.read(row.tasks_text)
+    tasks = serializers.read(row.tasks_text)
     tasks = tasks if isinstance(tasks, dict) else {}
     payload = None
     if row.payload_text is not None:
-        payload = shown.arguments(redaction.shown_event(sorted({*tasks, *subscribers}), row.payload_text))
-    return planned.Event(
+        payload = serializers.arguments(redaction.shown_event(sorted({*tasks, *subscribers}), row.payload_text))
+    return event_schemas.Event(
         id=row.id,
         topic=row.topic,
         backend=row.backend,
@@ -152,5 +153,7 @@ def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> planned.E
         kept_until=row.kept_until,
         payload=payload,
         parent_id=row.parent_id,
-        tasks=[planned.Consequence(id=id_, type=type_) for type_, id_ in tasks.items() if own is None or type_ in own],
+        tasks=[
+            event_schemas.Consequence(id=id_, type=type_) for type_, id_ in tasks.items() if own is None or type_ in own
+        ],
     )

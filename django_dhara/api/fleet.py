@@ -14,9 +14,9 @@ from django_dhara.api import decision, schemas, scope
 from django_dhara.api.access import PAUSE, SEE, SEE_QUEUES, SEE_WORKERS, Caller, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
-from django_dhara.backend import check_queue
 from django_dhara.encoding.payload import plain
-from django_dhara.operate import fleet, operations
+from django_dhara.operate import fleet, tasks
+from django_dhara.tasks.options import check_queue
 from django_dhara.telemetry import log_lines
 
 #: The most rows of a list without pages.
@@ -73,7 +73,7 @@ def _set(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: b
     _check(name, caller)
     try:
         with scope.limited(backend.settings.database):
-            verb = operations.pause if paused else operations.resume
+            verb = tasks.pause if paused else tasks.resume
             changed = verb(name, backend=backend.alias)
     except ValueError as error:
         # The error lists the queues of the backend, which may include some that this caller may not use.

@@ -10,22 +10,23 @@ from typing import Any
 from django.http import HttpRequest
 from ninja import Query
 
-from django_dhara import project, registry
 from django_dhara.access import redaction
-from django_dhara.api import decision, limited, scope
+from django_dhara.api import decision, limit_schemas, scope
 from django_dhara.api.access import PAUSE_LIMIT, SEE, SEE_LIMITS, SET_LIMIT, caller_of
-from django_dhara.api.limited import LimitChanged, NewNumber, NewPause, OfKey, OfKeys
+from django_dhara.api.limit_schemas import LimitChanged, NewNumber, NewPause, OfKey, OfKeys
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
+from django_dhara.conf import project
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.payload import plain
-from django_dhara.limiting import overrides
-from django_dhara.limiting.lines import value_of
-from django_dhara.limiting.overrides import Subject
+from django_dhara.limits import overrides
+from django_dhara.limits.keys import value_of
+from django_dhara.limits.overrides import Subject
 from django_dhara.models import Override
 from django_dhara.stats import limits as seen
+from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
@@ -78,23 +79,23 @@ def resume_function(request: HttpRequest, name: str, query: Query[OfBackend]) ->
     return _changed(request, _of_function(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("GET", "/limits", tag=_TAG, needs=SEE_LIMITS, answers={200: limited.Limits})
-def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limited.Limits:
+@endpoint("GET", "/limits", tag=_TAG, needs=SEE_LIMITS, answers={200: limit_schemas.Limits})
+def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limit_schemas.Limits:
     """List the limits and the paused functions of a backend."""
     backend = _backend(request, query)
     with _reading(backend.settings.database) as execute:
         found = seen.survey(execute, backend.alias)
-    return limited.Limits(
-        limits=[limited.Limit(**_limit(each)) for each in found.limits],
+    return limit_schemas.Limits(
+        limits=[limit_schemas.Limit(**_limit(each)) for each in found.limits],
         paused_functions=[
-            limited.PausedFunction(type=each.function, pause=limited.Pause(**each.pause._asdict()))
+            limit_schemas.PausedFunction(type=each.function, pause=limit_schemas.Pause(**each.pause._asdict()))
             for each in found.paused_functions
         ],
     )
 
 
-@endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=SEE_LIMITS, answers={200: limited.LimitDetail})
-def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limited.LimitDetail:
+@endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=SEE_LIMITS, answers={200: limit_schemas.LimitDetail})
+def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its slots, and the waiting tasks."""
     subject = _of_limit(request, name, query)
     if subject.value and redaction.is_redacting():
@@ -106,9 +107,9 @@ def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limited.
         )
     if found is None:
         raise _unknown(name)
-    return limited.LimitDetail(
+    return limit_schemas.LimitDetail(
         **_limit(found.limit),
-        keys=[limited.LimitKey(key=seen.shown_value(key.value), **_usage(key)) for key in found.keys],
+        keys=[limit_schemas.LimitKey(key=seen.shown_value(key.value), **_usage(key)) for key in found.keys],
         key_count=found.key_count,
         more_keys=found.has_more_keys,
         holders=[*map(_task, found.holders)],
@@ -200,8 +201,8 @@ def _usage(key: seen.KeySeen) -> dict[str, Any]:
     }
 
 
-def _task(task: seen.TaskSeen) -> limited.LimitedTask:
+def _task(task: seen.TaskSeen) -> limit_schemas.LimitedTask:
     key = seen.shown_value(task.value)
-    return limited.LimitedTask(
+    return limit_schemas.LimitedTask(
         id=task.id, type=task.function, queue=task.queue, key=key, since=task.since, worker_id=task.worker_id
     )

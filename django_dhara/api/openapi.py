@@ -12,10 +12,10 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from django.template.loader import render_to_string
 
-from django_dhara import project
 from django_dhara.api import access
 from django_dhara.api.problems import KINDS, MEDIA_TYPE
 from django_dhara.api.service import api
+from django_dhara.conf import project
 
 _HEADERS = {
     "Location": "The URL of the task.",

@@ -20,9 +20,9 @@ from django.http import HttpRequest
 from django.utils import translation
 from ninja import Query
 
-from django_dhara import cron, every, models, registry, schedules, search
-from django_dhara.access import waiting
-from django_dhara.api import calls, decision, finding, planned, scope, shown
+from django_dhara import cron, every, models, search
+from django_dhara.access import reasons
+from django_dhara.api import decision, enqueue, filters, schedule_schemas, scope, serializers
 from django_dhara.api.access import (
     PAUSE_SCHEDULE,
     REMOVE_SCHEDULE,
@@ -38,18 +38,19 @@ from django_dhara.api.schemas import NewTask, OfBackend
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
+from django_dhara.database.times import utc
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError, UnknownFunction
 from django_dhara.humanize import plain as without_isolates
 from django_dhara.operate import fleet
-from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling import owners
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, define, definition, is_declared, recurrence_of
+from django_dhara.schedules import operations, owners
+from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, define, definition, is_declared, recurrence_of
+from django_dhara.schedules.options import Recurrence
+from django_dhara.stats.problems import of_schedules
 from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
-from django_dhara.stats.trouble import of_schedules
-from django_dhara.tasks import Call, Task, backend_of
+from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
-from django_dhara.timing import utc
 
 _TAG = "schedules"
 #: The number of next slots in an answer.
@@ -59,17 +60,25 @@ _T = TypeVar("_T")
 
 
 @endpoint(
-    "POST", "/schedules/{path:name}/pause", tag=_TAG, needs=PAUSE_SCHEDULE, answers={200: planned.ScheduleChanged}
+    "POST",
+    "/schedules/{path:name}/pause",
+    tag=_TAG,
+    needs=PAUSE_SCHEDULE,
+    answers={200: schedule_schemas.ScheduleChanged},
 )
-def pause_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleChanged:
+def pause_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
     """Pause a schedule. It starts nothing until it is resumed."""
     return _changed(request, name, query, "pause")
 
 
 @endpoint(
-    "POST", "/schedules/{path:name}/resume", tag=_TAG, needs=PAUSE_SCHEDULE, answers={200: planned.ScheduleChanged}
+    "POST",
+    "/schedules/{path:name}/resume",
+    tag=_TAG,
+    needs=PAUSE_SCHEDULE,
+    answers={200: schedule_schemas.ScheduleChanged},
 )
-def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleChanged:
+def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
     """Resume a schedule. It continues with the first slot from now."""
     return _changed(request, name, query, "resume")
 
@@ -79,26 +88,26 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
     "/schedules/{path:name}/run",
     tag=_TAG,
     needs=RUN_SCHEDULE,
-    answers={200: planned.ScheduleRun},
+    answers={200: schedule_schemas.ScheduleRun},
     problems=(409,),
 )
-def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleRun:
+def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleRun:
     """Start a task of a schedule now, even if it is paused. Its slots stay as they are."""
     backend, caller = _asked(request, query)
     with _locked(name, backend, caller) as row:
-        task_id: Any = schedules.run_now(name, backend=backend.alias)
+        task_id: Any = operations.run_now(name, backend=backend.alias)
         task = registry.known(row.function)  # `run_now` has imported it
         if isinstance(task, Task) and task.unique:
-            calls.check_keys(task, caller, "name")
-        decision.require_tasks(caller, backend.settings.database, [task_id], calls.taken("name"))
+            enqueue.check_keys(task, caller, "name")
+        decision.require_tasks(caller, backend.settings.database, [task_id], enqueue.taken("name"))
     _log(caller, "run", name, backend)
-    return planned.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
+    return schedule_schemas.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
 
 
-@endpoint("GET", "/schedules", tag=_TAG, needs=SEE_SCHEDULES, answers={200: planned.Schedules})
-def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> planned.Schedules:
+@endpoint("GET", "/schedules", tag=_TAG, needs=SEE_SCHEDULES, answers={200: schedule_schemas.Schedules})
+def list_schedules(request: HttpRequest, query: Query[schedule_schemas.OfSchedules]) -> schedule_schemas.Schedules:
     """List the schedules of a backend by name."""
-    scope.refuse_unknown(request, planned.OfSchedules)
+    scope.refuse_unknown(request, schedule_schemas.OfSchedules)
     backend, caller = scope.backend(query.backend), caller_of(request)
     rows = _rows(backend).filter(_in_queues(caller))
     if query.status is not None:
@@ -106,18 +115,22 @@ def list_schedules(request: HttpRequest, query: Query[planned.OfSchedules]) -> p
     if query.type is not None:
         rows = rows.filter(function=query.type)
     try:
-        rows = rows.filter(name__gt=finding.decoded(query.cursor)).order_by("name")
+        rows = rows.filter(name__gt=filters.decoded(query.cursor)).order_by("name")
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     with scope.limited(backend.settings.database):
         found = list(rows[: query.limit + 1])
-    more = finding.encoded(found[query.limit - 1].name) if len(found) > query.limit else None
-    page = [planned.ScheduleSummary(**_summary(row)) for row in found[: query.limit] if decision.allows(caller, row)]
-    return planned.Schedules(schedules=page, next=more)
+    more = filters.encoded(found[query.limit - 1].name) if len(found) > query.limit else None
+    page = [
+        schedule_schemas.ScheduleSummary(**_summary(row))
+        for row in found[: query.limit]
+        if decision.allows(caller, row)
+    ]
+    return schedule_schemas.Schedules(schedules=page, next=more)
 
 
-@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=SEE_SCHEDULES, answers={200: planned.Schedule})
-def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.Schedule:
+@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=SEE_SCHEDULES, answers={200: schedule_schemas.Schedule})
+def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.Schedule:
     """Show a schedule, with its next slots, its last task, and any problems."""
     backend, caller = _asked(request, query)
     with scope.limited(backend.settings.database):
@@ -129,12 +142,12 @@ def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> pl
     "/schedules/{path:name}",
     tag=_TAG,
     needs=SET_SCHEDULE,
-    answers={200: planned.Schedule},
+    answers={200: schedule_schemas.Schedule},
     problems=(409,),
 )
 def set_schedule(
-    request: HttpRequest, name: str, item: planned.NewSchedule, query: Query[OfBackend]
-) -> planned.Schedule:
+    request: HttpRequest, name: str, item: schedule_schemas.NewSchedule, query: Query[OfBackend]
+) -> schedule_schemas.Schedule:
     """Create a schedule, or update the one with this name. This does not start a task.
 
     A schedule whose times stay the same keeps its next slot. Schedules declared in code or created in the admin
@@ -145,7 +158,7 @@ def set_schedule(
     caller = caller_of(request)
     _check_name(name)
     task = item.model_dump(include={"type", "payload", "queue", "priority"})
-    call = calls.call_of(NewTask.model_validate(task), caller)
+    call = enqueue.call_of(NewTask.model_validate(task), caller)
     backend = backend_of(call.task)
     if query.backend not in (None, backend.alias):
         detail = f"{item.type} belongs to the backend {backend.alias!r}, and so does its schedule."
@@ -165,10 +178,10 @@ def set_schedule(
     "/schedules/{path:name}",
     tag=_TAG,
     needs=REMOVE_SCHEDULE,
-    answers={200: planned.ScheduleChanged},
+    answers={200: schedule_schemas.ScheduleChanged},
     problems=(409,),
 )
-def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> planned.ScheduleChanged:
+def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
     """Remove a schedule and its history. Its tasks stay.
 
     A schedule declared in code would be recreated by the next worker that starts. Pause it instead.
@@ -226,15 +239,15 @@ def _unknown(name: str) -> Problem:
     return Problem("not-found", f"There is no schedule {plain(name)!r}, or you do not have permission to see it.")
 
 
-def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> planned.ScheduleChanged:
+def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> schedule_schemas.ScheduleChanged:
     backend, caller = _asked(request, query)
     with _locked(name, backend, caller) as row:
         if verb == "remove" and row.source == models.Schedule.Source.CODE:
             _check_is_undeclared(row)
-        changed = getattr(schedules, verb)(name, backend=backend.alias)
+        changed = getattr(operations, verb)(name, backend=backend.alias)
     if changed:
         _log(caller, verb, name, backend)
-    return planned.ScheduleChanged(name=name, backend=backend.alias, changed=changed)
+    return schedule_schemas.ScheduleChanged(name=name, backend=backend.alias, changed=changed)
 
 
 def _check_is_undeclared(row: Any) -> None:
@@ -268,11 +281,11 @@ def _check_name(name: str) -> None:
         raise Problem("invalid", f"{error}.", field="name") from None
 
 
-def _definition(name: str, when: Recurrence, call: Call, item: planned.NewSchedule) -> Definition:
+def _definition(name: str, when: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
     try:
         return definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
     except (ArgumentsError, PayloadError) as error:
-        raise calls.unfit(error, item.payload) from None
+        raise enqueue.unfit(error, item.payload) from None
     except ScheduleError as error:
         raise Problem("invalid", str(error), field="type") from None
 
@@ -319,7 +332,7 @@ def _other_source(name: str, source: str) -> Problem:
     return Problem("other-source", detail, field="name")
 
 
-def _recurrence(item: planned.NewSchedule) -> Recurrence:
+def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
     """The times of a request. The options are added one after the other, so that an error can name its field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
@@ -332,7 +345,7 @@ def _recurrence(item: planned.NewSchedule) -> Recurrence:
     return when
 
 
-def _rule(item: planned.NewSchedule) -> Callable[..., Recurrence]:
+def _rule(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
     """`cron()` or `every()` for the times of a request. It takes the other options."""
     if (item.cron is None) == (item.every is None):
         raise Problem("invalid", "Give either cron or every.", field="cron")
@@ -374,14 +387,14 @@ def _summary(row: Any) -> dict[str, Any]:
 
 
 def _options(row: Any) -> dict[str, Any]:
-    found = shown.read(row.options_text)
+    found = serializers.read(row.options_text)
     return found if isinstance(found, dict) else {}
 
 
-def _shown(row: Any, backend: DharaBackend, caller: Caller) -> planned.Schedule:
-    return planned.Schedule(
+def _shown(row: Any, backend: DharaBackend, caller: Caller) -> schedule_schemas.Schedule:
+    return schedule_schemas.Schedule(
         **_summary(row),
-        payload=shown.payload(row.function, row.payload_text),
+        payload=serializers.payload(row.function, row.payload_text),
         priority=_options(row).get("priority"),
         overlap="allow" if row.may_overlap else "skip",
         missed=row.makes_up,
@@ -414,8 +427,10 @@ def _warnings(row: Any) -> list[str]:
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
     if not caller.may(SEE):
         return None
-    found = waiting.read(models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *shown.HEAVY)
-    return next((shown.summary(task, caller) for task in found if decision.allows(caller, task)), None)
+    found = reasons.read(
+        models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.HEAVY
+    )
+    return next((serializers.summary(task, caller) for task in found if decision.allows(caller, task)), None)
 
 
 def _troubles(name: str, backend: DharaBackend) -> list[str]:

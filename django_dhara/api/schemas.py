@@ -20,12 +20,11 @@ from pydantic import (
 
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
-from django_dhara.backend import check_queue
-from django_dhara.dependencies.after import When
 from django_dhara.encoding.payload import check_text
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.states import State
-from django_dhara.task_options import MAX_DELAY
+from django_dhara.tasks.after import When
+from django_dhara.tasks.options import MAX_DELAY, check_queue
 
 #: Tasks on one page of a list: the default, and the maximum.
 PAGE, MAX_PAGE = 50, 200

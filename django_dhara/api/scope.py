@@ -7,14 +7,15 @@ from contextlib import AbstractContextManager, suppress
 from django.http import HttpRequest
 from pydantic import BaseModel
 
-from django_dhara import project, registry
 from django_dhara.api import decision
 from django_dhara.api.access import Caller
 from django_dhara.api.problems import Problem
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
+from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.encoding.payload import plain
+from django_dhara.tasks import registry
 
 
 def backends() -> list[DharaBackend]:

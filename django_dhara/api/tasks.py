@@ -10,16 +10,17 @@ from django.http import HttpRequest, HttpResponse
 from ninja import Query
 from ninja.responses import Status
 
-from django_dhara import databases, models, registry
-from django_dhara.access import waiting
-from django_dhara.api import calls, decision, finding, schemas, scope, shown
+from django_dhara import models
+from django_dhara.access import reasons
+from django_dhara.api import decision, enqueue, filters, schemas, scope, serializers
 from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, SEE, Caller, caller_of
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.lifecycle import Tally
-from django_dhara.operate import operations
+from django_dhara.operate import tasks
 from django_dhara.results import TaskResult
 from django_dhara.states import State
+from django_dhara.tasks import backends, registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
@@ -42,7 +43,7 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     caller who may enqueue but not read does not see its result and errors, nor the payload of a unique task.
     """
     caller = caller_of(request)
-    result = calls.enqueue(item, caller)
+    result = enqueue.enqueue(item, caller)
     response["Location"] = f"{request.path}/{result.id}"
     return Status(200 if result.duplicate else 201, _all_enqueued([result], caller)[0])
 
@@ -61,7 +62,7 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
     The response is 200 if all of their idempotency keys already existed. An error names the task that caused it.
     """
     caller = caller_of(request)
-    results = list(calls.enqueue_all(bulk.tasks, caller))
+    results = list(enqueue.enqueue_all(bulk.tasks, caller))
     is_old = all(result.duplicate for result in results)
     answer = schemas.EnqueuedTasks(tasks=_all_enqueued(results, caller))
     return Status(200 if is_old else 201, answer)
@@ -76,7 +77,9 @@ def _all_enqueued(results: Sequence[TaskResult], caller: Caller) -> list[schemas
 
 def _by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
     with scope.limited(alias):
-        return {row.id: row for row in waiting.read(models.Task.objects.using(alias).filter(id__in=ids), *shown.HEAVY)}
+        return {
+            row.id: row for row in reasons.read(models.Task.objects.using(alias).filter(id__in=ids), *serializers.HEAVY)
+        }
 
 
 def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
@@ -84,14 +87,14 @@ def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) ->
     hidden = {} if caller.may(SEE) else _HIDDEN
     if not result.duplicate:
         task: Any = result.task
-        new = shown.enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
+        new = serializers.enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
         return new.model_copy(update=hidden) if stored else new
     alias = backend.settings.database
     with scope.limited(alias):
-        row = shown.row_of(alias, result.id)
+        row = serializers.row_of(alias, result.id)
         if row is None or not decision.allows(caller, row):  # it was deleted or moved since the commit
-            raise calls.taken("idempotency_key")
-        found = shown.task(row, alias, caller)
+            raise enqueue.taken("idempotency_key")
+        found = serializers.task(row, alias, caller)
     if hidden and getattr(registry.known(row.function), "unique", None):
         hidden = hidden | _HIDDEN_IF_UNIQUE
     return schemas.Enqueued(**{**dict(found), **hidden}, duplicate=True)
@@ -107,11 +110,11 @@ def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.T
     scope.refuse_unknown(request, schemas.Listing)
     backend, caller = scope.backend(query.backend), caller_of(request)
     alias = backend.settings.database
-    asked = finding.wanted(query, query.status, backend.alias, caller)
-    page = finding.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
+    asked = filters.wanted(query, query.status, backend.alias, caller)
+    page = filters.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
     by_id = _by_id(alias, page.ids)
     rows = [by_id[id_] for id_ in page.ids if id_ in by_id]
-    found = [shown.summary(row, caller) for row in rows if decision.allows(caller, row)]
+    found = [serializers.summary(row, caller) for row in rows if decision.allows(caller, row)]
     return schemas.Tasks(tasks=found, next=page.next)
 
 
@@ -121,15 +124,15 @@ def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     caller = caller_of(request)
     alias = alias_of(task_id, caller)
     with scope.limited(alias):
-        row = shown.row_of(alias, task_id)
+        row = serializers.row_of(alias, task_id)
         if row is None or not decision.allows(caller, row):
             raise unknown(task_id)
-        return shown.task(row, alias, caller)
+        return serializers.task(row, alias, caller)
 
 
 def alias_of(task_id: UUID, caller: Caller) -> str:
     """The database of a task, if the caller may use its queue. The task can still be moved, so decide again later."""
-    for alias in databases.aliases():
+    for alias in backends.aliases():
         with scope.limited(alias):
             row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()
         if row is not None and decision.allows(caller, row):
@@ -160,10 +163,10 @@ def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     return schemas.Retried(id=task_id, answer="retried")
 
 
-def _changed(verb: operations.Verb, task_id: UUID, caller: Caller) -> Tally:
+def _changed(verb: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
     alias = alias_of(task_id, caller)
     with scope.limited(alias):
-        tally = operations.change(verb, [task_id], database=alias, wait=True)
+        tally = tasks.change(verb, [task_id], database=alias, wait=True)
         decision.require_tasks(caller, alias, [task_id], unknown(task_id))
     if tally.missing:
         raise unknown(task_id)

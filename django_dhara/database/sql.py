@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 from uuid import UUID
 
 from django.db import DatabaseError, OperationalError, connections, models, transaction
@@ -18,7 +18,6 @@ from django.db.models.expressions import Expression
 from psycopg import sql
 
 from django_dhara.database import prepared
-from django_dhara.timing import utc  # noqa: F401 - its path in the first release
 
 #: Runs one statement with named parameters and returns its rows.
 Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
@@ -203,3 +202,13 @@ def _set(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str
     changes = ", ".join(f"set_config('{name}', {value}, true)" for name, value in values.items())
     [row] = on(alias)(f"SELECT {names}, {changes}", settings)
     return dict(zip(settings, row, strict=False))
+
+
+T = TypeVar("T")
+
+#: Rows of one statement.
+CHUNK = 5000
+
+
+def chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
+    return (items[start : start + size] for start in range(0, len(items), size))

@@ -1,7 +1,7 @@
 """The doctor: it examines the server, the tables, the queues and the workers, and says what to do.
 
 Each check is a function that yields `Finding`s. The `Trouble`s that it can find are defined above it. All queries have
-a time limit (see `case`), and a check that fails is a finding itself, so the doctor ends even if the server is in
+a time limit (see `context.py`), and a check that fails is a finding itself, so the doctor ends even if the server is in
 trouble.
 """
 
@@ -17,8 +17,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
-from django_dhara.doctor import fleet, held, queues, schedules, schema, server, upkeep
-from django_dhara.doctor.case import BackendCase, Case, Limits
+from django_dhara.doctor import fleet, held, queues, schedules, schema, server, vacuum
+from django_dhara.doctor.context import BackendCase, Case, Limits
 from django_dhara.doctor.finding import Finding, Severity, Trouble
 
 UNREACHABLE = Trouble(
@@ -41,11 +41,11 @@ UNFINISHED = Trouble(
 OF_SERVER: tuple[Callable[[Case], Iterator[Finding]], ...] = (
     server.role_sees_all, server.version, server.durability, server.autovacuum, server.isolation, server.timeouts,
     server.session_timeouts, server.idle_limit, server.connection_count, server.pooler, server.notification_queue,
-    server.clock, schema.applied_migrations, upkeep.snapshots, upkeep.prepared_transactions, upkeep.replication,
+    server.clock, schema.applied_migrations, vacuum.snapshots, vacuum.prepared_transactions, vacuum.replication,
 )  # fmt: skip
 OF_TABLES: tuple[Callable[[Case], Iterator[Finding]], ...] = (
-    schema.foreign_columns, schema.storage, schema.tables, schema.attachments, upkeep.dead_rows, upkeep.ready_index,
-    upkeep.transaction_ids, upkeep.locks,
+    schema.foreign_columns, schema.storage, schema.tables, schema.attachments, vacuum.dead_rows, vacuum.ready_index,
+    vacuum.transaction_ids, vacuum.locks,
 )  # fmt: skip
 #: Checks that compare the tables with the models. They need all migrations.
 OF_MODELS: tuple[Callable[[Case], Iterator[Finding]], ...] = (schema.columns, schema.indexes, schema.constraints)
@@ -119,7 +119,7 @@ def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | 
 
 def troubles() -> list[Trouble]:
     """All troubles that the doctor can find, sorted by id."""
-    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, upkeep)
+    modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum)
     found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, Trouble)}
     return [found[id_] for id_ in sorted(found)]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from django_dhara import registry
-from django_dhara.doctor.case import BackendCase
+from django_dhara.doctor.context import BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
+from django_dhara.tasks import registry
 
 NOBODY = Trouble(
     "dhara.D070", Severity.ERROR,

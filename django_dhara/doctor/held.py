@@ -1,4 +1,4 @@
-"""Checks of limits and flows. Their rules are those of the overview, in `stats/held.py`."""
+"""Checks of limits and flows. Their rules are those of the overview, in `stats/held_problems.py`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import shlex
 from collections.abc import Iterator
 from datetime import datetime
 
+from django_dhara.database.schema import can_hold
 from django_dhara.doctor import queues
-from django_dhara.doctor.case import BackendCase
+from django_dhara.doctor.context import BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, span
-from django_dhara.lifecycle.held import can_hold
-from django_dhara.stats import held
-from django_dhara.stats.held import Holdup
+from django_dhara.stats import held_problems
+from django_dhara.stats.held_problems import Holdup
 
 NOT_SERVED = Trouble(
     "dhara.D100", Severity.ERROR,
@@ -56,8 +56,10 @@ _TROUBLES = {
 def held_tasks(case: BackendCase) -> Iterator[Finding]:
     if not can_hold(case.case.execute):
         return
-    found, now = held.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
-    yield from (_finding(seen, now) for seen in held.holdups(found, now, case.serves) if seen.reason in _TROUBLES)
+    found, now = held_problems.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
+    yield from (
+        _finding(seen, now) for seen in held_problems.holdups(found, now, case.serves) if seen.reason in _TROUBLES
+    )
     due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
     for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
         what = f"{queue} has been paused for {span(case.paused[queue])}, and has held tasks that are due"

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara import registry
-from django_dhara.doctor.case import LANES, BackendCase
+from django_dhara.database.schema import can_hold
+from django_dhara.doctor.context import LANES, BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
-from django_dhara.lifecycle.held import can_hold
 from django_dhara.lifecycle.suspicion import is_cleared
-from django_dhara.limiting import taker
+from django_dhara.limits import claimer
 from django_dhara.models import SUSPECTED, WAITING
 from django_dhara.stats.rules import failure_level
+from django_dhara.tasks import registry
 from django_dhara.worker.maintenance import retention
 
 UNKNOWN_FUNCTION = Trouble(
@@ -43,7 +43,7 @@ SELECT function, count(*)::int AS n FROM (
 
 def unknown_functions(case: BackendCase) -> Iterator[Finding]:
     unknown = {}
-    lanes = taker.lanes(case.case.execute, case.alias) if can_hold(case.case.execute) else {}
+    lanes = claimer.lanes(case.case.execute, case.alias) if can_hold(case.case.execute) else {}
     for function in sorted({each.function for each in (*case.rows(_FUNCTIONS), *lanes)}):
         try:
             registry.resolve(function)

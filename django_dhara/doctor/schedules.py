@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.doctor.case import BackendCase
+from django_dhara.doctor.context import BackendCase
 from django_dhara.doctor.finding import Finding, Severity, Trouble
 from django_dhara.stats import schedules
 from django_dhara.stats.schedules import Troubled

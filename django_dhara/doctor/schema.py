@@ -8,7 +8,7 @@ from typing import Any
 from django.apps import apps
 from django.db import connections, models
 
-from django_dhara.doctor.case import Case
+from django_dhara.doctor.context import Case
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed
 from django_dhara.worker.registration import NEEDED
 

@@ -11,12 +11,12 @@ from typing import Any
 import psycopg
 from django.db import connections
 
-from django_dhara import registry
 from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
-from django_dhara.doctor.case import BackendCase, Case
+from django_dhara.doctor.context import BackendCase, Case
 from django_dhara.doctor.finding import Finding, Severity, Trouble, span
+from django_dhara.tasks import registry
 
 #: The last day of support for each version, from postgresql.org/support/versioning.
 END_OF_LIFE = {15: date(2027, 11, 11), 16: date(2028, 11, 9), 17: date(2029, 11, 8), 18: date(2030, 11, 14)}

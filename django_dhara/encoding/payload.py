@@ -125,7 +125,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def followed(text: str) -> str | None:
-    """The id of the task whose end the task with these arguments follows, or None; see `lifecycle/ended.py`."""
+    """The id of the task whose end the task with these arguments follows, or None; see `lifecycle/followers.py`."""
     return _DECODER.decode(text).get("ended") if '"ended"' in text else None
 
 
@@ -436,7 +436,8 @@ def _place(stack: TracebackType | None) -> str:
     frames = [frame for frame, _ in walk_tb(stack)]
     ours = [frame for frame in frames if not _is_library(frame.f_code.co_filename)]
     innermost = (ours or frames)[-1]
-    return f"{released_name(str(innermost.f_globals.get('__name__')))}:{innermost.f_code.co_qualname}"
+    function = innermost.f_code.co_qualname
+    return f"{released_name(str(innermost.f_globals.get('__name__')), function)}:{function}"
 
 
 @lru_cache(maxsize=1024)

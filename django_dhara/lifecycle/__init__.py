@@ -1,26 +1,30 @@
-"""Every write to a task. Each change of state in `states.py` has one function here.
+"""The statements that change a task. Each change of state in `states.py` has one function.
 
-    insert.py  new -> pending, held
-    claim.py   pending -> running; claim_one.py does it for a task whose id is known
-    take.py    held -> running, within limits
-    release.py held -> pending or canceled, after other tasks; expiry
-    settle.py  what a run and its worker write: settle, start, renew, report, beat
-    rescue.py  what the reaper writes: rescue, spare, prune
-    change.py  what people ask for: cancel, revive, copy, run now, put off, move, delete
-    remove.py  the deletion of finished tasks, for prune and delete
-    ended.py   what follows from an end, for all of the above
-    held.py    what they need to know about held tasks
-    checkpoint.py the checkpoint that a function's own transaction writes
-    contents.py the large columns of claimed tasks
-    lanes.py   where a claim looks
-    suspicion.py how far a task is suspected of killing its workers
-    wake.py    a `run_now()` for a task that is due or running
-    twins.py   whether a unique task waits already
+Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (the end of a wait) change a task's state.
+
+    insert.py      new -> pending or held
+    claim.py       pending -> running
+    claim_one.py   the same, for a task whose id is known
+    reclaim.py     repeats a claim that a crash of the server has undone
+    settle.py      what a run and its worker write: its start, its lease, its progress and its outcome
+    checkpoint.py  the checkpoint that a function's own transaction writes
+    rescue.py      what the reaper writes: it rescues lost runs, and prunes old tasks
+    expire.py      cancels the tasks that have not started in time
+    change.py      what people ask for: cancel, revive, copy, run now, snooze, move, delete
+    wake.py        a `run_now()` for a task that is due or running
+    wait_again.py  holds a released task again when its upstreams are revived
+    remove.py      deletes finished tasks
+    pins.py        keeps the upstreams of a new task until its transaction commits
+    followers.py   enqueues the followers of a task's end, for all of the above
+    held.py        what these statements need to know about held tasks
+    contents.py    reads the large columns of claimed tasks
+    lanes.py       the part of the index that a claim scans
+    suspicion.py   how strongly a task is suspected of killing its workers
 
 These rules make concurrent statements safe:
 
 - The WHERE clause checks the state, and the returned rows say what was changed. No function reads a row, checks it and
-  then writes it. Where a decision needs an earlier read, as in `take`, the statement checks that it is still true.
+  then writes it. Where a decision needs an earlier read, as with limits, the statement checks that it is still true.
 - Every write of a run contains the number of its lease. Each claim increases that number, so the writes of a run that
   has lost its task match no row.
 - A statement that changes many rows first locks them (`held`) in the order of their ids. It skips rows that another
@@ -121,4 +125,4 @@ __all__ = [
     "start",
 ]
 
-__getattr__ = _moved.renamed_names(__name__)
+__getattr__ = _moved.earlier_names(__name__)

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 from uuid import UUID
 
+from django_dhara.database.link_sql import RELINK, REOPEN
+from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import Execute
-from django_dhara.dependencies.links import RELINK, REOPEN
-from django_dhara.lifecycle.ended import MARK, with_followers
-from django_dhara.lifecycle.held import can_hold
-from django_dhara.lifecycle.release import wait_for_revived
+from django_dhara.lifecycle.followers import MARK, with_followers
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
+from django_dhara.lifecycle.wait_again import wait_for_revived
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
 #: will not be retried. `finished`: it had already finished, and nothing was changed.

@@ -437,4 +437,4 @@ def _tasks_of(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> 
     return compiled(tasks.order_by("run_at", "id"), alias, limit=limit)
 
 
-__getattr__ = _moved.renamed_names(__name__)
+__getattr__ = _moved.earlier_names(__name__)

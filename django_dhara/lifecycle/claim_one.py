@@ -1,4 +1,4 @@
-"""The claim of one task by its id, for a worker that has heard of no other; see `worker/intake.py`.
+"""The claim of one task by its id, for a worker that has heard of no other; see `worker/claim_timing.py`.
 
 PostgreSQL needs longer to set up the plan of `claim` than to claim one task with it. This plan has one index scan.
 """
@@ -6,12 +6,13 @@ PostgreSQL needs longer to set up the plan of `claim` than to claim one task wit
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, Frequent, array
 from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, Wanted, start_of_run
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
-from django_dhara.lifecycle.take import Terms
+from django_dhara.lifecycle.suspicion import REPEATED
 
 #: `coalesce` hides the conditions from the planner, which could prefer the index of ready tasks to the primary key.
 _CLAIM_ONE = Frequent(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
@@ -40,3 +41,13 @@ def claim_one(
         "durable": durable,
     }
     return [Claim(*row) for row in execute(_CLAIM_ONE, parameters)]
+
+
+class Terms(NamedTuple):
+    """Who takes tasks, and how; the fields are the arguments of `claim` with these names."""
+
+    worker: UUID
+    lease_seconds: float
+    suspects: int = 1
+    max_lost: int | None = None
+    suspicion: int = REPEATED

@@ -7,23 +7,10 @@ the first release have neither column, and this version has to work on them, too
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from django_dhara.database.sql import Execute
-
-
-def can_hold(execute: Execute) -> bool:
-    """Whether migration 0011 is applied, the last one that HELD tasks need."""
-    [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
-    return bool(exists)
-
-
-def if_present(table: str, column: str) -> str:
-    """SQL for a text column, or for NULL while the table lacks it: a name that is not found refers to the outer query.
-
-    It spares frequent statements a look at the catalog.
-    """
-    return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"
-
+from django_dhara import _moved
+from django_dhara.database.schema import if_present
 
 #: The state in which the row `task` waits for its next run.
 WAITS_AS = f"CASE WHEN {if_present('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
@@ -39,3 +26,7 @@ class ClaimNotes:
     has_lower: bool = False
     #: Could anything wait for the end of a task?
     has_links: bool = False
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.task_rows import NewTask as NewTask  # noqa: PLC0414
+from django_dhara.tasks.rows import NewTask as NewTask  # noqa: PLC0414
 
 _INSERT_INTO = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,

@@ -15,9 +15,9 @@ from math import inf
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_dhara.database.link_sql import IS_NEEDED, OWN_LINKS, UNLINK
 from django_dhara.database.sql import Execute, array
-from django_dhara.dependencies.links import IS_NEEDED, OWN_LINKS, UNLINK
-from django_dhara.dependencies.pins import IS_PINNED
+from django_dhara.lifecycle.pins import IS_PINNED
 from django_dhara.states import DISCARDED
 
 #: Is there anything to do about this finished task? A DEAD one that must stay is discarded instead, once.

@@ -7,12 +7,13 @@ from math import inf
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_dhara.database.link_sql import IS_NEEDED
+from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import Execute, compiled, condition, text
-from django_dhara.dependencies.links import IS_NEEDED
-from django_dhara.dependencies.pins import IS_PINNED
 from django_dhara.encoding.rare_options import is_last_loss
-from django_dhara.lifecycle.ended import MARK, with_followers
-from django_dhara.lifecycle.held import WAITS_AS, can_hold
+from django_dhara.lifecycle.followers import MARK, with_followers
+from django_dhara.lifecycle.held import WAITS_AS
+from django_dhara.lifecycle.pins import IS_PINNED
 from django_dhara.lifecycle.remove import IS_REMOVABLE, Removed, remove
 from django_dhara.lifecycle.suspicion import METADATA_AFTER_LOSS
 from django_dhara.models import Task, TaskQuerySet

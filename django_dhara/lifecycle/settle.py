@@ -11,10 +11,11 @@ from time import monotonic
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
-from django_dhara.lifecycle.ended import MARK, with_followers
-from django_dhara.lifecycle.held import WAITS_AS, can_hold
+from django_dhara.lifecycle.followers import MARK, with_followers
+from django_dhara.lifecycle.held import WAITS_AS
 from django_dhara.lifecycle.suspicion import metadata_after_run
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (

@@ -22,7 +22,7 @@ from django_dhara import conf
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
-from django_dhara.management import outage
+from django_dhara.management import database_errors
 
 #: Exit code if nobody reads the output to its end: the one that shells report for a program killed by SIGPIPE.
 UNREAD = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
@@ -38,7 +38,7 @@ class Command(BaseCommand):
 
     def execute(self, *args: Any, **given: Any) -> str | None:
         try:
-            with _maybe_unread(), outage.in_one_line() if self.tells_outages else nullcontext():
+            with _maybe_unread(), database_errors.in_one_line() if self.tells_outages else nullcontext():
                 return super().execute(*args, **given)
         except SystemCheckError:
             raise

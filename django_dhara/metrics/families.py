@@ -13,7 +13,8 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from django_dhara import __version__, registry, stats
+from django_dhara import __version__, stats
+from django_dhara.tasks import registry
 from django_dhara.telemetry import counters
 from django_dhara.worker import Worker, health
 from django_dhara.worker.summary import WorkerState
@@ -30,7 +31,7 @@ _COUNTED = (
     ("dhara_tasks_dead", "Tasks that became DEAD.", "dead"),
     (
         "dhara_tasks_canceled",
-        "Tasks that were canceled while they ran.",
+        "Tasks that were canceled while they ran, that expired, or that waited for a canceled task.",
         "canceled",
     ),
     ("dhara_runs_snoozed", "Runs that raised Snooze.", "snoozed"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_dhara.stats.held import Held
+from django_dhara.stats.held_problems import Held
 from django_dhara.stats.limits import LimitSeen
 from django_dhara.telemetry import counters
 

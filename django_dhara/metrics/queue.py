@@ -30,7 +30,7 @@ from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import schedules
-from django_dhara.stats.held import of_database
+from django_dhara.stats.held_problems import of_database
 from django_dhara.telemetry import counters, log_lines
 
 #: How long collected values are reused.

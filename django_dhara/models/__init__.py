@@ -12,9 +12,8 @@ if not apps.is_installed("django_dhara"):  # Django's own error would be about a
 
 from django_dhara.models.bounds import MAX_COUNT, MAX_LEASE, MAX_PRIORITY, MIN_PRIORITY, READABLE
 from django_dhara.models.events import Event
-from django_dhara.models.keys import UniqueKey, UniqueStart
+from django_dhara.models.flows import Link, Sweep
 from django_dhara.models.limits import PAUSED, Limit, LimitKey, Override
-from django_dhara.models.links import Link, Sweep
 from django_dhara.models.records import AppliedMigration, BulkChange, Token
 from django_dhara.models.schedules import Schedule, Slot
 from django_dhara.models.statistics import Aggregate, Minute, Quarter
@@ -29,6 +28,7 @@ from django_dhara.models.tasks import (
     Task,
     TaskQuerySet,
 )
+from django_dhara.models.unique import UniqueKey, UniqueStart
 from django_dhara.models.workers import Command, Queue, ReaperContact, Worker
 
 __all__ = [

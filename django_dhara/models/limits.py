@@ -17,7 +17,7 @@ PAUSED = "paused_at IS NOT NULL AND coalesce(paused_until > statement_timestamp(
 
 
 class Limit(models.Model):
-    """A limit or a rate, as one version of the code declares it. `limiting/rules.py` says which is in force."""
+    """A limit or a rate, as one version of the code declares it. `limits/rules.py` says which is in force."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()

@@ -19,12 +19,12 @@ from django.db.models.functions import Now
 
 from django_dhara import search
 from django_dhara.database import sql
+from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import TooSlow
 from django_dhara.lifecycle import Tally
-from django_dhara.lifecycle.held import can_hold
-from django_dhara.lifecycle.release import wait_for_revived
+from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
-from django_dhara.operate import operations
+from django_dhara.operate import tasks
 
 #: Tasks that are searched at a time, tasks that one statement changes, and seconds after which a step starts no other
 #: statement.
@@ -36,7 +36,7 @@ REFUSED, BUSY, MISSING = "refused", "busy", "missing"
 
 def create(
     alias: str,
-    verb: operations.Verb,
+    verb: tasks.Verb,
     asked: search.Search,
     arguments: Mapping[str, object] | None = None,
     *,
@@ -54,7 +54,7 @@ def create(
     Raises:
         ValueError: an argument is not valid.
     """
-    given = operations.check_arguments(verb, arguments or {})
+    given = tasks.check_arguments(verb, arguments or {})
     with transaction.atomic(using=alias):
         change = BulkChange.objects.using(alias).create(
             verb=verb, arguments=given, reason=reason, user_id=str(user_id), user_name=user_name
@@ -102,7 +102,7 @@ def _go_on(
     counts = Counter(change.counts)
     for ids, last in _parts(alias, change, batch):
         if ids:
-            tally = operations.change(_verb(change), ids, database=alias, **change.arguments)
+            tally = tasks.change(_verb(change), ids, database=alias, **change.arguments)
             if (revived := tally.changed.get("revived")) and can_hold(sql.on(alias)):
                 # A task is newer than its upstreams, so an earlier batch may have revived it.
                 wait_for_revived(sql.on(alias), revived, since=change.created_at)

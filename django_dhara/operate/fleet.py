@@ -15,11 +15,11 @@ from django.db import transaction
 from django.db.models import Case, F, FloatField, Func, QuerySet, TextChoices, Value, When
 from django.db.models.functions import Greatest, Now
 
-from django_dhara import registry
 from django_dhara.database import sql
-from django_dhara.lifecycle.held import can_hold
+from django_dhara.database.schema import can_hold
 from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
-from django_dhara.operate import operations
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import wake_at_commit
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
@@ -106,7 +106,7 @@ def order(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
         asked = [found[id_] for id_ in found.keys() - set(is_open.values_list("worker_id", flat=True))]
         commands.bulk_create([Command(worker_id=worker.pk, verb=verb) for worker in asked])
         for backend, queue in {(worker.backend, next(iter(names(worker.queues)), "")) for worker in asked}:
-            operations.wake_at_commit(alias, backend, queue)
+            wake_at_commit(alias, backend, queue)
     return asked
 
 

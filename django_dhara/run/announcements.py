@@ -25,7 +25,7 @@ from django_dhara.models import Task
 from django_dhara.results import end_canceled, read_results
 from django_dhara.run.context import result
 from django_dhara.run.execution import Run
-from django_dhara.scheduling.tick import Started
+from django_dhara.schedules.tick import Started
 from django_dhara.signals import announce, is_heard
 from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, State, TimedOut
 

@@ -9,7 +9,8 @@ from django_dhara.compat import TaskError
 from django_dhara.errors import Retry, Snooze
 from django_dhara.run.context import result
 from django_dhara.states import Error, State
-from django_dhara.tasks import MAX_DELAY, Task
+from django_dhara.tasks import Task
+from django_dhara.tasks.options import MAX_DELAY
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

@@ -1,4 +1,6 @@
-"""The parent's side of a child process: start it, send it one run at a time, and kill it. `child.py` is the other side.
+"""The parent's side of a child process: start it, send it one run at a time, and kill it.
+
+`child_main.py` is the other side.
 
 Messages are pickled, which is safe between a process and its own child. Exceptions are sent as text, because unpickling
 one would run its code here.
@@ -50,7 +52,7 @@ for alias in names.keys() & connections.settings.keys():
     connections.settings[alias]["NAME"] = names[alias]
 django.setup()
 from django_dhara.management.console import log_here
-from django_dhara.run.child import main
+from django_dhara.run.child_main import main
 log_here()
 main(fd)
 """

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 
-from django_dhara import celery_names, results
+from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.encoding import payload
-from django_dhara.limiting import tokens
-from django_dhara.operate.operations import checked_calls
+from django_dhara.limits import rate_tokens
 from django_dhara.results import in_django_time
 from django_dhara.run import checkpoints, soft_timeout
-from django_dhara.scheduling.slots import SlotOf, slot_of
+from django_dhara.schedules.slots import SlotOf, slot_of
 from django_dhara.states import State
-from django_dhara.tasks import Call
+from django_dhara.tasks import Call, celery_hints
+from django_dhara.tasks.calls import checked_calls
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class Context(TaskContext):
     _run: Run
 
     if not TYPE_CHECKING:
-        __getattr__ = celery_names.missing_attribute
+        __getattr__ = celery_hints.missing_attribute
 
     def __init__(self, run: Run) -> None:
         super().__init__(task_result=result(run, State.RUNNING))
@@ -174,10 +174,10 @@ class Context(TaskContext):
             ValueError: the function has no limits, or `seconds` is none of these.
         """
         claim = self._run.claim
-        keys = tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
+        keys = rate_tokens.keys_to_throttle(getattr(self._run.task, "limits", ()), claim.line or "")
         if not keys:
             raise ValueError(f"{claim.function} has no limits to throttle: add @task(limits=Rate(...)).")
-        tokens.throttle(self._run.alias, keys, seconds)
+        rate_tokens.throttle(self._run.alias, keys, seconds)
 
     async def athrottle(self, seconds: float | timedelta | str) -> None:
         """See `throttle()`."""

@@ -21,11 +21,10 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
-from django_dhara import hooks, lifecycle, registry
+from django_dhara import hooks, lifecycle
 from django_dhara.compat import DjangoTask, TaskResult, task_backends, task_started
 from django_dhara.conf import Options
 from django_dhara.database import sql
-from django_dhara.dependencies import inputs
 from django_dhara.encoding import payload, rare_options
 from django_dhara.errors import (
     Cancel,
@@ -38,8 +37,9 @@ from django_dhara.errors import (
     TaskTimeout,
     UnknownFunction,
 )
+from django_dhara.flows import inputs
 from django_dhara.lifecycle import Claim, Ending
-from django_dhara.limiting import lines
+from django_dhara.limits import keys
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
 from django_dhara.run.context import Context, result
 from django_dhara.signals import announce, calls_user_code, current_run, current_task, is_heard
@@ -58,7 +58,7 @@ from django_dhara.states import (
     State,
     TimedOut,
 )
-from django_dhara.tasks import Task
+from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
 #: What a call of a function gives: its outcome, or something that leads to it.
@@ -229,8 +229,8 @@ def admit(run: Run) -> Outcome | None:
     claim, task = run.claim, run.task
     if claim.is_expired:
         return CalledOff(EXPIRED)
-    if isinstance(task, Task) and task.limits and not lines.covers(claim.line, task.limits):
-        return HandedBack(line=lines.line_of(task, run.args, run.kwargs, before=claim.line or ""))
+    if isinstance(task, Task) and task.limits and not keys.covers(claim.line, task.limits):
+        return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or ""))
     return HandedBack(line="") if claim.is_paused else None
 
 

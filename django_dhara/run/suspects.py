@@ -11,9 +11,9 @@ from time import monotonic
 
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.run.children import ProcessExecutor
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import Done, Fail, start_thread
+from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.telemetry import log_lines
 
 #: A child without suspects ends after this many seconds.

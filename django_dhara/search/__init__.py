@@ -1,17 +1,17 @@
 """Search for tasks, with a limited number of rows read per request.
 
-    language.py     the search language: text to a `Search` and back, with error messages
-    moments.py      times in searches: 2h, 2026-11-30, 14:00
-    conditions.py   terms as conditions on rows
-    sources.py      the choice of the index to read
-    finding.py      pages, counts and walks
+    language.py    the search language: text to a `Search` and back, with error messages
+    times.py       times in searches: 2h, 2026-11-30, 14:00
+    conditions.py  terms as conditions on rows
+    sources.py     the choice of the index to read
+    results.py     pages, counts and walks
 
 The admin and the API use it. It imports no functions of tasks.
 """
 
-from django_dhara.search.finding import MOST, CursorError, Found, Looked, Page, count, page, walk
 from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, meant, parse
-from django_dhara.search.moments import duration, readable
+from django_dhara.search.results import MOST, CursorError, Found, Looked, Page, count, page, walk
+from django_dhara.search.times import duration, readable
 
 __all__ = [
     "FIELDS",

@@ -16,11 +16,11 @@ from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
 
 from django_dhara.database import sql
-from django_dhara.lifecycle.held import can_hold
+from django_dhara.database.schema import can_hold
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
-from django_dhara.search.moments import moment
+from django_dhara.search.times import moment
 from django_dhara.states import QUEUED, State
 
 #: The most workers that match one name.

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database import sql
-from django_dhara.dependencies.links import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
-from django_dhara.lifecycle.held import can_hold
+from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
+from django_dhara.database.schema import can_hold
 
 #: The most tasks that are read, the links of each status that are followed from a hub, and the most that are counted.
 MOST_READ, SAMPLE, MOST_COUNTED = 3_000, 50, 250_000

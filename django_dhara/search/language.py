@@ -19,7 +19,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
-from django_dhara.search.moments import moment
+from django_dhara.search.times import moment
 from django_dhara.states import State
 
 #: Limits for one search: characters, terms, and values per term.

@@ -13,12 +13,12 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import TooSlow, on, time_limit
-from django_dhara.lifecycle.held import can_hold
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import HELD_KINDS, id_range, is_word_an_id, workers
 from django_dhara.search.language import TEXT, Search
-from django_dhara.search.moments import moment
+from django_dhara.search.times import moment
 from django_dhara.states import FINAL, QUEUED, State
 
 #: The most rows of an index that are gathered.

@@ -17,18 +17,18 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
-from django_dhara import registry
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
-from django_dhara.limiting import rules
-from django_dhara.limiting.lines import key_of, keys_of, split
-from django_dhara.limiting.room import HOLDERS, Room, Rooms
-from django_dhara.limiting.rules import Declared, Rule
+from django_dhara.limits import rules
+from django_dhara.limits.capacity import HOLDERS, Room, Rooms
+from django_dhara.limits.keys import key_of, keys_of, split
+from django_dhara.limits.rules import Declared, Rule
 from django_dhara.models import PAUSED
-from django_dhara.stats import backlog
-from django_dhara.stats.backlog import Backlog, Depth, Line, total
-from django_dhara.stats.past import LIMIT_SECONDS
+from django_dhara.stats import limit_backlog
+from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.stats.limit_backlog import Backlog, Depth, Line, total
+from django_dhara.tasks import registry
 
 #: The keys and the tasks that `detail` returns by default.
 KEYS, TASKS = 50, 20
@@ -135,7 +135,7 @@ class Survey(NamedTuple):
 
 def survey(execute: Execute, backend: str) -> Survey:
     """Read all limits, without their keys."""
-    lanes = backlog.backlogs(execute, backend)
+    lanes = limit_backlog.backlogs(execute, backend)
     limits = _limits(execute, backend, known(execute, backend), lanes)
     return Survey(limits, _paused_functions(execute, backend, lanes), lanes)
 
@@ -256,7 +256,7 @@ def detail(
     """
     if (declared := known(execute, backend).get(name)) is None:
         return None
-    lanes = backlog.backlogs(execute, backend, name)
+    lanes = limit_backlog.backlogs(execute, backend, name)
     [limit] = _limits(execute, backend, {name: declared}, lanes)
     lines, is_partial = _by_value(name, lanes), any(lane.has_more_lines for lane in lanes)
     values = [value] if value else _values(execute, limit, list(lines))
@@ -301,7 +301,7 @@ def _keys(execute: Execute, limit: LimitSeen, lines: dict[str, list[Line]], *, i
         return []
     rooms = Rooms(execute, limit.backend, {limit.name: limit.rule}, keys)
     changes = _changes(execute, limit.backend, list(keys))
-    depths = backlog.depths(execute, limit.backend, [line for own in lines.values() for line in own])
+    depths = limit_backlog.depths(execute, limit.backend, [line for own in lines.values() for line in own])
     waiting = {value: total([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
     return [KeySeen(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()]
 
@@ -322,5 +322,5 @@ def _holders(execute: Execute, limit: LimitSeen, value: str, most: int) -> list[
 
 def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most: int) -> list[TaskSeen]:
     values = {line: value for value, own in lines.items() for line in own}
-    found = backlog.oldest(execute, backend, values, most)
+    found = limit_backlog.oldest(execute, backend, values, most)
     return [TaskSeen(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found]

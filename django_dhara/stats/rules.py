@@ -1,7 +1,7 @@
 """When a queue or a function needs attention. The overview and the doctor both use these rules.
 
 A problem that is critical in the overview is an error for the doctor. The rules for schedules and for held tasks are in
-`schedules.py` and `held.py`.
+`schedules.py` and `held_problems.py`.
 """
 
 from __future__ import annotations

@@ -10,10 +10,11 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from django_dhara import registry, topics
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
-from django_dhara.stats.past import LIMIT_SECONDS
+from django_dhara.events import topics
+from django_dhara.stats.aggregates import LIMIT_SECONDS
+from django_dhara.tasks import registry
 
 #: A schedule is late if no worker has taken its slot for so many seconds.
 SLOT_LATE_SECONDS = 60

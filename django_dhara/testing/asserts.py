@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from inspect import Signature, signature
 from typing import Any
 
-from django_dhara import registry
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import DjangoTask, task_backends
 from django_dhara.conf import Options
-from django_dhara.dependencies import inputs
+from django_dhara.flows import inputs
 from django_dhara.results import TaskResult
-from django_dhara.tasks import Call
+from django_dhara.tasks import Call, registry
 from django_dhara.testing.backends import MemoryBackend
 
 #: The most tasks that a failure message lists.

@@ -25,25 +25,26 @@ from django.dispatch import receiver
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_dhara import registry
 from django_dhara.backend import QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding import payload
-from django_dhara.enqueue import as_duplicate, check, within_bulk
-from django_dhara.enqueue_unique import duplicate
+from django_dhara.enqueue.general import as_duplicate, within_bulk
+from django_dhara.enqueue.rows import check
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
 from django_dhara.humanize import span
 from django_dhara.signals import announce, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State
-from django_dhara.tasks import Call, backend_of
+from django_dhara.tasks import Call, registry
+from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import graph
 from django_dhara.testing.memory import Entry, Memory, start
+from django_dhara.unique.deduplicate import duplicate
 
 if TYPE_CHECKING:
-    from django_dhara.dependencies.watch import Part
-    from django_dhara.enqueue import Row
+    from django_dhara.flows.wait import Part
     from django_dhara.results import TaskResult
     from django_dhara.tasks import Task
+    from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
 #: The calls by alias, and the topic and arguments of each event. Django creates a backend for each thread and context,
@@ -115,7 +116,7 @@ class MemoryBackend(QueueBackend):
 
     def follow(self, ended: Entry) -> None:
         """Enqueue what follows from the end of a task: the functions with `@on(task, ...)`."""
-        from django_dhara.lifecycle.ended import follower_row
+        from django_dhara.lifecycle.followers import follower_row
 
         with suppress(Exception):  # as where the real backend ends a task
             registry.discover()
@@ -159,7 +160,7 @@ class MemoryBackend(QueueBackend):
         proceed(block.entries)
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> list[TaskResult]:
-        from django_dhara.dependencies.connect import CYCLE
+        from django_dhara.flows.link_tasks import CYCLE
 
         entry = self.memory.find(step)
         if entry.state is not State.RUNNING or entry.claim.lease != lease:
@@ -184,7 +185,7 @@ class MemoryBackend(QueueBackend):
         return graph.count_flow(_everything().find(member), _everything().entries)
 
     def waits_for(self, task: UUID) -> str | None:
-        from django_dhara.dependencies.explain import of_counts
+        from django_dhara.flows.explain import of_counts
 
         entry = self.memory.find(task)
         if entry.state is not State.HELD:
@@ -285,7 +286,7 @@ class _Watch:
         self.wait()
 
     def undone_part(self) -> Part | None:
-        from django_dhara.dependencies.watch import Part
+        from django_dhara.flows.wait import Part
 
         part = graph.undone_part(self.entry)
         return Part(str(part.id), part.state) if part else None

@@ -37,7 +37,7 @@ from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.durations import length_of
 from django_dhara.lifecycle import Claim
-from django_dhara.limiting import tokens
+from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
 from django_dhara.run import announcements, execution
 from django_dhara.run.execution import Run
@@ -265,7 +265,7 @@ class Drain:
         return True
 
     def _perform(self, run: Run) -> State | None:
-        tokens.is_enforced.set(False)
+        rate_tokens.is_enforced.set(False)
         translation.deactivate()
         timezone.deactivate()
         run.outcome = execution.prepare(run)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding import payload
+from django_dhara.events.topics import Topic
 from django_dhara.testing.asserts import SHOWN
 from django_dhara.testing.backends import MemoryBackend
-from django_dhara.topics import Topic
 
 if TYPE_CHECKING:
     from django_dhara.models import Event

@@ -1,4 +1,4 @@
-"""Tasks after other tasks, in memory. It decides like `lifecycle/release.py`, from the states of the entries."""
+"""Tasks after other tasks, in memory. It decides like `flows/release.py`, from the states of the entries."""
 
 from __future__ import annotations
 

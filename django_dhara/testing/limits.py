@@ -8,14 +8,14 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
-from django_dhara import registry
-from django_dhara.enqueue import check
-from django_dhara.limiting import tokens
-from django_dhara.limiting.lines import keys_of, split, value_of
-from django_dhara.limiting.rules import rule_of
-from django_dhara.limits import AnyLimit
+from django_dhara.enqueue.rows import check
+from django_dhara.limits import rate_tokens
+from django_dhara.limits.keys import keys_of, split, value_of
+from django_dhara.limits.options import AnyLimit
+from django_dhara.limits.rules import rule_of
 from django_dhara.results import TaskResult
-from django_dhara.tasks import Call, backend_of
+from django_dhara.tasks import Call, registry
+from django_dhara.tasks.backends import backend_of
 
 
 def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None, /, *, key: object = None) -> None:
@@ -56,16 +56,16 @@ def assert_throttles(
         AssertionError: the message lists what was throttled.
     """
     __tracebackhide__ = True
-    throttle = tokens.throttle
+    throttle = rate_tokens.throttle
     seen: list[tuple[str, float]] = []
 
     def record(alias: str, keys: Sequence[str], delay: Any) -> None:
         throttle(alias, keys, delay)
-        seen.extend((each, tokens.throttle_seconds(delay)) for each in keys)
+        seen.extend((each, rate_tokens.throttle_seconds(delay)) for each in keys)
 
-    with mock.patch.object(tokens, "throttle", record):
+    with mock.patch.object(rate_tokens, "throttle", record):
         yield
-    wanted = None if seconds is None else tokens.throttle_seconds(seconds)
+    wanted = None if seconds is None else rate_tokens.throttle_seconds(seconds)
     if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
         time = "" if wanted is None else f" for {wanted:g} s"
         found = ", ".join(f"{_shown(each)} for {delay:g} s" for each, delay in seen) or "nothing"

@@ -14,10 +14,10 @@ from django.utils import timezone
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
-from django_dhara.limiting.lines import keys_of
+from django_dhara.limits.keys import keys_of
 from django_dhara.signals import current_task
 from django_dhara.states import FINAL, QUEUED, CalledOff, Completed, Discarded, Failed, Outcome, State, TimedOut
-from django_dhara.tasks import MAX_DELAY
+from django_dhara.tasks.options import MAX_DELAY
 
 if TYPE_CHECKING:
     from django_dhara.lifecycle import Claim

@@ -13,17 +13,17 @@ from django.db.models.functions import Now
 from django_dhara import lifecycle
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
-from django_dhara.dependencies.advance import Advance
-from django_dhara.dependencies.sweep import sweep_all
+from django_dhara.flows.advance import Advance
+from django_dhara.flows.follow_up import announce_decided
+from django_dhara.flows.sweep import sweep_all
 from django_dhara.lifecycle import Claim, Ending, Report, Wanted
+from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.lifecycle.release import expire
-from django_dhara.lifecycle.take import Terms
-from django_dhara.limiting.lines import Lane
-from django_dhara.limiting.room import Rooms
-from django_dhara.limiting.taker import Taker
+from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.claimer import Taker
+from django_dhara.limits.keys import Lane
 from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
-from django_dhara.operate.follow_up import announce_decided
 from django_dhara.results import TaskResult
 from django_dhara.run import execution
 from django_dhara.run.execution import Run

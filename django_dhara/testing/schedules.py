@@ -12,13 +12,14 @@ from django.conf import settings
 from django.utils import timezone
 
 from django_dhara.compat import DjangoTask
+from django_dhara.database.times import utc
 from django_dhara.durations import length_of
 from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
-from django_dhara.recurrence import Recurrence
 from django_dhara.results import TaskResult
+from django_dhara.schedules.options import Recurrence
+from django_dhara.schedules.times import cron_line
 from django_dhara.testing.slots import Fired, Standing, standing
-from django_dhara.timing import cron_line, utc
 
 #: The most slots of one schedule that `fire_all` takes.
 MAX_SLOTS = 10_000

@@ -9,17 +9,17 @@ from typing import Any, Protocol
 
 from django.utils import timezone
 
-from django_dhara import registry
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.recurrence import Recurrence
+from django_dhara.database.times import utc
 from django_dhara.results import TaskResult, in_django_time, read_results
 from django_dhara.run import announcements
-from django_dhara.scheduling import define, tick
-from django_dhara.scheduling.slots import SlotOf, slot_of
+from django_dhara.schedules import define, tick
+from django_dhara.schedules.options import Recurrence
+from django_dhara.schedules.slots import SlotOf, slot_of
+from django_dhara.tasks import registry
 from django_dhara.testing.backends import MemoryBackend
-from django_dhara.timing import utc
 
 #: A slot and its task.
 Fired = tuple[datetime, TaskResult]

@@ -1,26 +1,32 @@
 """A worker process.
 
-    loop.py            the control loop: claim, run, settle, wait
-    claimed_runs.py       the runs that the worker holds
-    held_suspects.py   the suspects among them, and their child processes
-    claiming.py        claims, even if a row cannot be read
-    claim_scope.py     which part of the queue a claim scans
-    prefetch.py        how many tasks to claim; unknown_functions.py whose tasks are left to other workers
-    leases.py          renews the leases and writes the heartbeat
-    lease_backup.py    renews the leases while a function blocks the interpreter
-    settling.py        writes outcomes; settle_thread.py does so on a second session under load
-    reports.py         progress and checkpoints of running functions
-    commands.py        commands to this worker, such as cancel and drain
-    reconnect.py       connects and reconnects
-    listening.py       the listening session for wake-ups
-    waker.py           wakes the control loop
-    registration.py    the worker's row in the database
-    summary.py         statistics and the summary in the log; log_queue.py passes log records to the signal thread
-    heartbeat_file.py  a second heartbeat, as a file for probes; health.py has the checks of dhara_health
-    burst.py           when a burst is over
-    drain.py           how the worker stops
-    maintenance.py     the reaper and the pruner
-    scheduler.py       starts the tasks of schedules
+    loop.py                  the control loop: claim, run, settle, wait
+    claimed_runs.py          the runs that the worker holds
+    held_suspects.py         the suspects among them, and their child processes
+    memory.py                how many of those children fit into the memory
+    safe_claim.py            claims, even if a row cannot be read
+    claim_scope.py           which part of the queue a claim scans
+    claim_timing.py          when to claim, and how many tasks
+    held_tasks.py            releases and expires held tasks
+    prefetch.py              how many tasks to claim; unknown_functions.py whose tasks are left to other workers
+    leases.py                renews the leases and writes the heartbeat
+    lease_backup.py          renews the leases while a function blocks the interpreter
+    lease_backup_process.py  the process that does this
+    settling.py              writes outcomes; settle_thread.py does so on a second session under load
+    batch_size.py            how many outcomes one statement writes
+    endings.py               the outcomes that wait to be written
+    reports.py               progress and checkpoints of running functions
+    commands.py              commands to this worker, such as cancel and drain
+    reconnect.py             connects and reconnects
+    listening.py             the listening session for wake-ups
+    waker.py                 wakes the control loop
+    registration.py          the worker's row in the database
+    summary.py               statistics and the summary in the log; log_queue.py passes log records to the signal thread
+    heartbeat_file.py        a second heartbeat, as a file for probes; health.py has the checks of dhara_health
+    burst.py                 when a burst is over
+    drain.py                 how the worker stops
+    maintenance.py           the reaper and the pruner
+    scheduler.py             starts the tasks of schedules
 
 Functions run in the executors of `django_dhara.run`.
 """

@@ -13,8 +13,8 @@ from django_dhara.lifecycle import Due, Wanted
 
 if TYPE_CHECKING:
     from django_dhara.run.executors import Fail
+    from django_dhara.worker.claim_timing import Intake
     from django_dhara.worker.claimed_runs import ClaimedRuns
-    from django_dhara.worker.intake import Intake
 
 #: How long a burst waits before it fails: for a database that is away or not migrated, and for tasks that others have
 #: locked. It also waits so long for a token. Nobody watches a burst, so it must not wait for ever.

@@ -18,8 +18,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara import registry
 from django_dhara.lifecycle import Claim, Claimed, ClaimView
+from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand

@@ -13,7 +13,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, overdue, stacks
@@ -22,7 +21,7 @@ from django_dhara.run.executors import AsyncExecutor, Executor, PlainExecutor, T
 from django_dhara.run.signal_thread import SignalThread
 from django_dhara.run.suspects import SuspectProcess
 from django_dhara.states import HandedBack, Outcome
-from django_dhara.tasks import Task
+from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
 from django_dhara.worker.held_suspects import HeldSuspects
@@ -98,7 +97,7 @@ class ClaimedRuns:
         options, done, submit_async = self._options, self._on_ended, self._loop.submit
         if not options.processes:
             return ThreadExecutor(options.concurrency, done, submit_async, fail)
-        from django_dhara.run.children import ProcessExecutor
+        from django_dhara.run.process_executor import ProcessExecutor
 
         max_tasks = options.max_tasks_per_child
         return ProcessExecutor(options.processes, done, submit_async, ring=self._ring, fail=fail, max_tasks=max_tasks)

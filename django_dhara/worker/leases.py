@@ -9,9 +9,9 @@ from uuid import UUID
 
 from django_dhara import lifecycle
 from django_dhara.conf import Options
+from django_dhara.database.schema import can_hold
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle.held import can_hold
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.run.execution import Run
 from django_dhara.worker.batch_size import BatchSize

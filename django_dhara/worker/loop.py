@@ -27,15 +27,15 @@ from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
 from django_dhara.worker.burst import LOOK_SECONDS, Burst
 from django_dhara.worker.burst import PATIENCE_SECONDS as BURST_PATIENCE_SECONDS
+from django_dhara.worker.claim_timing import BROKEN_SECONDS, COMMAND_SECONDS, Intake  # noqa: F401 - names of the first release
 from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.commands import Commands
 from django_dhara.worker.drain import FAREWELL_SECONDS, Drain
 from django_dhara.worker.heartbeat_file import HeartbeatFile
-from django_dhara.worker.intake import BROKEN_SECONDS, COMMAND_SECONDS, Intake  # noqa: F401 - names of the first release
+from django_dhara.worker.held_tasks import Releaser
 from django_dhara.worker.leases import Leases
 from django_dhara.worker.listening import ListeningSession
 from django_dhara.worker.reconnect import Connector
-from django_dhara.worker.releaser import Releaser
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.settle_thread import SettleThread
 from django_dhara.worker.settling import Settler

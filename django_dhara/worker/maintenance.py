@@ -18,10 +18,11 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Contact, Rescued, twins
+from django_dhara.lifecycle import Contact, Rescued
 from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
+from django_dhara.unique import keys as twins
 from django_dhara.worker.waker import Waker
 
 

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from django_dhara import registry
 from django_dhara.lifecycle.suspicion import REPEATED
 from django_dhara.run.executors import BRIEF_THREADS
+from django_dhara.tasks import registry
 
 #: Prefetched tasks should start within this many seconds. More would only keep them from other workers.
 AHEAD_SECONDS = 0.05

@@ -17,13 +17,14 @@ from uuid import UUID
 
 import psycopg
 
-from django_dhara import __version__, migrations, registry
+from django_dhara import __version__, migrations
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Wanted
 from django_dhara.operate import fleet
+from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 

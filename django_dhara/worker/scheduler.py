@@ -9,17 +9,16 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.sql import Execute
 from django_dhara.encoding import payload
 from django_dhara.errors import DharaError
-from django_dhara.limiting.lines import line_of
+from django_dhara.limits.keys import line_of
 from django_dhara.run import announcements
-from django_dhara.scheduling import define, renames, tick
-from django_dhara.scheduling.tick import Due, Started
-from django_dhara.tasks import Task
+from django_dhara.schedules import define, renames, tick
+from django_dhara.schedules.tick import Due, Started
+from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import counters, log_lines
 
 if TYPE_CHECKING:

@@ -15,92 +15,21 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import get_resolver
 from django.views.debug import ExceptionReporter
 
-from django_dhara import every, pause, schedules, search
 from django_dhara.access import tokens
 from django_dhara.api import service
 from django_dhara.api.openapi import document, operations
-from django_dhara.models import Override, Token
-from django_dhara.operate import bulk
-from django_dhara.states import State
-from tests.api.conftest import BASE, Api, a_secret, a_session, problem, rows
-from tests.app.limited import LEDGER, render
-from tests.app.tasks import add
-from tests.rows import a_task
+from django_dhara.models import Token
+from tests.support.api import BASE, Api, a_secret, a_session, problem, rows
+from tests.support.api_calls import (
+    CALLS,
+    NEW,
+    WRITES,
+    call,
+    csrf,
+    scene,  # noqa: F401
+)
 
 pytestmark = pytest.mark.fast
-
-NEW = {"type": "tests.app.tasks.add", "payload": {"a": 1}}
-
-#: Every endpoint: a call of it that changes something if it may, the scope that it takes, and a user's permissions.
-CALLS = {
-    "enqueue_task": ("POST", "/tasks", NEW, "enqueue", ["add_task"]),
-    "enqueue_tasks": ("POST", "/tasks/bulk", {"tasks": [NEW]}, "enqueue", ["add_task"]),
-    "list_tasks": ("GET", "/tasks", None, "read", ["view_task"]),
-    "get_task": ("GET", "/tasks/{pending}", None, "read", ["view_task"]),
-    "cancel_task": ("DELETE", "/tasks/{pending}", None, "operate", ["view_task", "cancel_task"]),
-    "retry_task": ("POST", "/tasks/{dead}/retry", None, "operate", ["view_task", "revive_task"]),
-    "cancel_tasks": ("POST", "/tasks/cancel", {"status": "PENDING"}, "operate", ["view_task", "cancel_task"]),
-    "retry_tasks": ("POST", "/tasks/retry", {"status": "DEAD"}, "operate", ["view_task", "revive_task"]),
-    "get_change": ("GET", "/changes/{change}", None, "read", ["view_task"]),
-    "continue_change": ("POST", "/changes/{change}/continue", None, "operate", ["view_task", "cancel_task"]),
-    "stop_change": ("DELETE", "/changes/{change}", None, "operate", ["view_task", "cancel_task"]),
-    "get_flow": ("GET", "/tasks/{pending}/flow", None, "read", ["view_task"]),
-    "cancel_flow": ("POST", "/tasks/{pending}/flow/cancel", None, "operate", ["view_task", "cancel_task"]),
-    "retry_flow": ("POST", "/tasks/{dead}/flow/retry", None, "operate", ["view_task", "revive_task"]),
-    "delete_flow": ("DELETE", "/tasks/{dead}/flow", None, "operate", ["view_task", "delete_task"]),
-    "list_limits": ("GET", "/limits", None, "read", ["view_limit"]),
-    "get_limit": ("GET", "/limits/pdf", None, "read", ["view_limit"]),
-    "set_limit": ("PUT", "/limits/pdf/number", {"number": 7}, "operate", ["change_limit"]),
-    "reset_limit": ("DELETE", "/limits/ledger/number", None, "operate", ["change_limit"]),
-    "pause_limit": ("POST", "/limits/pdf/pause", None, "operate", ["view_limit", "pause_limit"]),
-    "resume_limit": ("POST", "/limits/ledger/resume", None, "operate", ["view_limit", "pause_limit"]),
-    "pause_function": ("POST", "/functions/tests.app.tasks.add/pause", None, "operate", ["view_limit", "pause_limit"]),
-    "resume_function": (
-        "POST",
-        "/functions/tests.app.limited.render/resume",
-        None,
-        "operate",
-        ["view_limit", "pause_limit"],
-    ),
-    "list_schedules": ("GET", "/schedules", None, "read", ["view_schedule"]),
-    "get_schedule": ("GET", "/schedules/report", None, "read", ["view_schedule"]),
-    "set_schedule": ("PUT", "/schedules/new", {**NEW, "every": 60}, "enqueue", ["add_schedule", "change_schedule"]),
-    "remove_schedule": ("DELETE", "/schedules/report", None, "operate", ["view_schedule", "delete_schedule"]),
-    "pause_schedule": ("POST", "/schedules/report/pause", None, "operate", ["view_schedule", "pause_schedule"]),
-    "resume_schedule": ("POST", "/schedules/paused/resume", None, "operate", ["view_schedule", "pause_schedule"]),
-    "run_schedule": ("POST", "/schedules/report/run", None, "operate", ["view_schedule", "run_schedule"]),
-    "publish_event": ("POST", "/events", {"topic": "test.sold"}, "enqueue", ["add_event"]),
-    "list_topics": ("GET", "/topics", None, "read", ["view_event"]),
-    "list_events": ("GET", "/events?topic=test.sold", None, "read", ["view_event"]),
-    "list_queues": ("GET", "/queues", None, "read", ["view_queue"]),
-    "pause_queue": ("POST", "/queues/mail/pause", None, "operate", ["view_queue", "pause_queue"]),
-    "resume_queue": ("POST", "/queues/paused/resume", None, "operate", ["view_queue", "pause_queue"]),
-    "list_workers": ("GET", "/workers", None, "read", ["view_worker"]),
-    "get_stats": ("GET", "/stats", None, "read", ["view_task"]),
-    "openapi": ("GET", "/openapi.json", None, "read", ["view_task"]),
-    "docs": ("GET", "/docs", None, "read", ["view_task"]),
-}
-WRITES = [name for name, (method, *_) in CALLS.items() if method != "GET"]
-
-
-@pytest.fixture
-def scene(db):
-    """Something that every call can find."""
-    pause("paused")
-    for name in ("report", "paused"):
-        schedules.set(name, every(hours=1), add.bind(1))
-    schedules.pause("paused")
-    ledger = Override(backend="default", name=LEDGER.name, number=2, paused_at=Now())
-    function = Override(backend="default", name=render.module_path, is_function=True, paused_at=Now())
-    Override.objects.bulk_create([ledger, function])
-    pending, dead = a_task(), a_task(State.DEAD)
-    change = bulk.create("default", "cancel", search.parse("state:pending"))
-    return {"pending": pending.id, "dead": dead.id, "change": change.pk}
-
-
-def call(caller, name, scene, **headers):
-    method, path, body, *_ = CALLS[name]
-    return caller(method, path.format(**scene), body, **headers)
 
 
 def test_every_address_is_in_the_table():
@@ -133,13 +62,6 @@ def test_without_credentials_there_is_only_401(scene, name):
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "ODD"])
 def test_without_credentials_nothing_is_said_of_what_there_is(db, path, method):
     problem(Api()(method, path), 401)
-
-
-def csrf(client):
-    """The header and the cookie of a page of the site."""
-    token = "a" * 32
-    client.cookies["csrftoken"] = token
-    return {"X-CSRFToken": token}
 
 
 @pytest.mark.parametrize("name", WRITES)
@@ -401,7 +323,7 @@ def test_an_error_that_nobody_foresaw_is_logged_and_tells_nothing(api, monkeypat
     def fails(*args, **kwargs):
         raise RuntimeError("with the password hunter2 in it")
 
-    monkeypatch.setattr("django_dhara.api.finding.page", fails)
+    monkeypatch.setattr("django_dhara.api.filters.page", fails)
     response = api.get("/tasks")
     assert "hunter2" not in response.content.decode()
     problem(response, 500)
@@ -414,7 +336,7 @@ def test_under_debug_it_tells_as_little(api, monkeypatch, settings):
     def fails(*args, **kwargs):
         raise RuntimeError("hunter2")
 
-    monkeypatch.setattr("django_dhara.api.finding.page", fails)
+    monkeypatch.setattr("django_dhara.api.filters.page", fails)
     assert "hunter2" not in api.get("/tasks").content.decode()
 
 

@@ -9,21 +9,21 @@ from django.contrib import admin
 from django.contrib.auth.models import User
 from django.db import connection, transaction
 
-from django_dhara import Limit, Unique, every, models, on, publish, schedules, task, topics
+from django_dhara import Limit, Unique, every, models, on, publish, schedules, task
 from django_dhara.access import tokens
 from django_dhara.admin.schedule_pages.changes import VERBS
 from django_dhara.admin.tokens import _OF_SCOPE
 from django_dhara.api import decision
 from django_dhara.api.openapi import document, operations
+from django_dhara.events import topics
 from django_dhara.models import Schedule, Task
 from django_dhara.states import State
-from tests.api.conftest import Api, a_secret, a_session, problem, rows
-from tests.api.test_access import CALLS, WRITES, call, csrf, scene  # noqa: F401 - a fixture
-from tests.api.test_outage import in_a_thread
 from tests.app.steps import echo
 from tests.app.tasks import add
-from tests.effort import some
-from tests.rows import a_task
+from tests.support.api import Api, a_secret, a_session, problem, rows
+from tests.support.api_calls import CALLS, WRITES, call, csrf, in_a_thread, scene  # noqa: F401 - a fixture
+from tests.support.effort import some
+from tests.support.rows import a_task
 
 #: The queues that the calls in `CALLS` touch, and one that they do not.
 OWN, FOREIGN = ("default", "mail", "paused"), ("other",)

@@ -11,8 +11,8 @@ from django.test.utils import CaptureQueriesContext
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.testing import run_all
-from tests.api.conftest import Api, a_secret, problem, rows
 from tests.app import awkward, tasks
+from tests.support.api import Api, a_secret, problem, rows
 
 PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 ADD = "tests.app.tasks.add"

@@ -5,11 +5,12 @@ from datetime import timedelta
 
 import pytest
 
-from django_dhara import Topic, on, publish, task, topics
+from django_dhara import Topic, on, publish, task
+from django_dhara.events import topics
+from django_dhara.events.topics import replay
 from django_dhara.models import Event, Task
-from django_dhara.topics import replay
-from tests.api.conftest import problem
 from tests.app.limited import mail
+from tests.support.api import problem
 
 pytestmark = pytest.mark.fast
 

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from django_dhara.models import BulkChange, Task
 from django_dhara.states import State
-from tests.api.conftest import BASE, Api, a_secret, rows
-from tests.api.test_access import CALLS
-from tests.effort import examples
-from tests.rows import a_task
+from tests.support.api import BASE, Api, a_secret, rows
+from tests.support.api_calls import CALLS
+from tests.support.effort import examples
+from tests.support.rows import a_task
 
 fuzzed = examples(10)
 

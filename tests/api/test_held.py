@@ -8,11 +8,11 @@ import pytest
 from django_dhara import cancel, limits
 from django_dhara.models import Override, Task
 from django_dhara.testing import run_all
-from tests.api.conftest import Api, a_secret, a_session, problem, rows
 from tests.app.limited import API, book, call, mail, reindex
 from tests.app.steps import charge, echo, find_nothing, give
-from tests.rows import a_task
-from tests.test_admin_held import REDACTED, use_old_tables
+from tests.support.admin_held import REDACTED, use_old_tables
+from tests.support.api import Api, a_secret, a_session, problem, rows
+from tests.support.rows import a_task
 
 ECHO = {"type": echo.module_path}
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from django_dhara import topics
+from django_dhara.events import topics
 from django_dhara.models import Task
 from example_project.shop import tasks as shop
-from tests.api.conftest import BASE, a_secret
+from tests.support.api import BASE, a_secret
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/http-api.md"
 #: Each example, and the answer below it, if there is one.

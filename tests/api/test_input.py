@@ -10,12 +10,12 @@ from django.contrib import admin
 from django.urls import URLPattern
 
 import django_dhara
-from django_dhara.api import body, finding, problems
+from django_dhara.api import body, filters, problems
 from django_dhara.api.openapi import document
 from django_dhara.models import Event, Limit, Queue, Schedule, Task, Token
-from tests.api.conftest import problem, rows
-from tests.api.test_access import CALLS, NEW, scene  # noqa: F401 - a fixture
-from tests.test_admin import a_client
+from tests.support.admin import a_client
+from tests.support.api import problem, rows
+from tests.support.api_calls import CALLS, NEW, scene  # noqa: F401 - a fixture
 
 DESCRIBED = document("/")
 ROUTES = {
@@ -23,7 +23,7 @@ ROUTES = {
     for path, methods in DESCRIBED["paths"].items()
     for operation in methods.values()
 }
-TEXTS = ["a\0b", finding.encoded("a\0b"), finding.encoded(f"2030-01-01T00:00+23:00 {uuid4()}"), "9999999999 days"]
+TEXTS = ["a\0b", filters.encoded("a\0b"), filters.encoded(f"2030-01-01T00:00+23:00 {uuid4()}"), "9999999999 days"]
 
 
 def fields_of(operation):

@@ -1,31 +1,13 @@
 """The database is away, behind, or read-only: 503 with Retry-After, and no word of why."""
 
-import threading
-
 import pytest
 from django.db import connection, connections
 
-from tests.api.conftest import Api, a_secret, a_session, problem
-from tests.api.test_access import CALLS
-from tests.workers.harness import free_port
+from tests.support.api import Api, a_secret, a_session, problem
+from tests.support.api_calls import CALLS, in_a_thread
+from tests.support.processes import free_port
 
 pytestmark = pytest.mark.usefixtures("commits")
-
-
-def in_a_thread(work):
-    """Do it where no connection is open yet."""
-    found = []
-
-    def run():
-        try:
-            found.append(work())
-        finally:
-            connections.close_all()
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    return found[0]
 
 
 @pytest.mark.parametrize("name", ["enqueue_task", "list_tasks", "list_queues", "get_stats", "cancel_task"])

@@ -3,16 +3,16 @@
 import pytest
 from django.db import connection
 
-from django_dhara import every, registry, schedules
+from django_dhara import every, schedules
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule, Slot
-from django_dhara.scheduling import define
-from tests.api.conftest import Api, a_secret, a_session, problem, rows
-from tests.api.test_access import csrf
-from tests.api.test_outage import in_a_thread
-from tests.api.test_schedules import ADD, put
+from django_dhara.schedules import define
+from django_dhara.tasks import registry
 from tests.app.tasks import add
+from tests.support.api import Api, a_secret, a_session, problem, rows
+from tests.support.api_calls import csrf, in_a_thread
+from tests.support.api_schedules import ADD, put
 
 pytestmark = pytest.mark.fast
 

@@ -6,21 +6,16 @@ from uuid import uuid4
 
 import pytest
 
-from django_dhara import cron, every, publish, schedules, topics
+from django_dhara import cron, every, publish, schedules
+from django_dhara.events import topics
+from django_dhara.events.topics import on
 from django_dhara.models import Event, Schedule, Slot, Task
-from django_dhara.topics import on
-from tests.api.conftest import Api, a_secret, problem, rows
 from tests.app.tasks import add, count
-from tests.rows import a_task, ago
+from tests.support.api import Api, a_secret, problem, rows
+from tests.support.api_schedules import ADD, NEW, put
+from tests.support.rows import a_task, ago
 
 pytestmark = pytest.mark.fast
-
-ADD = "tests.app.tasks.add"
-NEW = {"type": ADD, "payload": {"a": 1}}
-
-
-def put(api, name="report", **fields):
-    return api("PUT", f"/schedules/{name}", {**NEW, **fields})
 
 
 # Schedules

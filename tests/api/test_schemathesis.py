@@ -11,9 +11,9 @@ import pytest
 
 from django_dhara.access import tokens
 from django_dhara.models import Task
-from tests.api.conftest import BASE, a_secret
-from tests.effort import times
-from tests.rows import a_task
+from tests.support.api import BASE, a_secret
+from tests.support.effort import times
+from tests.support.rows import a_task
 
 # It runs as a program. `importorskip` would import it in each process of pytest.
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(not find_spec("schemathesis"), reason="needs schemathesis")]

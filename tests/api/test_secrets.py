@@ -16,9 +16,9 @@ from django_dhara.access import tokens
 from django_dhara.api import access
 from django_dhara.api.openapi import document, operations
 from django_dhara.formatters import JSONFormatter, LineFormatter
-from tests.api.conftest import BASE, Api, a_secret, problem, rows
-from tests.api.test_access import CALLS, WRITES, call, scene  # noqa: F401
-from tests.effort import some
+from tests.support.api import BASE, Api, a_secret, problem, rows
+from tests.support.api_calls import CALLS, WRITES, call, scene  # noqa: F401
+from tests.support.effort import some
 
 pytestmark = pytest.mark.fast
 
@@ -133,7 +133,7 @@ class Leaks:
 def leaks():
     """With a client of Sentry's that takes all it is allowed to."""
     sentry_sdk = pytest.importorskip("sentry_sdk")
-    from tests.observers import EVERYTHING, report_to
+    from tests.support.observers import EVERYTHING, report_to
 
     leaks, root, level = Leaks(), logging.root, logging.root.level
     report_to(tell=leaks.events.append, **EVERYTHING)

@@ -6,12 +6,12 @@ from uuid import UUID, uuid4
 import pytest
 from django.db import connection
 
-from django_dhara.api import finding
+from django_dhara.api import filters
 from django_dhara.models import Queue, Task
 from django_dhara.operate import bulk
 from django_dhara.states import State
-from tests.api.conftest import Api, a_secret, problem
-from tests.rows import OTHER_WORKER, a_task, ago, ahead, an_attempt, fresh
+from tests.support.api import Api, a_secret, problem
+from tests.support.rows import OTHER_WORKER, a_task, ago, ahead, an_attempt, fresh
 
 pytestmark = pytest.mark.fast
 
@@ -112,7 +112,7 @@ def test_an_offset_leaves_out_what_a_cursor_passes(api):
 
 
 def test_a_page_of_a_rare_task_is_short_and_goes_on(api, monkeypatch):
-    monkeypatch.setattr(finding.search.finding, "WINDOWS", (4,))
+    monkeypatch.setattr(filters.search.results, "WINDOWS", (4,))
     rows = [a_row(number, function="rare.one" if number in (1, 2, 17) else "many.of_them") for number in range(20)]
     first = api.get("/tasks?type=rare.one&limit=2").json()
     assert [task["id"] for task in first["tasks"]] == [str(rows[17].id)]
@@ -296,7 +296,7 @@ def test_the_tasks_of_a_filter_are_retried(api):
 
 
 def test_a_change_goes_on_call_by_call_and_can_be_stopped(api, monkeypatch):
-    monkeypatch.setattr(finding.search.finding, "WINDOWS", (3,))
+    monkeypatch.setattr(filters.search.results, "WINDOWS", (3,))
     step = bulk.step
     monkeypatch.setattr(bulk, "step", lambda alias, pk: step(alias, pk, seconds=0, batch=3))
     rows = [a_row(number, State.DEAD) for number in range(1, 10)]
@@ -311,7 +311,7 @@ def test_a_change_goes_on_call_by_call_and_can_be_stopped(api, monkeypatch):
 
 def test_a_change_of_the_admins_other_verbs_is_shown_and_not_made(api):
     task = a_task(State.DEAD)
-    change = bulk.create("default", "delete", finding.search.parse("state:dead"))
+    change = bulk.create("default", "delete", filters.search.parse("state:dead"))
     assert api.get(f"/changes/{change.pk}").json()["verb"] == "delete"
     problem(api.post(f"/changes/{change.pk}/continue"), 403)
     problem(api.delete(f"/changes/{change.pk}"), 403)

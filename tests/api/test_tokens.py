@@ -11,7 +11,7 @@ from django.test import Client
 
 from django_dhara.access import tokens
 from django_dhara.models import Token
-from tests.api.conftest import Api, problem
+from tests.support.api import Api, problem
 
 pytestmark = [pytest.mark.fast, pytest.mark.django_db]
 

@@ -11,24 +11,11 @@ from django.contrib.auth.models import User
 from django.test import override_settings
 
 from tests.browser.shop import shop  # noqa: F401
+from tests.support.browser import POLICY, WIDE
 
 #: The shell needs much less time than the whole browser.
 CHROMIUM = os.environ.get("CHROMIUM") or which("chromium-headless-shell") or "/usr/bin/chromium"
 ARGUMENTS = ["--no-sandbox", "--disable-gpu", "--disable-background-networking"]
-WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
-SLOW = pytest.mark.slow
-#: Most of what does not fit shows in a narrow window; the other looks are for releases.
-LOOKS = [
-    pytest.param(NARROW, "light", id="narrow-light"),
-    pytest.param(WIDE, "dark", id="wide-dark", marks=SLOW),
-    pytest.param(WIDE, "light", id="wide-light", marks=SLOW),
-    pytest.param(NARROW, "dark", id="narrow-dark", marks=SLOW),
-]
-#: Nothing but our own files: no inline script or style, no other host.
-POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; form-action 'self'; "
-    "connect-src 'self'"
-)
 
 
 @pytest.fixture(scope="session", autouse=True)

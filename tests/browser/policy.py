@@ -2,7 +2,7 @@
 
 from django.http import HttpResponse
 
-from tests.browser.conftest import POLICY
+from tests.support.browser import POLICY
 
 
 class StrictPolicy:

@@ -8,7 +8,7 @@ import pytest
 
 from django_dhara.models import Worker
 from django_dhara.states import State
-from tests.rows import WORKER, a_task, ago, ahead, an_attempt
+from tests.support.rows import WORKER, a_task, ago, ahead, an_attempt
 
 RECEIPT, SYNC = "shop.orders.tasks.send_receipt", "shop.stock.tasks.sync_warehouse"
 

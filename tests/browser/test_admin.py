@@ -6,8 +6,8 @@ from django.db.models.functions import Now
 
 from django_dhara.models import Task, Worker
 from django_dhara.states import State
-from tests.browser.conftest import LOOKS, WIDE
-from tests.rows import WORKER, fresh
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import WORKER, fresh
 
 pytestmark = pytest.mark.browser
 

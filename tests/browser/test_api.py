@@ -3,7 +3,7 @@
 import pytest
 
 from django_dhara.api.openapi import document, operations, schemas
-from tests.browser.conftest import LOOKS, WIDE
+from tests.support.browser import LOOKS, WIDE
 
 pytestmark = pytest.mark.browser
 

@@ -1,54 +1,20 @@
 """Queues and workers in a real browser: pause and resume, drain, stacks; and how each screen looks."""
 
-from uuid import UUID
-
 import pytest
 from django.contrib.admin.models import LogEntry
 
 from django_dhara.models import Command, Queue, Worker
-from django_dhara.operate import operations
-from tests.browser.conftest import LOOKS, WIDE
-from tests.minutes import a_crew, an_afternoon
-from tests.rows import a_task, ago
+from django_dhara.operate import tasks
+from tests.support.browser import LOOKS, WIDE
+from tests.support.browser_fleet import (
+    BUSY,
+    fleet,  # noqa: F401
+)
+from tests.support.rows import a_task, ago
 
 pytestmark = pytest.mark.browser
 
 QUEUES, WORKERS = "/admin/dhara/queue/", "/admin/dhara/worker/"
-BUSY = UUID(int=1)
-STACK = """  File "/usr/lib/python3.13/threading.py", line 1044, in _bootstrap
-    self._bootstrap_inner()
-  File "/srv/shop/.venv/lib/python3.13/site-packages/django_dhara/run/executors.py", line 221, in _serve
-    run.outcome = call(run)
-  File "/srv/shop/images/tasks.py", line 31, in shrink
-    image.thumbnail((size, size))
-"""
-IDLE = """  File "/usr/lib/python3.13/threading.py", line 1044, in _bootstrap
-    self._bootstrap_inner()
-  File "/srv/shop/.venv/lib/python3.13/site-packages/django_dhara/run/executors.py", line 210, in _next
-    self._tickets.get()
-"""
-
-
-@pytest.fixture
-def fleet(transactional_db):
-    """An afternoon of a shop, with a queue that nobody serves, and workers that drain, were killed and stopped."""
-    an_afternoon()
-    a_crew()
-    Worker.objects.update(queues=["email", "default", "images", "reports"], memory_bytes=187_000_000)
-    for pid, columns in {
-        21: {"draining_at": ago(9), "version": "0.1.9"},
-        22: {"heartbeat_at": ago(45)},
-        23: {"heartbeat_at": ago(90_00)},
-        24: {"stopped_at": ago(600), "heartbeat_at": ago(610)},
-    }.items():
-        values = {"backend": "default", "version": "0.2.0", "concurrency": 4, "lease_seconds": 30.0}
-        Worker.objects.create(
-            **{**values, "name": f"box5-{pid}", "host": "box5", "pid": pid, "queues": ["email"], **columns}
-        )
-    for _ in range(3):
-        a_task(queue="exports", function="shop.reports.tasks.export_everything", run_at=ago(400))
-    stacks = {f"dhara-thread_{n} 1400{n}": IDLE for n in range(7)} | {"dhara-thread_8 14008": STACK}
-    Command.objects.create(worker_id=BUSY, verb="STACKS", created_at=ago(31), answered_at=ago(30), answer=stacks)
 
 
 def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
@@ -70,7 +36,7 @@ def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
 def test_a_page_that_is_out_of_date_pauses_nothing_twice(browse, fleet):
     with browse() as page:
         page.goto(QUEUES)
-        operations.pause("images")
+        tasks.pause("images")
         page.get_by_role("button", name="Pause images").click()
         assert page.locator(".messagelist").inner_text() == "Queue images was already paused."
     assert not LogEntry.objects.exists()
@@ -122,7 +88,7 @@ def test_the_list_of_queues_refreshes_itself(browse, fleet):
         page.evaluate("window.untouched = true")
         a_task(queue="brand new")
         page.wait_for_selector("th a >> text=brand new")
-        operations.pause("images")
+        tasks.pause("images")
         page.wait_for_selector("text=Queue images has been paused for")
         assert page.evaluate("window.untouched"), "it loaded the whole page anew"
 

@@ -5,8 +5,8 @@ import pytest
 from django_dhara import enqueue_many
 from django_dhara.models import Link, Task
 from tests.app.steps import echo
-from tests.browser.conftest import LOOKS, WIDE
-from tests.rows import WORKER, a_task, ago, ahead
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import WORKER, a_task, ago, ahead
 
 pytestmark = pytest.mark.browser
 

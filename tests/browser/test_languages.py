@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.browser.conftest import NARROW, SLOW, WIDE
-from tests.browser.test_fleet import BUSY, fleet  # noqa: F401
-from tests.rows import a_task
+from tests.support.browser import NARROW, SLOW, WIDE
+from tests.support.browser_fleet import BUSY, fleet  # noqa: F401
+from tests.support.rows import a_task
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 

@@ -4,14 +4,15 @@ from datetime import timedelta
 
 import pytest
 
-from django_dhara import limits, registry
-from django_dhara.limiting.rules import Declared, Rule, declare
+from django_dhara import limits
+from django_dhara.limits.rules import Declared, Rule, declare
 from django_dhara.models import Override, Worker
-from tests.browser.conftest import LOOKS, WIDE
-from tests.rows import a_task, ago
-from tests.test_admin_limits import LIST, page_of
-from tests.test_limits import here
-from tests.test_probes import worker_row
+from django_dhara.tasks import registry
+from tests.support.admin_limits import LIST, page_of
+from tests.support.browser import LOOKS, WIDE
+from tests.support.limits import here
+from tests.support.rows import a_task, ago
+from tests.support.worker_rows import worker_row
 
 pytestmark = pytest.mark.browser
 

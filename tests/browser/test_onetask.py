@@ -10,9 +10,9 @@ from django.utils import timezone
 
 from django_dhara.models import Command, Queue, Task, Worker
 from django_dhara.states import State
-from tests.browser.conftest import LOOKS, NARROW, WIDE
 from tests.browser.shop import TRACEBACK
-from tests.rows import WORKER, a_task, ago, an_attempt
+from tests.support.browser import LOOKS, NARROW, WIDE
+from tests.support.rows import WORKER, a_task, ago, an_attempt
 
 pytestmark = pytest.mark.browser
 

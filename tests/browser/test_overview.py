@@ -5,9 +5,9 @@ import pytest
 from django.db import connection
 
 from django_dhara.models import Minute, Queue
-from tests.browser.conftest import LOOKS, NARROW, WIDE
-from tests.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
-from tests.rows import a_task, ago
+from tests.support.browser import LOOKS, NARROW, WIDE
+from tests.support.minutes import CHARGE, MAIL, a_crew, a_minute, an_afternoon
+from tests.support.rows import a_task, ago
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(300)]
 

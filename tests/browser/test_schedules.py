@@ -4,13 +4,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_dhara import cron, every, publish, schedules, topics
+from django_dhara import cron, every, publish, schedules
+from django_dhara.events import topics
+from django_dhara.events.topics import Topic
 from django_dhara.models import Event, Schedule, Slot
 from django_dhara.states import State
-from django_dhara.topics import Topic
 from tests.app.tasks import add, count, enqueue_another
-from tests.browser.conftest import LOOKS, WIDE
-from tests.rows import a_task, ago
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import a_task, ago
 
 pytestmark = pytest.mark.browser
 

@@ -11,8 +11,8 @@ from django_dhara.models import BulkChange, Task
 from django_dhara.operate import bulk
 from django_dhara.search import parse
 from django_dhara.states import State
-from tests.browser.conftest import LOOKS, NARROW, WIDE
-from tests.rows import a_task, ago, an_attempt, fresh
+from tests.support.browser import LOOKS, NARROW, WIDE
+from tests.support.rows import a_task, ago, an_attempt, fresh
 
 pytestmark = pytest.mark.browser
 

@@ -5,8 +5,8 @@ from django.contrib.admin.models import LogEntry
 
 from django_dhara.access import tokens
 from django_dhara.models import Token
-from tests.browser.conftest import LOOKS, WIDE
-from tests.rows import ago
+from tests.support.browser import LOOKS, WIDE
+from tests.support.rows import ago
 
 pytestmark = pytest.mark.browser
 

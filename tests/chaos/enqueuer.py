@@ -290,7 +290,7 @@ class Enqueuer:
 
     def _bulk(self):
         """Many calls without a key, and two with keys that other bulks have too, in another order."""
-        from django_dhara.operate.operations import enqueue_many
+        from django_dhara.tasks.calls import enqueue_many
         from tests.chaos.app import tasks
 
         calls = [self._drawn() for _ in range(self._load.bulk)]
@@ -341,7 +341,7 @@ class Enqueuer:
         return function.using(after=groups, when=when), uid, *args
 
     def _stage(self, op, calls):
-        from django_dhara.operate.operations import enqueue_many
+        from django_dhara.tasks.calls import enqueue_many
 
         for _, uid, *_ in calls:
             self._summary.write("try", op=op.op, mode="flow", uid=uid, key=None)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from time import sleep
 
-from tests.workers.harness import Process, until
+from tests.support.processes import Process, until
 
 
 class Slot:

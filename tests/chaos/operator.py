@@ -59,11 +59,11 @@ class Operator:
             self._ask("revive", id_)
 
     def _ask(self, verb, id_):
-        from django_dhara.operate import operations
+        from django_dhara.operate import tasks
 
         began = monotonic()
         try:
-            answer = getattr(operations, verb)(id_)
+            answer = getattr(tasks, verb)(id_)
         except Exception:
             self._summary.write(verb, id=str(id_), began=began, answer="unknown")
             raise

@@ -15,7 +15,7 @@ import psycopg
 
 from example_project.localdb.place import Place
 from example_project.localdb.server import Server
-from tests.workers.harness import Process, until, url_of
+from tests.support.processes import Process, until, url_of
 
 DATABASE, ROLE = "dhara", "app"
 

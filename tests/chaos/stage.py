@@ -18,7 +18,7 @@ from tests.chaos.monitor import Monitor
 from tests.chaos.pooler import Pooler
 from tests.chaos.server import DATABASE, ROLE, ChaosServer
 from tests.chaos.standby import Pair
-from tests.workers.harness import Process, Proxy, until
+from tests.support.processes import Process, Proxy, until
 
 #: For what the load has left, beyond as long again as the load: faults can leave more than half of it.
 DRAIN_SECONDS = 120.0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.chaos.test_checker import A, B, Story
+from tests.support.chaos_stories import A, B, Story
 
 pytestmark = pytest.mark.fast
 

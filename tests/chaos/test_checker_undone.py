@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.chaos.test_checker import OTHER, WORKER, A, Story
+from tests.support.chaos_stories import OTHER, WORKER, A, Story
 
 pytestmark = pytest.mark.fast
 

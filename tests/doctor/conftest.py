@@ -1,17 +1,17 @@
 """A server of its own, in good health, for each trouble to be made on it for real."""
 
 import re
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing
 from uuid import uuid4
 
 import psycopg
 import pytest
-from django.db import connections
 
 from django_dhara import doctor
 from django_dhara.backend import DharaBackend
-from tests.workers.conftest import an_own_server, database, pair, pooler
-from tests.workers.harness import Crew, Database, url_of
+from tests.support.doctor import an_alias
+from tests.support.processes import Crew, Database, url_of
+from tests.support.servers import an_own_server, database, pair, pooler
 
 __all__ = ["database", "pair", "pooler"]
 
@@ -74,17 +74,6 @@ class Patient:
         """Follow the advice, as far as it is SQL."""
         for statement in re.findall(r"\b(?:ALTER|CREATE|DROP|GRANT|REINDEX|SELECT) [^;]+;", finding.do):
             self.database.rows(statement)
-
-
-@contextmanager
-def an_alias(name, **settings):
-    connections.databases[name] = {**connections.databases["default"], **settings}
-    try:
-        yield
-    finally:
-        with suppress(AttributeError):
-            del connections[name]
-        del connections.databases[name]
 
 
 @pytest.fixture(scope="session")

@@ -13,7 +13,7 @@ from django.core.management.base import CommandError
 
 from django_dhara import doctor
 from django_dhara.doctor import Severity
-from tests.workers.harness import Process, free_port, url_of
+from tests.support.processes import Process, free_port, url_of
 
 
 def test_all_is_well(crew):

@@ -2,25 +2,8 @@
 
 import pytest
 
-from tests.workers.harness import until
-
-WORKER = {"name": "one", "host": "here", "pid": 1, "version": "0.1.0", "queues": "[]", "exclude_queues": "[]"}
-WORKER |= {"backend": "default", "concurrency": 5, "lease_seconds": 30}
-
-
-@pytest.fixture
-def worker(patient):
-    """The row of a worker that was alive `silent` seconds ago."""
-
-    def make(silent=0.0, age=0.0, **columns):
-        values = {**WORKER, **columns}
-        patient.database.rows(
-            f"INSERT INTO dhara_worker (id, {', '.join(values)}, heartbeat_at, started_at) VALUES (gen_random_uuid(),"
-            f" {', '.join(['%s'] * len(values))}, now() - %s * interval '1 s', now() - %s * interval '1 s')",
-            *values.values(), silent, age,
-        )  # fmt: skip
-
-    return make
+from tests.support.doctor import worker  # noqa: F401
+from tests.support.processes import until
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Limits and flows: each trouble, and their tables."""
 
 from tests.app.limited import render
-from tests.doctor.test_fleet import worker
+from tests.support.doctor import worker
 
 __all__ = ["worker"]
 

@@ -7,9 +7,9 @@ from django.db.models.functions import Now, TruncMinute
 
 from django_dhara import doctor, pause, stats
 from django_dhara.models import Minute, Worker
-from django_dhara.tasks import backend_of
+from django_dhara.tasks.backends import backend_of
 from tests.app.tasks import add
-from tests.rows import a_task, ago
+from tests.support.rows import a_task, ago
 
 LEVELS = {"harm": doctor.Severity.ERROR, "warning": doctor.Severity.WARNING}
 

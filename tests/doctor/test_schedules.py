@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.doctor.test_fleet import worker
+from tests.support.doctor import worker
 
 __all__ = ["worker"]
 

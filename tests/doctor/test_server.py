@@ -5,12 +5,13 @@ from datetime import date
 import psycopg
 import pytest
 
-from django_dhara import registry, task
+from django_dhara import task
 from django_dhara.backend import DharaBackend
 from django_dhara.doctor import examine, server
-from tests.doctor.conftest import an_alias
-from tests.workers.harness import free_port, until
-from tests.workers.test_clocks import FAKED, needs_faketime
+from django_dhara.tasks import registry
+from tests.support.clocks import FAKED, needs_faketime
+from tests.support.doctor import an_alias
+from tests.support.processes import free_port, until
 
 
 @pytest.mark.fast

@@ -4,8 +4,8 @@ import pytest
 
 from django_dhara.backend import DharaBackend
 from django_dhara.doctor import Limits, examine
-from tests.doctor.conftest import an_alias
-from tests.workers.harness import until
+from tests.support.doctor import an_alias
+from tests.support.processes import until
 
 TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
     SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{{}}' FROM generate_series(1, {})"""

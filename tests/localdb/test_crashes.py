@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from tests.localdb.conftest import USER, Lab, end, heard, leave, until
+from tests.support.localdb import USER, Lab, end, heard, leave, until
 
 QUERY = """
 from example_project.localdb import server

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.localdb.conftest import DJANGO, leave
+from tests.support.localdb import DJANGO, leave
 
 
 def test_engine_creates_its_database_and_keeps_it(lab):

@@ -10,7 +10,7 @@ import pytest
 from example_project.localdb import binaries, place
 from example_project.localdb.errors import LocalDatabaseError
 from example_project.localdb.place import PROJECT
-from tests.localdb.conftest import ROOT, leave
+from tests.support.localdb import ROOT, leave
 
 as_root = pytest.mark.skipif(not ROOT, reason="only root can become somebody else")
 

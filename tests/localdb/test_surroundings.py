@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from example_project.localdb import binaries
-from tests.localdb.conftest import DJANGO, ROOT, Lab, leave
+from tests.support.localdb import DJANGO, ROOT, Lab, leave
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from textwrap import dedent
 
 import pytest
 
-from tests.workers.harness import until
+from tests.support.processes import until
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE = 60

@@ -7,7 +7,7 @@ from subprocess import TimeoutExpired
 import pytest
 
 from tests.moving.shop import PATIENCE, needs
-from tests.workers.harness import until
+from tests.support.processes import until
 
 pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
 

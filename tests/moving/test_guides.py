@@ -8,7 +8,7 @@ import django
 import pytest
 
 from tests.moving.shop import PATIENCE, Process, needs
-from tests.workers.harness import until
+from tests.support.processes import until
 
 pytestmark = pytest.mark.peers
 

@@ -9,12 +9,12 @@ from django.core.management import CommandError
 from django.db import connection
 
 from django_dhara import Limit, Unique, cancel, task
-from django_dhara.enqueue import Row
-from django_dhara.importing import report, tables
 from django_dhara.management.commands import dhara_import as command
+from django_dhara.management.importers import report, tables
 from django_dhara.models import Task
+from django_dhara.tasks.rows import Row
 from tests.moving.tables import JOBS, TASKS_DB, add, column, create, dhara_import, sql
-from tests.workers.harness import until
+from tests.support.processes import until
 
 LATER = datetime(2090, 1, 1, tzinfo=UTC)
 

@@ -7,12 +7,12 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.core.management import CommandError
 
-from django_dhara import registry
 from django_dhara.contrib.celery import Celery, _arguments, _state
 from django_dhara.contrib.celery.schedules import crontab
 from django_dhara.database.sql import on
 from django_dhara.models import Schedule, Task
-from django_dhara.scheduling.define import write_declared
+from django_dhara.schedules.define import write_declared
+from django_dhara.tasks import registry
 from tests.moving.tables import BEAT, COLUMNS, add, column, create, dhara_import, mail, sql
 
 PAST, LATER = datetime(2020, 1, 1, 0, 7, tzinfo=UTC), datetime(2090, 1, 1, 0, 7, tzinfo=UTC)

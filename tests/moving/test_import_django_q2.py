@@ -11,7 +11,7 @@ from django.core import signing
 
 from django_dhara import cron, schedules
 from django_dhara.models import Schedule, Task
-from django_dhara.scheduling.define import recurrence_of
+from django_dhara.schedules.define import recurrence_of
 from tests.moving.tables import ORMQ, SCHEDULES, add, column, create, dhara_import, mail, sql
 
 FIRST = datetime(2090, 1, 31, 2, 15, tzinfo=UTC)

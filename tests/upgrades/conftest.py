@@ -5,10 +5,11 @@ from uuid import uuid4
 import pytest
 from django.db import connections
 
+from tests.support.processes import Database, test_database
+from tests.support.upgrades import checked_out
 from tests.upgrades import versions
 from tests.upgrades.garden import Garden
 from tests.upgrades.versions import NAMES, Version
-from tests.workers.harness import Database, test_database
 
 
 class Databases:
@@ -58,15 +59,6 @@ def garden(database, tmp_path):
     garden = Garden(tmp_path, {"default": database.parameters})
     yield garden
     garden.end()
-
-
-def checked_out(commit, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("release")
-    try:
-        versions.files_of(commit, folder)
-    except (versions.NoHistory, FileNotFoundError) as error:
-        pytest.skip(f"needs the history of the repository: {error}")
-    return folder
 
 
 @pytest.fixture(scope="session")

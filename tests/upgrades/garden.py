@@ -3,7 +3,7 @@
 import json
 import sys
 
-from tests.workers.harness import Process
+from tests.support.processes import Process
 
 _SETTINGS = """
 import json, os

@@ -4,8 +4,8 @@ import ast
 
 import pytest
 
-from django_dhara.management import digest
-from django_dhara.management.digest import digest as digest_of
+from django_dhara.management import migration_digest
+from django_dhara.management.migration_digest import digest as digest_of
 from example_project.localdb.place import PROJECT
 
 pytestmark = pytest.mark.fast
@@ -103,6 +103,6 @@ def test_an_odd_escape_is_not_told_a_second_time():
 
 
 def test_a_digest_of_another_scheme_is_not_compared():
-    assert digest.is_comparable(digest_of(SOURCE))
-    assert not digest.is_comparable("0:" + digest_of(SOURCE)[2:])
-    assert not digest.is_comparable("")
+    assert migration_digest.is_comparable(digest_of(SOURCE))
+    assert not migration_digest.is_comparable("0:" + digest_of(SOURCE)[2:])
+    assert not migration_digest.is_comparable("")

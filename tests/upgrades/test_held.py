@@ -8,10 +8,9 @@ from django_dhara.testing import enqueued, run_all
 from tests.app.limited import render
 from tests.app.steps import echo
 from tests.app.tasks import add, count
+from tests.support.processes import for_as_long_as, until
+from tests.support.upgrades import checked_out, connected, migrate, migrate_with_cuts, tables
 from tests.upgrades import versions
-from tests.upgrades.conftest import checked_out
-from tests.upgrades.test_interrupted import connected, migrate, migrate_with_cuts, tables
-from tests.workers.harness import for_as_long_as, until
 
 BEFORE_HELD = [("dhara", "0008_unique_keys")]
 

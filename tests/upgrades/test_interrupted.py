@@ -1,46 +1,11 @@
 """Our migrations go on when they are run again, wherever they were cut; and databases of other kinds take them."""
 
-from contextlib import contextmanager
-
 import psycopg
 import pytest
-from django.db import DatabaseError, connections, router
-from django.db.migrations.executor import MigrationExecutor
+from django.db import DatabaseError, router
 
-from tests.workers.harness import Database
-
-ZERO, NEWEST = [("dhara", None)], None
-
-
-class Cut(Exception):
-    """The process ends here."""
-
-
-class Cutter:
-    """Ends a migration before each statement that it has not seen yet."""
-
-    def __init__(self):
-        self._seen = set()
-
-    def __call__(self, execute, sql, params, many, context):
-        key = str(sql), *(value for value in params or () if isinstance(value, str))
-        if key not in self._seen and not str(sql).lstrip().startswith(("SELECT", "SAVEPOINT", "RELEASE", "ROLLBACK")):
-            self._seen.add(key)
-            raise Cut(sql)
-        return execute(sql, params, many, context)
-
-    def __len__(self):
-        return len(self._seen)
-
-
-@contextmanager
-def connected(alias, settings):
-    connections.settings[alias] = {**connections.settings["default"], "TEST": {}, **settings}
-    try:
-        yield connections[alias]
-    finally:
-        connections[alias].close()
-        del connections[alias], connections.settings[alias]
+from tests.support.processes import Database
+from tests.support.upgrades import ZERO, connected, migrate, migrate_with_cuts, tables
 
 
 @pytest.fixture
@@ -55,26 +20,6 @@ def sqlite(tmp_path, django_db_blocker):
     settings = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "lite", "OPTIONS": {}}
     with django_db_blocker.unblock(), connected("lite", settings) as connection:
         yield connection
-
-
-def migrate(connection, targets=NEWEST):
-    executor = MigrationExecutor(connection)
-    executor.migrate(targets or executor.loader.graph.leaf_nodes("dhara"))
-
-
-def tables(connection):
-    return {name for name in connection.introspection.table_names() if name.startswith("dhara_")}
-
-
-def migrate_with_cuts(connection, targets=NEWEST):
-    cutter = Cutter()
-    while True:
-        try:
-            with connection.execute_wrapper(cutter):
-                migrate(connection, targets)
-        except Cut:
-            continue
-        return len(cutter)
 
 
 @pytest.mark.thorough

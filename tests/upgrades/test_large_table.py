@@ -6,8 +6,8 @@ from time import monotonic, sleep
 
 import pytest
 
+from tests.support.processes import Database, until
 from tests.upgrades import versions
-from tests.workers.harness import Database, until
 
 pytestmark = pytest.mark.slow
 

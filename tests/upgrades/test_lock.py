@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from django_dhara.management.alone import LOCK
+from django_dhara.management.migrate_lock import LOCK
+from tests.support.processes import Proxy, for_as_long_as, until
 from tests.upgrades.garden import Garden
-from tests.workers.harness import Proxy, for_as_long_as, until
 
 #: A migration waits here while the test has this advisory lock.
 GATE = 4_711

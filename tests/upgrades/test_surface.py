@@ -6,6 +6,8 @@ members. `surface_dc27481.json` has the same for that commit. Such a list is nev
 
 import inspect
 import json
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -76,3 +78,36 @@ def test_an_old_path_gives_the_module_itself(old, new):
     module = import_module(f"django_dhara.{new}")
     assert import_module(f"django_dhara.{old}") is module
     assert module.__spec__.name == module.__name__ == f"django_dhara.{new}"
+
+
+def test_an_old_path_below_a_moved_package_loads_no_second_copy():
+    code = """
+import django
+django.setup()
+import django_dhara.limiting.rules as old, django_dhara.limits.rules as new
+from django_dhara.limits import rules
+assert old is new is rules and new.__name__ == "django_dhara.limits.rules"
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def functions_of(release):
+    """The path under which the release has defined each of its functions and classes, and what that is now."""
+    for path, names in SURFACES[release].items():
+        for name, was in names.items():
+            thing = inspect.unwrap(getattr(import_module(path), name))
+            if was is not None and getattr(thing, "__qualname__", None) == name:
+                yield path, thing
+
+
+def test_the_fingerprint_of_an_error_does_not_change_when_its_function_moves():
+    first_paths = {
+        f"django_dhara.{new}": f"django_dhara.{old}" for old, new in _moved.tables.MOVED_FROM_36ADD36.items()
+    }
+    first_paths["django_dhara.telemetry.log_lines"] = "django_dhara.events"
+    changed = {}
+    for path, thing in functions_of("dc27481"):
+        now = _moved.released_name(thing.__module__, thing.__qualname__)
+        if now != first_paths.get(import_module(path).__name__, path):
+            changed[f"{path}.{thing.__qualname__}"] = now
+    assert changed == {}

@@ -5,9 +5,9 @@ import signal
 import pytest
 
 from django_dhara.worker import registration
+from tests.support.processes import until
 from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
-from tests.workers.harness import until
 
 
 def test_workers_wait_for_what_the_version_before_had_and_for_no_more(folders):

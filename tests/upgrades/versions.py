@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from example_project.localdb.place import PROJECT
-from tests.workers import harness
-from tests.workers.harness import Crew, Process
+from tests.support import processes
+from tests.support.processes import Crew, Process
 
 HERE = Path(__file__).parent
 
@@ -49,13 +49,13 @@ class Version:
 
     name: str
     folder: Path
-    database: harness.Database
+    database: processes.Database
     logs: Path
 
     @property
     def _env(self):
         name = self.database.parameters["dbname"]
-        return {"DATABASE_URL": harness.url_of(self.database.parameters), "DHARA_TEST_DB": name}
+        return {"DATABASE_URL": processes.url_of(self.database.parameters), "DHARA_TEST_DB": name}
 
     def crew(self):
         folder = self.logs / self.name

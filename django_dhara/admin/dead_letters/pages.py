@@ -22,7 +22,7 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes
 from django_dhara.admin.task_list.operations import DELETE, RETRY, Verb, Wish
 from django_dhara.admin.text import NAME_LENGTH, allowed, first_line, grouped, moment, name, visible, visible_lines
-from django_dhara.timing import utc
+from django_dhara.database.times import utc
 
 #: The maximum length of a reason.
 REASON = 300

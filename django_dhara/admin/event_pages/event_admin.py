@@ -20,7 +20,6 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_dhara import registry, topics
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.event_pages.event_data import COUNTED, TASKS, TopicRow
@@ -31,8 +30,10 @@ from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
 from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, pretty, visible
 from django_dhara.compat import InvalidTask
+from django_dhara.events import topics
 from django_dhara.humanize import capped, clipped, grouped
 from django_dhara.models import Event
+from django_dhara.tasks import registry
 
 #: The number of events per page, and how many characters of their arguments are shown collapsed and expanded.
 EVENTS, LINE, SHOWN = 50, 80, 5000

@@ -12,15 +12,15 @@ from uuid import UUID
 from django.db.models import TextField
 from django.db.models.functions import Cast, Left, Length
 
-from django_dhara import topics
 from django_dhara.access import redaction
 from django_dhara.admin import databases
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.queue_pages.queue_data import configured, database_of, key, name_of
 from django_dhara.admin.schedule_pages.schedule_data import tasks_of
 from django_dhara.database import sql
-from django_dhara.databases import aliases
+from django_dhara.events import topics
 from django_dhara.models import Event, Task
+from django_dhara.tasks.backends import aliases
 
 #: The maximum number of topics to list, and of events to count for a topic's last day.
 TOPICS, COUNTED = 1000, 10_000

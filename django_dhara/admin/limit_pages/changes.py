@@ -19,12 +19,12 @@ from django_dhara.admin.queue_pages import history, queue_data
 from django_dhara.admin.text import exact, visible
 from django_dhara.encoding.payload import check_text
 from django_dhara.humanize import grouped
-from django_dhara.limiting import overrides
-from django_dhara.limiting.lines import value_of
-from django_dhara.limiting.overrides import MAX_REASON_LENGTH, Subject
-from django_dhara.limits import MAX_NUMBER
+from django_dhara.limits import overrides
+from django_dhara.limits.keys import value_of
+from django_dhara.limits.options import MAX_NUMBER
+from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
-from django_dhara.search import moments
+from django_dhara.search import times
 
 #: The object id shared by all log entries about functions. It cannot clash with a limit's id, which contains a colon.
 FUNCTIONS = "functions"
@@ -157,7 +157,7 @@ class PauseForm(ChangeForm):
     def clean_until(self) -> datetime | timedelta | None:
         text = self.cleaned_data["until"]
         try:
-            return moments.end(text, timezone.now()) if text else None
+            return times.end(text, timezone.now()) if text else None
         except ValueError:
             told = _("%s is neither a duration nor a time in the next hundred years.")
             raise forms.ValidationError(told % visible(text)) from None

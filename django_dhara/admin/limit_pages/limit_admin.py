@@ -18,7 +18,6 @@ from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import registry
 from django_dhara.access import redaction
 from django_dhara.admin import databases, links
 from django_dhara.admin.limit_pages import changes, limit_text
@@ -27,13 +26,14 @@ from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.text import moment, name, visible
 from django_dhara.database import sql
+from django_dhara.database.schema import can_hold
 from django_dhara.humanize import grouped
-from django_dhara.lifecycle.held import can_hold
-from django_dhara.limiting.lines import value_of
-from django_dhara.limiting.overrides import Subject
+from django_dhara.limits.keys import value_of
+from django_dhara.limits.overrides import Subject
 from django_dhara.models import Limit, Override
 from django_dhara.stats import limits
 from django_dhara.stats.limits import Detail, PausedFunction, Survey, TaskSeen
+from django_dhara.tasks import registry
 
 #: The number of keys per page, and of tasks in each of the page's two task lists.
 KEYS, TASKS = 25, 20

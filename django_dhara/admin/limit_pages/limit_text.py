@@ -11,8 +11,8 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin.text import NAME_LENGTH, age, moment, name, tag, visible
 from django_dhara.humanize import grouped, span
-from django_dhara.limiting.rules import Rule
-from django_dhara.stats.backlog import Depth
+from django_dhara.limits.rules import Rule
+from django_dhara.stats.limit_backlog import Depth
 from django_dhara.stats.limits import KeySeen, LimitSeen, Paused, shown_value
 
 

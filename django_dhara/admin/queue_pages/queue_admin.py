@@ -30,7 +30,7 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.text import NAME_LENGTH, exact, name, span, tag, visible, worker_name
 from django_dhara.humanize import NO_BREAK, grouped, rate, short_time
 from django_dhara.models import Queue
-from django_dhara.operate import operations
+from django_dhara.operate import tasks as operations
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
 

@@ -15,8 +15,8 @@ from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.text import grouped, visible
 from django_dhara.database import sql
 from django_dhara.models import Schedule
-from django_dhara.operate import operations
-from django_dhara.scheduling import change as changes
+from django_dhara.schedules import change as changes
+from django_dhara.tasks.backends import wake_at_commit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,7 @@ def _run_now(row: Any) -> bool:
         return False  # the task's queue and other options come from the function
     started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
     if started:
-        operations.wake_at_commit(row.database, row.backend, started.queue)
+        wake_at_commit(row.database, row.backend, started.queue)
     return started is not None
 
 

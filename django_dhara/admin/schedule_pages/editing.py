@@ -22,7 +22,7 @@ from django_dhara.admin.text import visible
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
 from django_dhara.models import Schedule
-from django_dhara.scheduling.define import define
+from django_dhara.schedules.define import define
 
 
 class Conflict(Exception):

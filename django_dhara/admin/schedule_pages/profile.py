@@ -18,7 +18,7 @@ from django_dhara.admin.schedule_pages import schedule_data, schedule_text
 from django_dhara.admin.text import badge, exact, moment, name, pretty, span, tag, visible
 from django_dhara.humanize import short_time
 from django_dhara.models import Schedule, Slot
-from django_dhara.scheduling.define import options_of
+from django_dhara.schedules.define import options_of
 
 #: The maximum number of characters shown of the arguments.
 SHOWN = 20_000

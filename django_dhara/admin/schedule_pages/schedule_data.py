@@ -13,18 +13,17 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 from django.db.models.lookups import LessThan
 
-from django_dhara import registry
 from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.schedule_pages.schedule_text import LATE, SKIPS
 from django_dhara.backend import DharaBackend
-from django_dhara.databases import aliases
+from django_dhara.database.times import utc
 from django_dhara.models import Schedule, Slot, Task
-from django_dhara.operate import operations
-from django_dhara.scheduling.define import recurrence_of
+from django_dhara.schedules.define import recurrence_of
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
-from django_dhara.timing import utc
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import aliases, our_backend
 
 #: The maximum number of scheduled functions that are checked for existence.
 FUNCTIONS = 1000
@@ -128,7 +127,7 @@ def _lateness(schedule: Any, row: Slot) -> timedelta | None:
 def backend_of(alias: str) -> DharaBackend | None:
     """Return the backend with this alias, or None if TASKS has no such Dhara backend."""
     with suppress(Exception):  # the system checks report invalid settings
-        return operations.our_backend(alias)
+        return our_backend(alias)
     return None
 
 

@@ -17,15 +17,14 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import registry
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import DharaError
-from django_dhara.recurrence import MISSED, Recurrence, cron, every, zone
-from django_dhara.scheduling.define import MAX_NAME_LENGTH, Definition, definition, options_of
-from django_dhara.tasks import Call
+from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, definition, options_of
+from django_dhara.schedules.options import MISSED, Recurrence, cron, every, zone
+from django_dhara.tasks import Call, registry
 
 UNITS = {
     "days": gettext_lazy("days"),

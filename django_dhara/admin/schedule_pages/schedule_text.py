@@ -17,10 +17,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.admin.text import moment, tag, visible
-from django_dhara.recurrence import Recurrence, zone
-from django_dhara.scheduling.define import recurrence_of
+from django_dhara.database.times import utc
+from django_dhara.schedules.define import recurrence_of
+from django_dhara.schedules.options import Recurrence, zone
 from django_dhara.states import State
-from django_dhara.timing import utc
 
 #: The number of runs in a preview.
 PREVIEW = 5

@@ -28,7 +28,7 @@ from django_dhara.admin.task_list import operations as wishes
 from django_dhara.admin.task_list.operations import VERBS, Outcome, Verb, Wish
 from django_dhara.admin.text import badge, no_task, visible
 from django_dhara.models import Task
-from django_dhara.operate import fleet, operations
+from django_dhara.operate import fleet, tasks
 from django_dhara.states import FINAL, State
 
 #: The maximum length of a reason.
@@ -183,7 +183,7 @@ def wish_of(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tup
     if not (confirmed or "confirmed" in request.POST):
         return None, []
     try:
-        arguments = operations.check_arguments(verb.change, _argument(request, verb))
+        arguments = tasks.check_arguments(verb.change, _argument(request, verb))
     except ValueError as error:
         return None, [visible(capfirst(str(error)))]
     reason = request.POST.get("reason", "").strip().replace("\x00", "")[:REASON]

@@ -29,10 +29,10 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import operations as wishes
 from django_dhara.admin.task_list.operations import VERBS, Verb, Wish
 from django_dhara.admin.text import exact, grouped, moment, name, tag, visible
+from django_dhara.database.times import utc
 from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk
-from django_dhara.timing import utc
 
 #: Seconds after which counting is canceled.
 TIMEOUT_SECONDS = 2.0

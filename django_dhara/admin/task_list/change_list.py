@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_dhara import search
-from django_dhara.access import redaction, waiting
+from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList
 from django_dhara.admin.task_list import bulk_changes, filters, hints
@@ -88,7 +88,7 @@ class TaskChangeList(BoundedChangeList):
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
         rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
-        found = {task.pk: task for task in waiting.read(rows, *task_data.HEAVY)}
+        found = {task.pk: task for task in reasons.read(rows, *task_data.HEAVY)}
         self.result_list = [found[id_] for id_ in self.page.ids if id_ in found]
         self.result_count = len(self.result_list)
         self.full_result_count, self.show_full_result_count, self.show_admin_actions = None, False, False

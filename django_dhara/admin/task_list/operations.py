@@ -16,7 +16,8 @@ from django.utils.translation import ngettext, ngettext_lazy
 from django_dhara.admin.text import grouped, visible
 from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
-from django_dhara.operate import bulk, operations
+from django_dhara.operate import bulk
+from django_dhara.operate import tasks as operations
 
 #: The maximum number of tasks changed by one statement, and therefore by one transaction.
 CHUNK = 1000

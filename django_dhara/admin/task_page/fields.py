@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.access import waiting
+from django_dhara.access import reasons
 from django_dhara.admin import databases, links
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.task_page import live, timeline, tracebacks, transitions
@@ -127,7 +127,7 @@ def _facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
     ):
         if when:
             yield label, moment(when, now)
-    for limit, key in waiting.keys(task):
+    for limit, key in reasons.keys(task):
         yield _("Limit"), _limit(scene, limit, key)
     yield from _rare_facts(scene)
 

@@ -15,8 +15,8 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, grouped, visible
 from django_dhara.models import Command, Task
-from django_dhara.operate import operations
 from django_dhara.states import QUEUED, State
+from django_dhara.tasks.backends import wake_at_commit
 
 #: Seconds between refreshes for a task that is running or due, and while waiting for a stack.
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
@@ -133,7 +133,7 @@ def ask(alias: str, task: Any) -> int | None:
         command = Command.objects.using(alias).create(
             worker_id=worker, verb=Command.Verb.STACKS, argument=argument, created_at=Now()
         )
-        operations.wake_at_commit(alias, backend, queue)
+        wake_at_commit(alias, backend, queue)
     return command.pk
 
 

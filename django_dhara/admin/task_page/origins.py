@@ -19,7 +19,7 @@ from django_dhara.admin.schedule_pages.schedule_data import key as schedule_key
 from django_dhara.admin.text import exact, name
 from django_dhara.encoding.payload import SLOT_KEY
 from django_dhara.models import Event, Schedule
-from django_dhara.scheduling.slots import slot_of
+from django_dhara.schedules.slots import slot_of
 
 #: The annotations that `of()` needs on a task. `ended` is the id of the task that triggered this one.
 COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}

@@ -14,7 +14,7 @@ from django.db.models import Func, IntegerField, TextField
 from django.db.models.functions import Cast, Left, Length, Now, Right
 from django.utils.translation import gettext_lazy
 
-from django_dhara.access import redaction, waiting
+from django_dhara.access import reasons, redaction
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import key
 from django_dhara.admin.task_page import json_tree, origins
@@ -112,7 +112,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
 
 def one(queryset: TaskQuerySet) -> Any:
     """Return the queryset's task without its large columns, or None if it no longer exists."""
-    return next(iter(waiting.read(queryset, *HEAVY)), None)
+    return next(iter(reasons.read(queryset, *HEAVY)), None)
 
 
 def read(alias: str, task: Any, site: str) -> TaskData:
@@ -164,7 +164,7 @@ def _obstacles(alias: str, task: Any) -> dict[str, Any]:
     return {
         "paused_at": paused_at,
         "paused_by": _paused_by(task, paused_at) if paused_at else "",
-        "waits_for": waiting.waits_for(alias, task),
+        "waits_for": reasons.waits_for(alias, task),
         "served": fleet.is_served(alias, task.queue, task.backend),
     }
 

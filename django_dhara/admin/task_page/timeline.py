@@ -13,7 +13,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.access import waiting
+from django_dhara.access import reasons
 from django_dhara.admin import audit, links
 from django_dhara.admin.overview_page.page import in_html
 from django_dhara.admin.queue_pages.queue_data import key
@@ -94,9 +94,9 @@ def _reason(scene: TaskData) -> Iterator[SafeString | str]:
         REPLACED: _("It was replaced by a newer call, which has already started."),
         NOT_NEEDED: _("It was not needed, because none of its upstream tasks died."),
         DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
-        waiting.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
+        reasons.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
     }
-    reason = waiting.reason(scene.task)
+    reason = reasons.reason(scene.task)
     if reason and reason.startswith(NOT_STORED):
         yield format_html(_("Its result could not be stored: {}"), name(reason.removeprefix(NOT_STORED)))
     elif reason:

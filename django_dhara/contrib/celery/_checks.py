@@ -8,7 +8,6 @@ from typing import Any
 
 from django.core.checks import CheckMessage, Error, Warning, register
 
-from django_dhara import registry
 from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _sending, _state, signals
 from django_dhara.contrib.celery._libraries import check_libraries
 from django_dhara.contrib.celery._unmapped import REMEDIES
@@ -16,6 +15,7 @@ from django_dhara.contrib.celery.app import Celery
 from django_dhara.contrib.celery.app.settings import EFFECTIVE, OF_LIBRARIES
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.schedules import differences, running_entries
+from django_dhara.tasks import registry
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.contrib.celery import _facts, _lookup
-from django_dhara.dependencies import links
+from django_dhara.database.link_sql import CANCELED, DEAD, OPEN
 from django_dhara.states import State
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def _unmet(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
 
 def _unmet_of(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
     if _lookup.has_rows():
-        unmet = _links().filter(status__in=(links.OPEN, links.DEAD, links.CANCELED), owner_id__in=owners)
+        unmet = _links().filter(status__in=(OPEN, DEAD, CANCELED), owner_id__in=owners)
         return list(unmet.values_list("owner_id", "upstream_id"))
     entries = map(_lookup.memory().find, owners)
     return [(entry.id, each.id) for entry in entries for each in (*entry.after, *entry.parts) if not _is_done(each)]

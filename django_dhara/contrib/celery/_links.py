@@ -19,8 +19,8 @@ from django_dhara.contrib.celery._request import Context, ExceptionInfo
 from django_dhara.contrib.celery.canvas import Signature, chain, group, signature
 from django_dhara.contrib.celery.exceptions import ChordError, TaskError
 from django_dhara.contrib.celery.result import AsyncResult, enqueued_by
-from django_dhara.dependencies.after import after_of
 from django_dhara.errors import Snooze
+from django_dhara.tasks.after import after_of
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.signals import setting_changed
 
-from django_dhara import registry
-from django_dhara.celery_names import BUILT_IN_TASKS
 from django_dhara.contrib.celery import _arguments, _native, _options, _sending, _state
 from django_dhara.contrib.celery.schedules import recurrence_of
 from django_dhara.errors import ScheduleError, UnknownFunction
-from django_dhara.recurrence import Recurrence
-from django_dhara.scheduling.define import definition
-from django_dhara.tasks import Call
+from django_dhara.schedules.define import definition
+from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks import Call, registry
+from django_dhara.tasks.celery_hints import BUILT_IN_TASKS
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:

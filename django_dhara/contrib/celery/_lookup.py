@@ -11,12 +11,12 @@ from uuid import UUID
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
-from django_dhara import registry
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.contrib.celery import _notes, _order, _state, _values
 from django_dhara.encoding import payload
-from django_dhara.operate import operations
+from django_dhara.operate import tasks
 from django_dhara.states import QUEUED, State
+from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
     from django_dhara.backend import QueueBackend
@@ -84,7 +84,7 @@ def free(task_id: object) -> None:
 
 def cancel(ids: Collection[Any]) -> None:
     if has_rows():
-        operations.cancel(ids, backend=backend().alias)
+        tasks.cancel(ids, backend=backend().alias)
         return
     for entry in map(memory().find, ids):
         if entry.state in QUEUED:

@@ -7,8 +7,9 @@ from datetime import timedelta
 from threading import RLock
 from typing import TYPE_CHECKING, Any
 
-from django_dhara import registry, tasks
+from django_dhara import tasks
 from django_dhara.contrib.celery import _arguments, _options, _state
+from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
     from django_dhara.compat import DjangoTask

@@ -36,9 +36,9 @@ from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.dependencies import inputs
 from django_dhara.encoding import payload
 from django_dhara.errors import Cancel, PayloadError, Snooze
+from django_dhara.flows import inputs
 from django_dhara.retry import MAX_DELAY
 from django_dhara.states import EXPIRED
 from django_dhara.telemetry import log_lines

@@ -15,10 +15,10 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.result import AsyncResult, GroupResult, enqueued_by
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.dependencies.after import After, When, after_of
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
 from django_dhara.tasks import Task as NativeTask
+from django_dhara.tasks.after import After, When, after_of
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task

@@ -17,13 +17,15 @@ from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, r
 from django_dhara.contrib.celery._warnings import is_called_by_project, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
-from django_dhara.operate import operations
+from django_dhara.operate import tasks as operations
 from django_dhara.states import QUEUED, State
+from django_dhara.tasks.backends import our_backend
+from django_dhara.tasks.calls import id_of
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
-    from django_dhara.dependencies.after import After
     from django_dhara.results import TaskResult
+    from django_dhara.tasks.after import After
 
 __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join_result", "result_from_tuple"]
 
@@ -210,8 +212,8 @@ class AsyncResult:
     def forget(self) -> None:
         """Delete the task if it has ended."""
         if (found := self.native) and found.is_finished:
-            database = operations.our_backend(found.backend).settings.database
-            operations.change("delete", [operations.id_of(found)], database=database)
+            database = our_backend(found.backend).settings.database
+            operations.change("delete", [id_of(found)], database=database)
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Private in Celery too, but the tests of projects patch it."""

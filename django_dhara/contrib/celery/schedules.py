@@ -14,7 +14,7 @@ from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._unmapped import REMEDIES, keywords, missing_attribute, refusing
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
-from django_dhara.recurrence import Options, Recurrence, cron, every
+from django_dhara.schedules.options import Options, Recurrence, cron, every
 
 __all__ = [
     "BaseSchedule",
@@ -321,7 +321,7 @@ def _written(name: str, given: Iterable[int]) -> str:
 
 def running_entries() -> set[str]:
     """The names of the entries of `beat_schedule` that workers run as schedules in code. They need no import."""
-    from django_dhara import registry
+    from django_dhara.tasks import registry
 
     registry.discover()
     return {each.name for schedules in _state.declared.schedules.values() for each in schedules}

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 from django.apps import AppConfig
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara import project
+from django_dhara.conf import project
 from django_dhara.telemetry import tracing
 
 

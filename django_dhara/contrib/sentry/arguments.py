@@ -11,7 +11,7 @@ from typing import Any
 
 from sentry_sdk.types import Event, Hint
 
-from django_dhara import project
+from django_dhara.conf import project
 
 #: Every statement on our tables contains it.
 _TABLES = "dhara_"

@@ -13,7 +13,8 @@ import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.types import Event, Hint
 
-from django_dhara import project, signals
+from django_dhara import signals
+from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.telemetry import log_lines
 

@@ -5,14 +5,14 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import transaction
 
-from django_dhara import registry
 from django_dhara.database import sql
-from django_dhara.importing import SOURCES
-from django_dhara.importing.move import Move
-from django_dhara.importing.report import MOVED, Report, counted
-from django_dhara.importing.tables import Table
-from django_dhara.importing.undo import Undo
 from django_dhara.management import flags
+from django_dhara.management.importers import SOURCES
+from django_dhara.management.importers.move import Move
+from django_dhara.management.importers.report import MOVED, Report, counted
+from django_dhara.management.importers.tables import Table
+from django_dhara.management.importers.undo import Undo
+from django_dhara.tasks import registry
 
 #: Workers lock a row only for a moment. While the import waits for one, it keeps them from the others.
 LOCK_TIMEOUT = "10s"

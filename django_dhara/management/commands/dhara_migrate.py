@@ -10,8 +10,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import exceptions
 
 from django_dhara.management import flags
-from django_dhara.management.alone import Lock, alone, direct
-from django_dhara.management.history import History, Name, unapplied
+from django_dhara.management.migrate_lock import Lock, alone, direct
+from django_dhara.management.migration_history import History, Name, unapplied
 
 #: Django's exceptions for migration files that do not fit together. Each message is one sentence.
 _UNFIT = (

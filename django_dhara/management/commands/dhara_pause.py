@@ -9,19 +9,19 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import transaction
 from django.utils import timezone
 
-from django_dhara import registry
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.errors import UnknownFunction
 from django_dhara.humanize import visible
-from django_dhara.limiting import overrides
-from django_dhara.limiting.lines import value_of
-from django_dhara.limiting.overrides import Subject
+from django_dhara.limits import overrides
+from django_dhara.limits.keys import value_of
+from django_dhara.limits.overrides import Subject
 from django_dhara.management import flags
 from django_dhara.models import Override
-from django_dhara.operate import fleet, operations
-from django_dhara.search import moments
+from django_dhara.operate import fleet, tasks
+from django_dhara.search import times
 from django_dhara.stats import limits
+from django_dhara.tasks import registry
 
 
 class Command(flags.Command):
@@ -30,7 +30,7 @@ class Command(flags.Command):
         "The pause survives restarts."
     )
 
-    change: Callable[..., bool] = staticmethod(operations.pause)
+    change: Callable[..., bool] = staticmethod(tasks.pause)
     changed = "Queue {} is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (
@@ -88,7 +88,7 @@ class Command(flags.Command):
 
 def _end(raw: str) -> datetime | timedelta:
     try:
-        return moments.end(raw, timezone.now())
+        return times.end(raw, timezone.now())
     except ValueError:
         told = f"must be a duration such as 2h, or a time in the next hundred years, not {raw!r}"
         raise argparse.ArgumentTypeError(told) from None

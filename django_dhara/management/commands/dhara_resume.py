@@ -4,15 +4,15 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_dhara.limiting import overrides
+from django_dhara.limits import overrides
 from django_dhara.management.commands import dhara_pause
-from django_dhara.operate import operations
+from django_dhara.operate import tasks
 
 
 class Command(dhara_pause.Command):
     help = "Resume paused queues, a function, a limit or a key, and wake the workers."
 
-    change = staticmethod(operations.resume)
+    change = staticmethod(tasks.resume)
     changed = "Queue {} is resumed."
     unchanged = "Queue {} was not paused."
     unknown = "Warning: no task, function, worker or setting uses a queue {}. Is it misspelled?"

@@ -8,7 +8,7 @@ from django.core.management.base import CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 
 from django_dhara import stats
-from django_dhara.management import board, flags, watching
+from django_dhara.management import flags, overview_command, overview_text
 
 
 class Command(flags.Command):
@@ -20,7 +20,7 @@ class Command(flags.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)
         flags.add_backend(parser)
-        watching.add_range(parser, default="1h")
+        overview_command.add_range(parser, default="1h")
         flags.add(
             parser, "--format", "DHARA_FORMAT", "Output format: text or json.",
             read=flags.one_of("text", "json"), default="text", metavar="FORMAT",
@@ -30,8 +30,8 @@ class Command(flags.Command):
         backend = flags.backend(given["backend"])
         overview = stats.overview(backend.settings.database, backend.alias, given["range"])
         if given["format"] == "json":
-            self.stdout.write(json.dumps(board.as_json(overview), cls=DjangoJSONEncoder, indent=2))
+            self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
             return
         width, _ = shutil.get_terminal_size((100, 24))
-        for line in board.lines(overview, watching.title(backend.alias, overview), width=width):
+        for line in overview_text.lines(overview, overview_command.title(backend.alias, overview), width=width):
             self.stdout.write(line.text)

@@ -9,8 +9,8 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_dhara import stats
-from django_dhara.management import board, flags, outage, watching
-from django_dhara.management.board import Line
+from django_dhara.management import database_errors, flags, overview_command, overview_text
+from django_dhara.management.overview_text import Line
 from django_dhara.management.terminal import Terminal
 from django_dhara.stats import Overview
 
@@ -24,7 +24,7 @@ class Command(flags.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         flags.one_line_errors(parser)
         flags.add_backend(parser)
-        watching.add_range(parser, default="5m")
+        overview_command.add_range(parser, default="5m")
 
     def handle(self, *args: Any, **given: Any) -> None:
         backend = flags.backend(given["backend"])
@@ -62,7 +62,7 @@ class _View:
 
     def _update(self) -> None:
         try:
-            with outage.in_one_line():
+            with database_errors.in_one_line():
                 self._overview = stats.overview(self._database, self._backend, self._range)
             self._trouble = ""
         except CommandError as error:
@@ -70,11 +70,13 @@ class _View:
             connections[self._database].close()
 
     def _lines(self, width: int, height: int) -> list[Line]:
-        trouble = [Line(board.fit(self._trouble, width), "harm")] if self._trouble else []
+        trouble = [Line(overview_text.fit(self._trouble, width), "harm")] if self._trouble else []
         if self._overview is None:
             return trouble
-        title = board.fit(f"{watching.title(self._backend, self._overview)}  {watching.KEYS}", width)
-        first, *rest = board.lines(self._overview, title, width=width, height=height - len(trouble))
+        title = overview_text.fit(
+            f"{overview_command.title(self._backend, self._overview)}  {overview_command.KEYS}", width
+        )
+        first, *rest = overview_text.lines(self._overview, title, width=width, height=height - len(trouble))
         kind = "old" if trouble else ""
         return [
             Line(first.text.ljust(width), "title"),

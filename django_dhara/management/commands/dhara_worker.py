@@ -14,12 +14,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
-from django_dhara import registry
 from django_dhara.conf import Options
 from django_dhara.formatters import FORMATTERS
 from django_dhara.lifecycle import Wanted
 from django_dhara.management import console, flags
 from django_dhara.management.reload import Reloader
+from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event
 from django_dhara.worker import Worker

@@ -162,14 +162,14 @@ def _lease_by_worker_clock():
 
 def _select_then_insert():
     """The index that makes keys unique is dropped by `server.prepare`."""
-    from django_dhara import enqueue
+    from django_dhara.enqueue import general
     from django_dhara.lifecycle import insert as statements
 
     conflict = "ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"
     for name in ("_INSERT_ONE", "_INSERT_KEYED"):
         assert conflict in getattr(statements, name), name
         setattr(statements, name, getattr(statements, name).replace(conflict, ""))
-    insert = enqueue._insert_fresh
+    insert = general._insert_fresh
 
     @wraps(insert)
     def looks_first(connection, backend, rows, now):
@@ -180,18 +180,18 @@ def _select_then_insert():
         if free := [row for row in rows if row.key not in taken]:
             insert(connection, backend, free, now)
 
-    enqueue._insert_fresh = looks_first
+    general._insert_fresh = looks_first
 
 
 def _parts_are_not_awaited():
-    from django_dhara.dependencies import links
+    from django_dhara.flows import links
 
     assert "AND NOT has_open THEN" in links._MARK
     links._MARK = links._MARK.replace("AND NOT has_open THEN", "THEN")
 
 
 def _deaths_are_not_marked():
-    from django_dhara.dependencies import links
+    from django_dhara.flows import links
 
     assert "WHEN state = 'DEAD' OR" in links._MARK
     links._MARK = links._MARK.replace("WHEN state = 'DEAD' OR", "WHEN")
@@ -199,7 +199,7 @@ def _deaths_are_not_marked():
 
 def _release_in_any_state():
     """A callback that has run is released again when another of its upstreams ends."""
-    from django_dhara.lifecycle import release
+    from django_dhara.flows import release
     from django_dhara.models import AWAITING
 
     for old, new in (

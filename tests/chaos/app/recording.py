@@ -10,9 +10,9 @@ from time import monotonic
 from django.utils import translation
 
 from django_dhara import lifecycle
-from django_dhara.run import child, children
+from django_dhara.run import child_main, process_executor
 from django_dhara.signals import lease_lost
-from django_dhara.worker import claiming
+from django_dhara.worker import safe_claim
 from django_dhara.worker.settle_thread import SettleThread
 from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
@@ -40,10 +40,10 @@ def start():
         return
     if "FAKETIME" in os.environ:
         # That of the standard library fails under libfaketime.
-        time.sleep = children.sleep = child.sleep = lambda seconds: Event().wait(seconds)
+        time.sleep = process_executor.sleep = child_main.sleep = lambda seconds: Event().wait(seconds)
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
     lifecycle.claim = _claiming(lifecycle.claim)
-    claiming.claim_one = _claiming_one(claiming.claim_one)
+    safe_claim.claim_one = _claiming_one(safe_claim.claim_one)
     lifecycle.settle = _settling(lifecycle.settle)
     lifecycle.settle_in_transaction = _settling_in_transaction(lifecycle.settle_in_transaction)
     SettleThread.start = _starting(SettleThread.start)

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import psycopg
 
 from tests.chaos.faults.arena import fault
-from tests.workers.harness import until
+from tests.support.processes import until
 
 #: Bytes of one file of PostgreSQL's log of writes.
 SEGMENT = 16 * 1024 * 1024

@@ -8,7 +8,7 @@ from time import monotonic, sleep
 import psycopg
 
 from tests.chaos.faults.arena import fault
-from tests.workers.harness import until
+from tests.support.processes import until
 
 
 def _kill(arena, kind, pids):

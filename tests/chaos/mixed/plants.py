@@ -24,27 +24,27 @@ def _replace(path, name, old, new):
 
 @plant("running tasks have no slot", "limit")
 def _running_tasks_have_no_slot():
-    _replace("limiting.room", "_READ", "state > 'HELD'", "state = 'PENDING'")
+    _replace("limits.capacity", "_READ", "state > 'HELD'", "state = 'PENDING'")
 
 
 @plant("tokens are not spent", "rate")
 def _tokens_are_not_spent():
-    _replace("lifecycle.take", "_TAKE", "- count, counted_at", ", counted_at")
+    _replace("limits.claim", "_TAKE", "- count, counted_at", ", counted_at")
 
 
 @plant("fifo is ignored", "fifo")
 def _fifo_is_ignored():
-    _module("limiting.room").Rooms.is_fifo = lambda self, line: False
+    _module("limits.capacity").Rooms.is_fifo = lambda self, line: False
 
 
 @plant("steps end without their parts", "upstream")
 def _steps_end_without_their_parts():
-    _replace("dependencies.links", "_MARK", "AND NOT has_open THEN", "THEN")
+    _replace("flows.links", "_MARK", "AND NOT has_open THEN", "THEN")
 
 
 @plant("needed tasks are pruned", "cause", "input")
 def _needed_tasks_are_pruned():
-    needed = _module("dependencies.links").IS_NEEDED
+    needed = _module("database.link_sql").IS_NEEDED
     _replace("lifecycle.remove", "_REMOVE", needed, "false")
     _module("lifecycle.remove").IS_REMOVABLE = _module("lifecycle.rescue").IS_REMOVABLE = "true"
 

@@ -11,7 +11,7 @@ from tests.chaos.mixed import audit, catalog, verdict
 from tests.chaos.mixed.evidence import MixedEvidence
 from tests.chaos.mixed.plants import PLANTS
 from tests.chaos.stage import Stage
-from tests.workers.harness import Process
+from tests.support.processes import Process
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
 #: A shorter load goes on, up to so many seconds in all, until everything has occurred.

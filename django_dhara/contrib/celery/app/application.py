@@ -16,7 +16,6 @@ from typing import Any
 
 from django.apps import apps
 
-from django_dhara import registry
 from django_dhara.contrib.celery import _links, _loading, _locks, _lookup, _retries, _state, canvas, result
 from django_dhara.contrib.celery._unmapped import missing_attribute
 from django_dhara.contrib.celery.app.control import Control
@@ -24,7 +23,8 @@ from django_dhara.contrib.celery.app.settings import Settings
 from django_dhara.contrib.celery.app.task import Task as AnyTask
 from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
-from django_dhara.recurrence import zone
+from django_dhara.schedules.options import zone
+from django_dhara.tasks import registry
 
 Packages = Iterable[str] | Callable[[], Iterable[str]] | None
 _BUILT_IN = {

@@ -13,7 +13,6 @@ from typing import Any, Never
 from django.db.models import Q
 from django.db.models.functions import Now
 
-from django_dhara import registry
 from django_dhara.access import redaction
 from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
@@ -22,6 +21,7 @@ from django_dhara.contrib.celery.app.settings import EFFECTIVE
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils.functional import maybe_list
 from django_dhara.states import EXPIRED, State
+from django_dhara.tasks import registry
 
 #: An answer by the name of each worker; None if there is no worker.
 Answers = dict[str, Any] | None

@@ -19,7 +19,7 @@ from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.canvas._signature import Signature, item, signature
 from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by, with_parents
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.dependencies.after import after_of
+from django_dhara.tasks.after import after_of
 
 _LINKS = ("link", "link_error")
 #: The options that only the first step of a flow gets, and the bodies of its chords do not.

@@ -5,7 +5,7 @@ from collections import Counter
 from datetime import timedelta
 
 from django_dhara import Topic, publish
-from django_dhara.topics import replay
+from django_dhara.events.topics import replay
 from tests.chaos.mixed.capabilities.limits import POOL
 from tests.chaos.mixed.catalog import action, function, hook, occurrence, on, rule
 from tests.chaos.mixed.records import note

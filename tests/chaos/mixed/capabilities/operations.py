@@ -7,7 +7,7 @@ from django.core.management import call_command
 
 from django_dhara import Flow, cancel, revive
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.operate.operations import change
+from django_dhara.operate.tasks import change
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.catalog import RETENTION, action, cause, occurrence, rule
 from tests.chaos.mixed.records import note

@@ -5,7 +5,7 @@ from itertools import pairwise
 from time import sleep
 
 from django_dhara import Limit, every, schedules
-from django_dhara.scheduling.slots import slot_of
+from django_dhara.schedules.slots import slot_of
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.capabilities.unique import reindex
 from tests.chaos.mixed.catalog import action, function, hook, occurrence, path_of, rule

@@ -1,0 +1,88 @@
+"""Keeps the import paths of released commits working.
+
+An old path gives the same module object as the new one, so whatever is patched or compared through one path also holds
+for the other. The exception is a module whose path now belongs to a package: that package forwards its names.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_DC27481, RENAMED, REPLACED
+
+__all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "earlier_names", "install", "released_name"]
+
+MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481
+_PREFIX = "django_dhara."
+#: The oldest path of each module: a later entry replaces an earlier one.
+_OLDEST = {new: old for paths in (MOVED_FROM_DC27481, REPLACED, MOVED_FROM_36ADD36) for old, new in paths.items()}
+
+
+def released_name(module: str, function: str = "") -> str:
+    """The module in which a function was first released. Fingerprints of errors contain it, and are stored."""
+    if not module.startswith(_PREFIX):
+        return module
+    short, outermost = module.removeprefix(_PREFIX), function.partition(".")[0]
+    origins = (old for old, names in ARRIVED.get(short, {}).items() if outermost in names.split())
+    return _PREFIX + next(origins, _OLDEST.get(short, short))
+
+
+class Finder(MetaPathFinder, Loader):
+    """Finds a module by its old path."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED else None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = import_module(_PREFIX + MOVED[spec.name.removeprefix(_PREFIX)])
+        spec.loader_state = module.__spec__  # importlib is about to replace it
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        """The module has run already. Add the names that it had under its old path."""
+        assert module.__spec__ is not None
+        old, module.__spec__ = module.__spec__.name.removeprefix(_PREFIX), module.__spec__.loader_state
+        for name in RENAMED.get(old, {}):
+            setattr(module, name, _renamed(old, name))
+
+
+def _renamed(module: str, name: str) -> Any:
+    place, new = RENAMED[module][name]
+    return getattr(import_module(_PREFIX + place), new)
+
+
+def earlier_names(module: str) -> Callable[[str], Any]:
+    """The `__getattr__` of a module or package that still has its path, but no longer all of its names."""
+    short = module.removeprefix(_PREFIX)
+
+    def get(name: str) -> Any:
+        if name in RENAMED.get(short, ()):
+            return _renamed(short, name)
+        # `from package import submodule` asks here first. It must not import, or be given, anything else.
+        if short in REPLACED and not name.startswith("__") and not _is_submodule(module, name):
+            names = vars(import_module(_PREFIX + REPLACED[short]))
+            if name in names:
+                return names[name]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    return get
+
+
+def _is_submodule(package: str, name: str) -> bool:
+    return PathFinder.find_spec(f"{package}.{name}", sys.modules[package].__path__) is not None
+
+
+def install() -> None:
+    """Install the finder, once for a process.
+
+    It has to come first. `limiting` is now `limits`, so Python itself would find `limiting.rules` in that folder, and
+    load a second copy of it.
+    """
+    if not any(type(finder).__qualname__ == Finder.__qualname__ for finder in sys.meta_path):
+        sys.meta_path.insert(0, Finder())

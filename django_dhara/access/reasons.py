@@ -1,0 +1,62 @@
+"""Why a task waits or was canceled, as far as the admin and the API may show it.
+
+The key of a limit and the text of a `Cancel` can be made of any argument, so any redaction hides them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django_dhara.access import redaction
+from django_dhara.database import sql
+from django_dhara.database.schema import can_hold
+from django_dhara.flows import explain
+from django_dhara.humanize import isolated
+from django_dhara.limits.keys import keys_of, split
+from django_dhara.models import Task, TaskQuerySet
+from django_dhara.models.tasks import NEW_COLUMNS
+from django_dhara.states import EXPIRED, REPLACED, State
+
+#: It stands for a text that must not be shown.
+HIDDEN = "…"
+#: Seconds after which finding out what a task waits for is given up.
+PATIENCE = 1.5
+
+
+def read(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
+    """Read tasks with all columns but `deferred`. Those that older tables lack are None."""
+    if can_hold(sql.on(tasks.db)):
+        return list(tasks.defer(None).defer(*deferred))
+    rows = list(tasks.defer(*deferred))
+    for row in rows:
+        vars(row).update(dict.fromkeys(NEW_COLUMNS))
+    return rows
+
+
+def waits_for(alias: str, task: Task) -> str | None:
+    """As `explain.waits_for`. None also if it takes too long."""
+    if task.state != State.HELD:
+        return None
+    try:
+        with sql.time_limit(alias, PATIENCE, jit="off"):
+            text = explain.waits_for(alias, task.id)
+    except sql.TooSlow:
+        return None
+    if text and redaction.is_redacting():
+        # A worker may have added keys since the task was read.
+        line = Task.objects.using(alias).filter(id=task.id).values_list("line", flat=True).first()
+        for _, value in map(split, keys_of((task.line or "") + (line or ""))):
+            text = text.replace(isolated(value), HIDDEN)
+    return text
+
+
+def keys(task: Task) -> list[tuple[str, str]]:
+    """The names of a task's limits, each with its key, which is empty without `per`."""
+    found = map(split, keys_of(task.line or ""))
+    return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in found]
+
+
+def reason(task: Task) -> str | None:
+    """Why a task was canceled, unless somebody asked for that."""
+    is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
+    return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

@@ -1,0 +1,280 @@
+"""Turns a request into a call of a registered function, and enqueues it as user code would."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+from uuid import UUID
+
+from django_dhara import enqueue_many
+from django_dhara.api import decision, scope, serializers
+from django_dhara.api.access import SEE, Caller
+from django_dhara.api.problems import Problem
+from django_dhara.api.schemas import NewTask
+from django_dhara.backend import DharaBackend
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
+from django_dhara.database.sql import chunks
+from django_dhara.encoding import payload
+from django_dhara.enqueue.rows import check
+from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
+from django_dhara.models import Task as Row
+from django_dhara.results import TaskResult
+from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks.backends import backend_of
+
+_GONE = "A task listed in `after` has just been deleted."
+_EXPLICIT = {"args", "kwargs"}
+#: The path of the value, with which messages of `payload.encode` begin.
+_PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
+
+
+def call_of(item: NewTask, caller: Caller) -> Call:
+    """The call that a request describes.
+
+    Raises:
+        Problem: a field is invalid, or the caller may not do this.
+    """
+    task = _function(item.type)
+    # One option at a time, so that an error can name its field.
+    for field, option, value in (
+        ("queue", "queue_name", item.queue),
+        ("priority", "priority", item.priority),
+        ("run_at", "run_after", item.run_at),
+        ("max_attempts", "max_attempts", item.max_attempts),
+        ("idempotency_key", "idempotency_key", item.idempotency_key),
+        ("after", "after", item.after),
+        ("when", "when", item.when),
+        ("expires", "expires", item.expires),
+    ):
+        if value is not None:
+            task = _with(task, field, option, value)
+    _check_queues(task, caller)
+    args, kwargs = _arguments(item.payload)
+    call = Call(task, args, kwargs)
+    if item.after is not None or item.when or computes_keys(task):
+        check_call(call, item.payload)
+    return call
+
+
+def _check_queues(task: Task, caller: Caller) -> None:
+    detail = f"This token is not valid for the queue {task.queue_name!r}."
+    decision.require(caller, task.queue_name, Problem("forbidden", detail, field="queue"))
+    check_keys(task, caller, "type" if task.unique else "idempotency_key")
+
+
+def check_keys(task: Task, caller: Caller, field: str) -> None:
+    """Refuse a call whose key would affect the calls in a queue that the caller lacks."""
+    what = "a unique call" if task.unique else "an idempotency key"
+    detail = (
+        f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
+        "queue. Use a token that is valid for it."
+    )
+    decision.require(caller, decision.KeysOf(task), Problem("forbidden", detail, field=field))
+
+
+def computes_keys(task: Task) -> bool:
+    """Whether the project's code computes the key of a limit, which can fail on the arguments of a request."""
+    return any(callable(limit.per) for limit in task.limits)
+
+
+def _function(path: str) -> Task:
+    """The registered task at a path. A path from a request is never imported."""
+    registry.discover()
+    task = registry.known(path)
+    if not isinstance(task, Task):
+        raise Problem("invalid", f"There is no task function {payload.plain(path)!r} in this project.", field="type")
+    if not isinstance(task.get_backend(), DharaBackend):
+        detail = f"{task.module_path} belongs to TASKS[{task.backend!r}], which is not a Dhara backend."
+        raise Problem("invalid", detail, field="type")
+    return task
+
+
+def _with(task: Task, field: str, option: str, value: Any) -> Task:
+    queues = task.get_backend().queues
+    if option == "queue_name" and queues and value not in queues:  # the backend's error lists queues that may be hidden
+        raise Problem("invalid", f"Queue {value!r} is not valid for backend.", field=field)
+    try:
+        return task.using(**{option: value})
+    except InvalidTask as error:
+        raise Problem("invalid", str(error), field=field) from None
+
+
+def _arguments(given: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """The arguments by name, or from `args` and `kwargs` if there are no other keys."""
+    if not given or not given.keys() <= _EXPLICIT:
+        return (), given
+    args, kwargs = given.get("args", []), given.get("kwargs", {})
+    if not isinstance(args, list):
+        raise Problem("invalid", "args must be a list.", field="payload.args")
+    if not isinstance(kwargs, dict):
+        raise Problem("invalid", "kwargs must be an object.", field="payload.kwargs")
+    return tuple(args), kwargs
+
+
+def enqueue(item: NewTask, caller: Caller) -> TaskResult:
+    """Enqueue a task.
+
+    Raises:
+        Problem
+    """
+    call = call_of(item, caller)
+    check_call(call, item.payload)
+    try:
+        with scope.limited(backend_of(call.task).settings.database):
+            _check_after(item, _upstreams([item], call, caller))
+            [result] = enqueue_many([call])
+            check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
+            return result
+    except TaskResultDoesNotExist:
+        raise Problem("invalid", _GONE, field="after") from None
+    except IdempotencyConflict as error:
+        raise _conflict(error, call, caller) from None
+
+
+def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult]:
+    """Enqueue all tasks, or none.
+
+    Raises:
+        Problem: it names the element of `tasks` that is wrong.
+    """
+    calls = [_at(position, call_of, item, caller) for position, item in enumerate(items)]
+    for position, call in enumerate(calls):
+        if call.task.backend != calls[0].task.backend:
+            detail = f"All tasks in a bulk request must have the same backend: the first has {calls[0].task.backend!r}."
+            raise Problem("invalid", detail, field=f"tasks[{position}].type")
+    try:
+        return _write_all(items, calls, caller)
+    except (ArgumentsError, PayloadError):
+        for position, (call, item) in enumerate(zip(calls, items, strict=True)):
+            _at(position, check_call, call, item.payload)
+        raise
+    except TaskResultDoesNotExist:
+        raise Problem("invalid", _GONE, field="tasks") from None
+    except IdempotencyConflict as error:
+        position = _culprit(error, calls)
+        raise _conflict(error, calls[position], caller).under(f"tasks[{position}]") from None
+
+
+def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
+    with scope.limited(backend_of(calls[0].task).settings.database):
+        upstreams = _upstreams(items, calls[0], caller)
+        for position, item in enumerate(items):
+            _at(position, _check_after, item, upstreams)
+        results = enqueue_many(calls)
+        for position, (item, result) in enumerate(zip(items, results, strict=True)):
+            _at(position, check_duplicate, result, caller, "idempotency_key" if item.idempotency_key else "type")
+    return results
+
+
+def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
+    """Refuse a call that was answered with a task in another queue. Call it in the transaction of the enqueue."""
+    if result.duplicate:
+        database = scope.backend(result.backend).settings.database
+        decision.require_tasks(caller, database, [UUID(result.id)], taken(field))
+
+
+def taken(field: str) -> Problem:
+    """The problem of a call whose key belongs to a task that the caller may not use."""
+    detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
+    return Problem("idempotency-conflict", detail, field=field)
+
+
+def _at(position: int, function: Any, *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except Problem as problem:
+        raise problem.under(f"tasks[{position}]") from None
+
+
+def check_call(call: Call, given: dict[str, Any]) -> None:
+    """Raise a Problem if the call cannot be enqueued with the payload `given`. It runs no SQL."""
+    try:
+        check(backend_of(call.task), call)
+    except (ArgumentsError, PayloadError) as error:
+        raise unfit(error, given) from None
+    except InvalidTask as error:
+        raise Problem("invalid", str(error), field="after") from None
+    except Exception as error:
+        if not (isinstance(call.task, Task) and computes_keys(call.task)):
+            raise
+        detail = (
+            f"The key of a limit cannot be computed from these arguments ({type(error).__name__}). Check their types."
+        )
+        raise Problem("invalid", detail, field="payload") from None
+
+
+def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
+    """Those tasks of `after` that are in the database of `call`, and in the caller's queues."""
+    if not (ids := {id_ for item in items for id_ in item.after or ()}):
+        return set()
+    alias = backend_of(call.task).settings.database
+    rows = Row.objects.using(alias).only("queue")
+    return {row.id for chunk in chunks(list(ids)) for row in rows.filter(id__in=chunk) if decision.allows(caller, row)}
+
+
+def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
+    for position, id_ in enumerate(item.after or ()):
+        if id_ not in upstreams:
+            detail = (
+                f"There is no task {id_} to wait for. It may have been deleted, or you may not have permission to see "
+                "it."
+            )
+            raise Problem("invalid", detail, field=f"after[{position}]")
+
+
+def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
+    """The problem of a `payload` that the function or the database does not take."""
+    kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
+    found = _PATH.fullmatch(str(error))
+    if found is None:
+        return Problem(kind, str(error), field="payload")
+    is_explicit = bool(given) and given.keys() <= _EXPLICIT
+    path = f".{found[1]}{found[2]}" if is_explicit else found[2]
+    return Problem(kind, found[3], field=f"payload{path}")
+
+
+def _culprit(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
+    """The position of the call whose arguments differ from those of the task, or the earlier call, with its key."""
+    positions = [
+        position
+        for position, call in enumerate(calls)
+        if (call.task.module_path, getattr(call.task, "idempotency_key", None)) == (error.function, error.key)
+    ]
+    backend = backend_of(calls[0].task)
+    hashes = {position: check(backend, calls[position]).hash for position in positions}
+    stored = _stored_hash(error, backend.settings.database)
+    reference = stored or hashes[positions[0]]
+    return next((position for position in positions if hashes[position] != reference), positions[-1])
+
+
+def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
+    rows = Row.objects.using(alias).filter(id=error.task_id)
+    with scope.limited(alias):
+        found = rows.values_list("payload_hash", flat=True).first()
+    return bytes(found) if found else None
+
+
+#: For a key that is in a bulk twice.
+_SAME = "is the same as that of tasks[{}],"
+
+
+def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
+    """Names both calls. It shows their arguments only to callers who may see the task that has the key."""
+    whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_SAME} with"
+    detail = (
+        f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} different arguments from "
+        "this call. Use another key, or the same payload in the same form: positional and named arguments differ."
+    )
+    alias = backend_of(call.task).settings.database
+    with scope.limited(alias):
+        row = serializers.row_of(alias, error.task_id)
+    if row is not None and not decision.allows(caller, row):
+        return taken("idempotency_key")
+    both: dict[str, Any] = {}
+    if row is not None and caller.may(SEE):
+        given = json.dumps({"args": call.args, "kwargs": call.kwargs})
+        both["existing"] = {"id": str(row.id), "payload": serializers.payload(row.function, row.payload_text)}
+        both["given"] = {"payload": serializers.payload(row.function, given)}
+    return Problem("idempotency-conflict", detail, field="idempotency_key", **both)

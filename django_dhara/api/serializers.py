@@ -1,0 +1,178 @@
+"""Rows as answers. Large columns are read as text, since a row may hold JSON that Python cannot read."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from django.db.models import TextField
+from django.db.models.functions import Cast
+from django.utils import translation
+
+from django_dhara import humanize, models
+from django_dhara.access import reasons, redaction
+from django_dhara.api import schemas
+from django_dhara.api.access import Caller
+from django_dhara.encoding.payload import MAX_DEPTH, encode_value
+from django_dhara.results import TaskResult
+from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
+
+#: Columns that can be large.
+HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
+_TEXTS = ("payload", "result", "progress", "metadata")
+#: The most failed and lost runs of a task in an answer; older ones are left out.
+_RUNS = 20
+
+
+def summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
+    return schemas.Summary(**_common(row, caller))
+
+
+def _common(row: models.Task, caller: Caller | None) -> dict[str, Any]:
+    counts = row.failures + row.lost
+    runs, waits = row.state == State.RUNNING, row.state in QUEUED
+    return {
+        "id": row.id,
+        "type": row.function,
+        "status": str(row.state),
+        "queue": row.queue,
+        "priority": row.priority,
+        "backend": row.backend,
+        "attempts": counts + (row.state in (State.RUNNING, State.COMPLETED)),
+        "max_attempts": row.max_attempts,
+        "retrying": waits and counts > 0,
+        "cancel_requested": runs and row.cancel_requested_at is not None,
+        "idempotency_key": row.idempotency_key,
+        "error": row.error_class,
+        "enqueued_at": row.enqueued_at,
+        "run_at": row.run_at,
+        "started_at": row.started_at,
+        "attempted_at": row.attempted_at,
+        "finished_at": row.finished_at,
+        "expires_at": row.expires_at,
+        "when": row.awaits,
+        "reason": _reason(row, caller),
+    }
+
+
+def _reason(row: models.Task, caller: Caller | None) -> str | None:
+    """Like `_waits_for`, it tells a caller with some queues nothing about tasks that may be in others."""
+    if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
+        return "It waited for a task that was canceled or deleted."
+    return reasons.reason(row)
+
+
+def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
+    if caller and caller.queues and row.state == State.HELD:
+        return "other tasks" if row.awaits else "its turn"
+    with translation.override("en"):
+        text = reasons.waits_for(alias, row)
+    return text and humanize.plain(text)
+
+
+def with_texts(rows: models.TaskQuerySet) -> Any:
+    """Rows that `task` can show."""
+    return rows.defer(*HEAVY).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXTS})
+
+
+def row_of(alias: str, id_: Any) -> Any:
+    """One such row, also from older tables. None: there is none."""
+    return next(iter(reasons.read(with_texts(models.Task.objects.using(alias).filter(id=id_)), *HEAVY)), None)
+
+
+def task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
+    """A row of `with_texts` from the database `alias`."""
+    return schemas.Task(
+        **_common(row, caller),
+        payload=payload(row.function, row.payload_text),
+        result=read(row.result_text),
+        progress=read(row.progress_text),
+        metadata=_object(read(row.metadata_text)),
+        timeout=row.timeout,
+        parent_id=row.parent_id,
+        worker_id=row.worker_id,
+        errors=_runs(row, alias),
+        limits=dict(reasons.keys(row)),
+        waits_for=_waits_for(row, alias, caller),
+    )
+
+
+def enqueued(
+    result: TaskResult, max_attempts: int, caller: Caller | None = None, stored: models.Task | None = None
+) -> schemas.Enqueued:
+    """A task that has just been enqueued. `stored` is its row, if that was read."""
+    task: Any = result.task
+    enqueued_at: Any = result.enqueued_at
+    row = stored or models.Task(
+        id=result.id,
+        backend=result.backend,
+        function=task.module_path,
+        queue=task.queue_name,
+        priority=task.priority,
+        max_attempts=max_attempts,
+        idempotency_key=task.idempotency_key,
+        state=State.PENDING,
+        failures=0,
+        lost=0,
+        enqueued_at=enqueued_at,
+        run_at=task.run_after or enqueued_at,
+    )
+    text = json.dumps({"args": result.args, "kwargs": result.kwargs})
+    return schemas.Enqueued(
+        **_common(row, caller),
+        payload=payload(row.function, text),
+        result=None,
+        progress=None,
+        metadata=None,
+        timeout=task.timeout,
+        parent_id=None,
+        worker_id=None,
+        errors=[],
+        limits=dict(reasons.keys(row)),
+        waits_for=None,
+        duplicate=False,
+    )
+
+
+def payload(function: str, text: str) -> Any:
+    """Arguments as DHARA["REDACT"] returns them. None: they must not be shown."""
+    return arguments(redaction.shown(function, text))
+
+
+def arguments(found: redaction.Shown) -> Any:
+    """Redacted arguments as a value. None: they must not be shown, or cannot be read."""
+    return None if found.is_hidden else _object(read(found.text))
+
+
+def read(text: str | None) -> Any:
+    """The value of a column. None if only PostgreSQL can read it."""
+    try:
+        value = None if text is None else json.loads(text)
+        if text and text.count("[") + text.count("{") > MAX_DEPTH:
+            encode_value(value, "it", max_bytes=sys.maxsize)  # raises if it is nested too deeply
+    except (ValueError, RecursionError):
+        return None
+    return value
+
+
+def _object(value: Any) -> Any:
+    return value if isinstance(value, Mapping) else None
+
+
+def _runs(row: models.Task, alias: str) -> list[schemas.Run]:
+    newest: list[Any] = list(models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_RUNS])
+    return [
+        schemas.Run(
+            attempt=run.number,
+            ended=run.ended,
+            error=run.error_class,
+            message=run.message,
+            traceback=run.traceback,
+            worker_id=run.worker_id,
+            started_at=run.started_at,
+            ended_at=run.ended_at,
+        )
+        for run in reversed(newest)
+    ]

@@ -1,0 +1,218 @@
+"""System checks of what the code declares: schedules, limits and subscribers. They need no database."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from inspect import Parameter, signature
+from typing import Any
+
+from django.apps import apps
+from django.core.checks import CheckMessage, Error, Warning
+
+from django_dhara import conf
+from django_dhara.backend import DharaBackend, QueueBackend
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.database.times import utc
+from django_dhara.errors import ArgumentsError, DharaError
+from django_dhara.events import topics
+from django_dhara.limits.rules import Rule, rule_of
+from django_dhara.schedules.define import declared_definition
+from django_dhara.schedules.options import Recurrence
+from django_dhara.schedules.renames import declared_name
+from django_dhara.tasks import Task, registry
+from django_dhara.tasks.arguments import bind_arguments
+
+_NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+#: A time this close to the check was probably read from the clock while its module was imported.
+_JUST_NOW = timedelta(minutes=2)
+
+
+def check_declared() -> Iterator[CheckMessage]:
+    """Check all schedules, limits and subscribers of the project."""
+    if not apps.is_installed("django_dhara"):
+        return
+    try:
+        registry.discover_all()
+    except Exception as error:  # noqa: BLE001 - whatever the import of a module raises
+        yield Warning(
+            f"Tasks, schedules and subscribers may be missing: {' '.join(str(error).split())}",
+            hint="Correct the module. Workers cannot run its tasks.",
+            id="dhara.W015",
+        )
+        return
+    for task in _scheduled():
+        yield from _check_schedules(task)
+    yield from _check_schedule_names()
+    yield from _check_limits()
+    yield from _check_followers()
+    yield from _check_follower_options()
+    yield from _check_loops()
+    for topic in topics.names():
+        yield from _check_arguments(topic, topics.subscribers(topic))
+
+
+def _scheduled() -> list[Task]:
+    return [task for backend in task_backends.all() for task in registry.with_schedules(backend.alias)]
+
+
+def _database(task: DjangoTask | None) -> str | None:
+    """The alias of the database that has the tasks of this function; None without a Dhara backend."""
+    backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
+    # `settings` raises if one of the options is wrong, which another check reports.
+    return conf.usable(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
+
+
+def _check_schedules(task: Task) -> Iterator[CheckMessage]:
+    is_of_tests = type(task.get_backend()).__module__.startswith("django_dhara.testing")
+    if _database(task) is None and not is_of_tests:
+        yield Warning(
+            f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
+            hint="Give the function another backend: @task(backend=...).",
+            id="dhara.W013",
+        )
+    for recurrence in task.schedule:
+        yield from _check_storable(task, recurrence)
+        yield from _check_times(declared_name(task.module_path, recurrence), recurrence)
+
+
+def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
+    """Build the row as a worker does when it starts."""
+    name = declared_name(task.module_path, recurrence)
+    try:
+        declared_definition(task, recurrence)
+    except (DharaError, InvalidTask) as error:
+        yield Error(
+            f"The schedule {conf.shown(name)} cannot be stored, so it never runs: {error}",
+            hint="Correct it on the function's @task. Its name is the function's name, a space, and its own name.",
+            id="dhara.E016",
+        )
+
+
+def _check_schedule_names() -> Iterator[CheckMessage]:
+    names = Counter(
+        (task.backend, declared_name(task.module_path, each)) for task in _scheduled() for each in task.schedule
+    )
+    for (_, name), count in names.items():
+        if count > 1:
+            yield Error(
+                f"{count} schedules have the name {conf.shown(name)}, so only one of them runs.",
+                hint="Give them different names: cron(..., name=...).",
+                id="dhara.E016",
+            )
+
+
+def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
+    for warning in recurrence.warnings():
+        yield Warning(f"The schedule {name!r} may not run when you expect.", hint=warning, id="dhara.W016")
+    for option, when in (("start", recurrence.start), ("end", recurrence.end)):
+        if when is not None and (when.microsecond not in (0, 999_999) or _is_just_now(when)):
+            yield Warning(
+                f"The {option} of the schedule {name!r} seems to be computed from the current time. Each worker that "
+                "starts then resets the schedule, which may never run if workers restart often.",
+                hint=f"Leave out {option}, or use a fixed time, such as datetime(2030, 1, 1, tzinfo=UTC).",
+                id="dhara.W017",
+            )
+
+
+def _is_just_now(when: datetime) -> bool:
+    return abs(datetime.now(UTC) - utc(when)) < _JUST_NOW
+
+
+def _check_limits() -> Iterator[CheckMessage]:
+    """Functions may have other names for the argument that is the key, so it only matters whether there is one."""
+    uses: dict[tuple[str, str], dict[Rule, str]] = {}
+    for path, task in sorted(registry.limited.items()):
+        for limit in task.limits:
+            rule = rule_of(limit)._replace(per="key" if limit.per else "")
+            uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
+    for (_, name), rules in uses.items():
+        if len(rules) > 1:
+            yield Error(
+                f"The limit {name!r} has different rules, and only one can apply: {', '.join(rules.values())}.",
+                hint="Define the limit once and use it in all these functions, or give each its own name.",
+                id="dhara.E015",
+            )
+
+
+def _followers() -> dict[str, dict[str, Task]]:
+    """The functions that follow the end of a task, by the path of its function."""
+    found: dict[str, dict[str, Task]] = {}
+    for (path, _), followers in registry.followers.items():
+        found.setdefault(path, {}).update(followers)
+    return found
+
+
+def _check_followers() -> Iterator[CheckMessage]:
+    for path, followers in sorted(_followers().items()):
+        home = _database(registry.known(path))
+        for follower in followers.values():
+            if home is not None and _database(follower) != home:
+                yield Error(
+                    f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
+                    f"does not have its tasks in the same database, {home!r}.",
+                    hint="Subscriber tasks are inserted by the statement that ends the task. Give both functions "
+                    "backends with the same DATABASE, and have the subscriber enqueue any work that belongs in "
+                    "another database.",
+                    id="dhara.E013",
+                )
+
+
+def _check_follower_options() -> Iterator[CheckMessage]:
+    from django_dhara.lifecycle.followers import ignored_options
+
+    followers = {name: task for each in registry.followers.values() for name, task in each.items()}
+    ours = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
+    for name, follower in sorted(followers.items()):
+        if follower.backend in ours and (ignored := ignored_options(follower)):
+            yield Warning(
+                f"{name} follows the end of a task, and is then enqueued without {' and '.join(ignored)}.",
+                hint="Each task that ends gets its own follower. Remove the option, or move it to a second task that "
+                "the follower enqueues.",
+                id="dhara.W018",
+            )
+
+
+def _check_loops() -> Iterator[CheckMessage]:
+    followers = _followers()
+    for path in sorted(followers):
+        loop = _loop(path, followers)
+        if loop and path == min(loop):
+            yield Warning(
+                f"Tasks follow each other in an endless loop: {' -> '.join([*loop, path])}.",
+                hint='Remove one of the subscriptions with @on, or subscribe only to one state, such as "dead".',
+                id="dhara.W014",
+            )
+
+
+def _loop(start: str, followers: dict[str, Any]) -> list[str]:
+    """The shortest way from a function over its followers back to it; empty if there is none."""
+    ways, seen = [[start]], set[str]()
+    for way in ways:
+        for path in followers.get(way[-1], ()):
+            if path == start:
+                return way
+            if path not in seen:
+                seen.add(path)
+                ways.append([*way, path])
+    return []
+
+
+def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
+    """An event has the same arguments for all subscribers, so each must take what the others require."""
+    required = {name: None for each in subscribers for name in _required(each)}
+    for subscriber in subscribers:
+        try:
+            bind_arguments(subscriber, (), required)
+        except ArgumentsError as error:
+            yield Error(
+                f"No event of {topic!r} can be published, since its subscribers need different arguments: {error}",
+                hint="All subscribers get the same arguments. Use the same names, or accept the others with **kwargs.",
+                id="dhara.E014",
+            )
+
+
+def _required(task: Task) -> list[str]:
+    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
+    return [each.name for each in parameters if each.kind in _NAMED and each.default is Parameter.empty]

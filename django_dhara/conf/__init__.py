@@ -1,0 +1,40 @@
+"""The settings: `OPTIONS` of a backend, and `DHARA`.
+
+options.py  the options of a backend, with their limits and environment variables
+project.py  the setting `DHARA`
+routes.py   the option `ROUTES`
+"""
+
+from typing import TYPE_CHECKING
+
+from django_dhara import _moved
+from django_dhara.conf.options import (
+    OPTIONS,
+    Options,
+    Problem,
+    number,
+    parse,
+    parsed,
+    problems,
+    read,
+    shown,
+    usable,
+    variable,
+)
+
+__all__ = [
+    "OPTIONS",
+    "Options",
+    "Problem",
+    "number",
+    "parse",
+    "parsed",
+    "problems",
+    "read",
+    "shown",
+    "usable",
+    "variable",
+]
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

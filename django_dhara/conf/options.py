@@ -1,0 +1,314 @@
+"""The options of a queue backend, with their defaults.
+
+The option `lease_seconds` is `LEASE_SECONDS` in `TASKS[alias]["OPTIONS"]` and `DHARA_LEASE_SECONDS` in the environment.
+A worker's flag overrides the environment, the environment overrides OPTIONS, and OPTIONS override the defaults.
+An empty environment variable counts as unset.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import Field, dataclass, field, fields
+from typing import Any, Literal, NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+
+from django_dhara.conf.routes import Route
+from django_dhara.conf.routes import parse as parse_routes
+from django_dhara.durations import to_seconds
+
+_DAY = 86_400.0
+
+
+def number(default: float, *, at_least: float, at_most: float) -> Any:
+    return field(default=default, metadata={"at_least": at_least, "at_most": at_most})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The valid options of one queue backend. `read` builds them; `problems` lists the mistakes.
+
+    Durations are in seconds and sizes in bytes, as the names say. A duration may be given as a timedelta.
+    """
+
+    #: The alias in DATABASES that holds the queue. To enqueue in your transaction, use `atomic(using=...)` with it.
+    database: str = "default"
+
+    #: Number of threads that run plain functions. Ten threads that mostly wait for I/O keep one core busy.
+    concurrency: int = number(10, at_least=1, at_most=1000)
+    #: Number of child processes that run plain functions instead of threads; 0 means threads. Each runs one function at
+    #: a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
+    processes: int = number(0, at_least=0, at_most=1000)
+    #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
+    max_tasks_per_child: int = number(0, at_least=0, at_most=1_000_000_000)
+    #: Number of `async def` functions that run at the same time, all on one event loop.
+    async_concurrency: int = number(100, at_least=0, at_most=10_000)
+    #: Maximum number of tasks that a worker claims in advance. It prefetches only while functions are short, and only
+    #: up to about 32 MB of arguments.
+    max_prefetch: int = number(1000, at_least=0, at_most=10_000)
+
+    #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
+    lease_seconds: float = number(30.0, at_least=0.5, at_most=3600)
+    #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
+    #: tasks of flows that are still held although their wait is over.
+    sweep_seconds: float = number(5.0, at_least=0.1, at_most=3600)
+    #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
+    poll_seconds: float = number(1.0, at_least=0.01, at_most=3600)
+    #: How long a stopping worker waits for running functions. Keep it below your supervisor's grace period, which is
+    #: often 30 s.
+    drain_seconds: float = number(25.0, at_least=0, at_most=86_400)
+    #: How long a canceled function in a child process has to clean up after CancelledError is raised in it. After that,
+    #: the process is killed.
+    cancel_seconds: float = number(5.0, at_least=0, at_most=86_400)
+
+    #: Number of failed runs after which a task is DEAD. A lost run counts only if this is 1.
+    max_attempts: int = number(5, at_least=1, at_most=10_000)
+    #: Number of lost runs after which a task is DEAD, because the task itself may be killing its workers.
+    max_lost: int = number(20, at_least=1, at_most=10_000)
+    #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) that a worker runs at once, each in a child
+    #: process. It starts fewer if memory is short.
+    max_suspects: int = number(5, at_least=1, at_most=100)
+    #: Number of interruptions by stopping workers after which a task is DEAD, because it may be too long to ever
+    #: finish.
+    max_interrupted: int = number(20, at_least=1, at_most=10_000)
+    #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
+    backoff_base_seconds: float = number(1.0, at_least=0.001, at_most=86_400)
+    #: The longest delay between two attempts.
+    backoff_cap_seconds: float = number(300.0, at_least=0.001, at_most=31 * _DAY)
+    #: How long a run may take before it counts as failed.
+    timeout_seconds: float = number(3600.0, at_least=0.1, at_most=31 * _DAY)
+    #: Number of timed-out functions that may keep running on threads. If there are more, the worker drains and exits
+    #: with code 1.
+    max_abandoned: int = number(10, at_least=1, at_most=1000)
+
+    #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.
+    max_payload_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
+    #: Maximum size of a return value, as JSON. A larger one is not stored, but the task is still COMPLETED.
+    max_result_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
+    #: Maximum size of a stored traceback. A longer one is shortened in the middle.
+    max_traceback_bytes: int = number(16_384, at_least=256, at_most=1_000_000)
+    #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes, 1e16 and keys that are
+    #: not strings.
+    strict_json: bool = False
+
+    #: How long COMPLETED tasks are kept.
+    retain_completed_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    #: How long CANCELED tasks are kept. Until then they can be revived.
+    retain_canceled_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    #: How long DEAD tasks are kept. Until then they can be revived.
+    retain_dead_seconds: float = number(90 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    #: Minimum time to keep a finished task that has an idempotency key. Until then, a repeated enqueue returns that
+    #: task.
+    retain_keyed_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    #: How often a worker deletes old rows.
+    prune_seconds: float = number(60.0, at_least=1, at_most=86_400)
+
+    #: Wait until a claim is on disk before starting its functions. If this is off, tasks start one flush sooner, but a
+    #: task that has just started when the server crashes may also run on another worker; see
+    #: [Database](../database.md#slow-disks).
+    durable_claims: bool = True
+    #: Use a prepared statement for enqueues on persistent connections, except through a pooler. Leave this off if
+    #: anything runs DISCARD ALL on Django's connections.
+    prepared_enqueues: bool = False
+
+    #: Wake workers with NOTIFY when an enqueue commits. Without it, workers find tasks by polling.
+    notify: bool = True
+    #: A connection string for LISTEN that bypasses a transaction pooler. If empty, the settings in DATABASES are used.
+    listen_dsn: str = ""
+
+    #: Assigns a queue and a priority to functions by pattern, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
+    routes: tuple[Route, ...] = ()
+    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first one wraps all the others around a run.
+    hooks: tuple[str, ...] = ()
+
+    @property
+    def slots(self) -> int:
+        """How many plain functions run at the same time."""
+        return self.processes or self.concurrency
+
+    @property
+    def renew_seconds(self) -> float:
+        """Pause between renewals: a third of the lease, so two more attempts fit before it expires."""
+        return self.lease_seconds / 3
+
+    @property
+    def deadline_seconds(self) -> float:
+        """Time limit for a statement of the control loop: below a third of the lease, so two more attempts fit."""
+        return min(self.lease_seconds * 0.3, 10.0)
+
+
+class Problem(NamedTuple):
+    """A mistake in the settings."""
+
+    kind: Literal["shape", "unknown", "value", "conflict"]
+    option: str
+    where: str
+    message: str
+
+
+OPTIONS: dict[str, Field[Any]] = {f.name: f for f in fields(Options)}
+
+
+def read(alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None = None, **flags: Any) -> Options:
+    """Read the options of the backend `alias`.
+
+    Args:
+        given: its OPTIONS.
+        environ: the environment; `os.environ` by default.
+        flags: options from the command line; None means not given.
+
+    Raises:
+        ImproperlyConfigured: for the first mistake. `manage.py check` lists all of them.
+    """
+    for problem in problems(alias, given, environ, **flags):
+        raise ImproperlyConfigured(f"{problem.where} {problem.message}")
+    return Options(**{name: parse(name, raw) for name, _, raw in _settings(alias, given, environ, flags)})
+
+
+def problems(alias: str, given: object, environ: Mapping[str, str] | None = None, **flags: Any) -> Iterator[Problem]:
+    """List the mistakes in the options of the backend `alias`."""
+    if not isinstance(given, Mapping):
+        where = f"TASKS[{alias!r}]['OPTIONS']"
+        yield Problem("shape", "", where, f"must be a dict, not {type(given).__name__}.")
+        return
+    for key in given:
+        if not isinstance(key, str) or key.lower() not in OPTIONS or key != key.upper():
+            where = f"TASKS[{alias!r}]['OPTIONS'][{key!r}]"
+            yield Problem("unknown", str(key), where, "is not an option of django_dhara.")
+    values: dict[str, Any] = {}
+    for name, where, raw in _settings(alias, given, environ, flags):
+        try:
+            values[name] = parse(name, raw)
+        except ValueError as error:
+            yield Problem("value", name, where, f"{error}, not {shown(raw)}.")
+    yield from _contradictions(alias, {**_defaults(), **values})
+
+
+def _contradictions(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
+    base, cap = values["backoff_base_seconds"], values["backoff_cap_seconds"]
+    if base > cap:
+        where = f"TASKS[{alias!r}]['OPTIONS']['BACKOFF_BASE_SECONDS']"
+        message = f"is {base:g}, and must not be larger than BACKOFF_CAP_SECONDS, which is {cap:g}."
+        yield Problem("conflict", "backoff_base_seconds", where, message)
+
+
+def usable(alias: str, given: object, environ: Mapping[str, str] | None = None) -> Options:
+    """Read the options for the system checks, with the default in place of each invalid value."""
+    values = _defaults()
+    for name, _, raw in _settings(alias, given if isinstance(given, Mapping) else {}, environ, {}):
+        with suppress(ValueError):
+            values[name] = parse(name, raw)
+    return Options(**values)
+
+
+def _defaults() -> dict[str, Any]:
+    return {name: option.default for name, option in OPTIONS.items()}
+
+
+def _settings(
+    alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None, flags: Mapping[str, Any]
+) -> Iterator[tuple[str, str, Any]]:
+    for name in OPTIONS:
+        key = name.upper()
+        if flags.get(name) is not None:
+            yield name, f"--{name.replace('_', '-')}", flags[name]
+        elif value := variable(f"DHARA_{key}", environ):
+            yield name, f"environment variable DHARA_{key}", value
+        elif key in given:
+            yield name, f"TASKS[{alias!r}]['OPTIONS'][{key!r}]", given[key]
+
+
+def variable(name: str, environ: Mapping[str, str] | None = None) -> str:
+    """The value of an environment variable without outer whitespace; empty if it is not set.
+
+    Docker Compose and Helm pass an empty value for a variable that was not set, so the two cannot be told apart.
+    """
+    return (os.environ if environ is None else environ).get(name, "").strip()
+
+
+def shown(raw: Any) -> str:
+    """Format a value for a message. Long ones are cut; Python refuses to print integers of more than 4,300 digits."""
+    try:
+        text = repr(raw)
+    except ValueError:
+        return f"a number of {raw.bit_length()} bits"
+    return text if len(text) <= 80 else f"{text[:60]}... ({len(text)} characters)"
+
+
+def parse(name: str, raw: Any) -> Any:
+    """Convert the value of option `name` from a setting, an environment variable or a flag.
+
+    Raises:
+        ValueError: says what the value must be.
+    """
+    if name == "routes":
+        return parse_routes(raw)
+    return _paths(raw) if name == "hooks" else parsed(OPTIONS[name], raw)
+
+
+def parsed(option: Field[Any], raw: Any) -> Any:
+    """Convert a value to the type of the option's default.
+
+    Raises:
+        ValueError: says what the value must be.
+    """
+    default = option.default
+    if isinstance(default, bool):
+        return _boolean(raw)
+    if isinstance(default, str):
+        return _string(raw)
+    return _bounded(option, _whole(raw) if isinstance(default, int) else _real(raw))
+
+
+def _boolean(raw: Any) -> bool:
+    words = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
+    if isinstance(raw, bool):
+        return raw
+    if isinstance(raw, str) and raw.lower() in words:
+        return words[raw.lower()]
+    raise ValueError("must be true or false")
+
+
+def _string(raw: Any) -> str:
+    if not isinstance(raw, str):
+        raise ValueError("must be a string")
+    return raw
+
+
+def _paths(raw: Any) -> tuple[str, ...]:
+    paths = raw.replace(",", " ").split() if isinstance(raw, str) else raw
+    if not isinstance(paths, (list, tuple)) or not all(isinstance(path, str) for path in paths):
+        raise ValueError("must be a list of dotted paths")
+    return tuple(paths)
+
+
+def _whole(raw: Any) -> int:
+    if isinstance(raw, bool) or not isinstance(raw, (int, str)):
+        raise ValueError("must be a whole number")
+    try:
+        return int(raw)
+    except ValueError:
+        raise ValueError("must be a whole number") from None
+
+
+def _real(raw: Any) -> float:
+    """Every option that is not a whole number is a duration."""
+    try:
+        number = float(raw) if isinstance(raw, str) else to_seconds(raw)
+    except ValueError:
+        number = math.nan
+    if math.isnan(number):
+        raise ValueError("must be a number")
+    if not math.isfinite(number):
+        raise ValueError("must be a finite number")
+    return number
+
+
+def _bounded(option: Field[Any], number: float) -> float:
+    low, high = option.metadata["at_least"], option.metadata["at_most"]
+    if not low <= number <= high:
+        raise ValueError(f"must be between {low:g} and {high:g}")
+    return number

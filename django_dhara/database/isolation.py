@@ -1,0 +1,27 @@
+"""Explains the conflicts of transactions above READ COMMITTED."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.db import OperationalError
+
+from django_dhara.errors import IsolationError
+
+
+class SerializationFailure(IsolationError, OperationalError):
+    """An `IsolationError` that code which retries after Django's `OperationalError` catches, too."""
+
+
+@contextmanager
+def isolation_explained() -> Iterator[None]:
+    try:
+        yield
+    except OperationalError as error:
+        if getattr(error.__cause__, "sqlstate", None) != "40001":
+            raise
+        raise SerializationFailure(
+            "This transaction is above READ COMMITTED and conflicts with a concurrent one, for example over an "
+            "idempotency key, a unique task or a task to wait for: run it again from its start."
+        ) from error

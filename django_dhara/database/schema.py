@@ -1,0 +1,19 @@
+"""Lets statements work on the tables of an earlier release, which lack some tables and columns."""
+
+from __future__ import annotations
+
+from django_dhara.database.sql import Execute
+
+
+def can_hold(execute: Execute) -> bool:
+    """Whether migration 0011 is applied, the last one that HELD tasks need."""
+    [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
+    return bool(exists)
+
+
+def if_present(table: str, column: str) -> str:
+    """SQL for a text column, or for NULL while the table lacks it: a name that is not found refers to the outer query.
+
+    It spares frequent statements a look at the catalog.
+    """
+    return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"

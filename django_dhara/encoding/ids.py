@@ -1,0 +1,19 @@
+"""The ids of tasks and events."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+try:
+    from uuid import uuid7  # type: ignore[attr-defined]  # Python 3.14
+except ImportError:
+    from uuid_utils import uuid7
+
+
+def new_id() -> UUID:
+    """Return the id of a new task: a UUIDv7, so ids sort by creation time, as far as the clocks agree."""
+    return UUID(bytes=uuid7().bytes)
+
+
+def new_id_as_text() -> str:
+    return str(uuid7())

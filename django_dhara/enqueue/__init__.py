@@ -1,0 +1,13 @@
+"""Inserts the rows of calls, in the caller's transaction.
+
+plain.py    the short way, for one call without rare options
+general.py  all other calls, and many at once
+rows.py     checks a call, and builds its row
+"""
+
+from typing import TYPE_CHECKING
+
+from django_dhara import _moved
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

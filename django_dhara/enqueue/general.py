@@ -1,0 +1,384 @@
+"""Insert tasks in the caller's transaction.
+
+A call is validated before any SQL runs, so an invalid call never aborts the caller's transaction. The row is inserted
+on the caller's own connection. It commits or rolls back together with the caller's other writes.
+"""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import cached_property, partial, reduce
+from inspect import currentframe
+from itertools import groupby
+from operator import attrgetter, or_
+from typing import TYPE_CHECKING, Any, overload
+
+from django.db import OperationalError, connections, transaction
+from django.db.models import Q
+
+from django_dhara import results
+from django_dhara.compat import task_enqueued
+from django_dhara.database import notify, sql
+from django_dhara.database.isolation import isolation_explained
+from django_dhara.database.times import utc
+from django_dhara.enqueue.rows import check, check_all
+from django_dhara.errors import IdempotencyConflict
+from django_dhara.flows.link_tasks import connect
+from django_dhara.lifecycle.insert import insert, insert_alike
+from django_dhara.models import Task as TaskRow
+from django_dhara.results import TaskResult, read_results
+from django_dhara.signals import announce, current_task, is_heard, task_committed
+from django_dhara.states import State
+from django_dhara.tasks import Call
+from django_dhara.tasks.after import After, of_ids
+from django_dhara.tasks.rows import Row, new_task
+from django_dhara.telemetry import counters, tracing
+from django_dhara.unique.deduplicate import duplicate, extend_new, new_ones
+
+if TYPE_CHECKING:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    from django_dhara.backend import DharaBackend
+
+
+#: Rows in one INSERT. Larger statements are no faster: the time is spent on the rows.
+CHUNK = 1000
+
+
+class AliasWarning(RuntimeWarning):
+    """A task is enqueued while a transaction is open on another database only: it will not roll back with that one."""
+
+
+class Enqueued(Sequence[TaskResult]):
+    """The results of a bulk, in the order of its calls.
+
+    Each is built when it is first read. Callers who enqueue thousands of tasks rarely read them, and building them all
+    would take as long as validating the calls.
+    """
+
+    def __init__(self, backend: DharaBackend, rows: Sequence[Row]) -> None:
+        self._backend, self._rows = backend, rows
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    @overload
+    def __getitem__(self, index: int) -> TaskResult: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[TaskResult]: ...
+
+    def __getitem__(self, index: int | slice) -> TaskResult | list[TaskResult]:
+        if isinstance(index, slice):
+            return [self._result(row) for row in self._rows[index]]
+        return self._result(self._rows[index])
+
+    def __repr__(self) -> str:
+        return f"<Enqueued: {len(self)} tasks>"
+
+    @cached_property
+    def upstreams(self) -> After:
+        """These tasks for `after`. All who wait for them share one set."""
+        return of_ids(row.result.id if row.result else row.id for row in self._rows)
+
+    def _result(self, row: Row) -> TaskResult:
+        if row.result is None:
+            row.result = _result(self._backend, row)
+        return row.result
+
+
+def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult]:
+    """Insert the tasks of `calls` and return their results in the same order.
+
+    Raises:
+        InvalidTask, ArgumentsError, PayloadError: a call is invalid; no SQL has run.
+        IdempotencyConflict: a task with other arguments has the key; none of the calls is enqueued.
+        IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
+        TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
+    """
+    rows = [check(backend, calls[0])] if len(calls) == 1 else check_all(backend, calls)
+    if rows:
+        _write(backend, rows)
+    return Enqueued(backend, rows)
+
+
+def _write(backend: DharaBackend, rows: list[Row]) -> None:
+    connection = connections[backend.settings.database]
+    warn_of_other_alias(connection)
+    if tracing.tracer is None:
+        _insert_all(connection, backend, rows)
+    else:
+        with tracing.tracer.enqueuing(backend.alias, rows) as carrier:
+            for row in rows:
+                row.metadata = tracing.with_carrier(row.metadata, carrier)
+            _insert_all(connection, backend, rows)
+    _announce(connection, backend, rows)
+
+
+def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    if not any(map(_needs_transaction, rows)):
+        _insert_rows(connection, backend, rows)
+        return
+    with isolation_explained(), transaction.atomic(using=connection.alias):
+        new = new_ones(connection.alias, rows)
+        if new:
+            _insert_rows(connection, backend, new)
+            extend_new(sql.on(connection.alias), rows)
+        if waiting := [row for row in new if row.awaits and row.enqueued_at]:
+            connect(connection.alias, waiting)
+    first = {row.twin_key: row for row in new}
+    for row in rows:
+        if row.enqueued_at is None and row.result is None:  # an equal call is in the same bulk
+            row.result = duplicate(_result(backend, first[row.twin_key]))
+
+
+def _needs_transaction(row: Row) -> bool:
+    return row.twin_key is not None or row.awaits is not None
+
+
+def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    if len(rows) == 1:
+        _insert(connection, backend, rows)
+        return
+    try:
+        _insert_many(connection, backend, rows)
+    except IdempotencyConflict as error:
+        raise within_bulk(error, rows) from None
+
+
+def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
+    """Return the error to raise for a conflict in a bulk.
+
+    If `error` names a task of this bulk, that task was rolled back. The new error names the two calls instead.
+    """
+    position = next((number for number, row in enumerate(rows) if row.id == str(error.task_id)), None)
+    if position is None:
+        return error
+    one = rows[position]
+    [other, *_] = [row for row in rows if (row.function, row.key) == (one.function, one.key) and row.hash != one.hash]
+    return IdempotencyConflict(
+        f"idempotency_key {one.key!r} of {one.function} appears twice in this bulk enqueue, with different arguments: "
+        f"{_shortened(one.encoded.text)}, and {_shortened(other.encoded.text)}. {_ADVICE}",
+        function=one.function,
+        key=one.key or "",
+        position=position,
+    )
+
+
+#: What the caller can do about an `IdempotencyConflict`.
+_ADVICE = (
+    "Use another key, or pass the same arguments in the same way: positional and keyword arguments count as different."
+)
+
+
+def warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
+    if connection.in_atomic_block or len(connections.settings) == 1:
+        return
+    for other in connections.all(initialized_only=True):
+        if other.in_atomic_block:
+            warnings.warn(
+                f"A transaction is open on {other.alias!r}, but this task is enqueued on {connection.alias!r}: "
+                f"it will not roll back with it. Open the transaction with atomic(using={connection.alias!r}).",
+                AliasWarning,
+                stacklevel=_level_of_caller(),
+            )
+
+
+#: Packages whose frames may lie between the caller and this module. The tracers among them wrap `Task.enqueue`.
+_SKIPPED_PACKAGES = frozenset(
+    ("django", "django_tasks", "django_dhara", "sentry_sdk", "wrapt", "ddtrace", "newrelic", "opentelemetry")
+)
+
+
+def _level_of_caller() -> int:
+    """Return the `stacklevel` of the code that enqueues. Python shows a warning once for each place in the code."""
+    level, frame = 0, currentframe()
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED_PACKAGES:
+        level, frame = level + 1, frame.f_back
+    return level
+
+
+#: How often a bulk with keys is retried after a deadlock with a transaction that holds keys of several enqueues.
+MAX_DEADLOCKS = 5
+
+
+class _Pruned(Exception):
+    """A task that had a key of this bulk was pruned.
+
+    Inserting that key now, after greater ones, could cause a deadlock. So the whole bulk starts again.
+    """
+
+
+def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    # Every bulk inserts its keys in the same order. Otherwise two bulks with common keys could deadlock.
+    keyed = any(row.key is not None for row in rows)
+    ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if keyed else rows
+    if len(ordered) <= CHUNK and not keyed:
+        _insert(connection, backend, ordered)
+        return
+    deadlocks = 0
+    while True:
+        try:
+            with suppress(_Pruned), transaction.atomic(using=connection.alias, savepoint=keyed):
+                _insert_chunks(connection, backend, ordered, is_sorted=keyed)
+                return
+        except OperationalError as error:
+            deadlocks += 1
+            if not keyed or getattr(error.__cause__, "sqlstate", None) != "40P01" or deadlocks > MAX_DEADLOCKS:
+                raise
+
+
+def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
+    """Sorted rows all get the same time of their enqueue. Their ids, which follow the calls, then decide the order."""
+    now = None
+    for start in range(0, len(rows), CHUNK):
+        chunk = rows[start : start + CHUNK]
+        _insert(connection, backend, chunk, now)
+        if is_sorted and now is None:
+            now = next((utc(row.enqueued_at) for row in chunk if row.enqueued_at), None)
+
+
+def _insert(
+    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
+) -> None:
+    missing = rows
+    while missing:
+        _insert_fresh(connection, backend, missing, now)
+        # The keys of the other rows are taken. A second statement reads the tasks that have them: the INSERT may have
+        # waited for such a row to commit, and its own snapshot is older than that. If the row is pruned between the two
+        # statements, the second finds nothing, and the INSERT is tried again.
+        taken = [row for row in missing if row.enqueued_at is None]
+        if not taken:
+            return
+        _read_taken(connection, taken)
+        missing = [row for row in taken if row.result is None]
+        if missing and len(rows) > 1:
+            raise _Pruned
+
+
+def _insert_fresh(
+    connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
+) -> None:
+    """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
+    execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
+    place = execute, backend.alias, current_task.get()
+    times: Mapping[str, datetime]
+    try:
+        if len(rows) > 1 and now is None and _are_alike(rows):
+            payloads = {row.id: row.encoded.text for row in rows}
+            times = dict.fromkeys(payloads, insert_alike(*place, new_task(rows[0]), payloads))
+        else:
+            times = insert(*place, [new_task(row) for row in rows], now=now)
+    except OperationalError:
+        with isolation_explained():
+            raise
+    for row in rows:
+        row.enqueued_at, row.result = times.get(row.id), None
+
+
+def _are_alike(rows: list[Row]) -> bool:
+    first = rows[0]
+    is_plain = first.key is None and first.line is None and first.expires is None and not first.replaces
+    return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
+
+
+def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
+    keys = defaultdict(list)
+    for row in rows:
+        keys[row.function].append(row.key)
+    if not keys:
+        return
+    wanted = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
+    with isolation_explained():
+        found = list(read_results(TaskRow.objects.using(connection.alias).filter(wanted)))
+    existing = {(row.function, row.idempotency_key): (row, result) for row, result in found}
+    for row in rows:
+        if (row.function, row.key) in existing:
+            row.result = as_duplicate(row, *existing[row.function, row.key])
+
+
+def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
+    """Return the result for `row`, whose key the task `existing` has: a copy of `result`, marked as a duplicate.
+
+    Raises:
+        IdempotencyConflict: `existing` has other arguments.
+    """
+    if bytes(existing.payload_hash or b"") != row.hash:
+        raise IdempotencyConflict(
+            f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
+            f"it has {_shortened(existing.text)}, this call has {_shortened(row.encoded.text)}. {_ADVICE}",
+            task_id=existing.id,
+            function=row.function,
+            key=row.key or "",
+        )
+    # Calls of one bulk that have the same key share the row, but each gets a result of its own.
+    return duplicate(result)
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= 200 else f"{text[:200]}…"
+
+
+def _result(backend: DharaBackend, row: Row) -> TaskResult:
+    now = row.enqueued_at
+    assert now is not None
+    task = results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds or 0))
+    result = results.of_new_task(task, row.id, now, row.encoded, backend.alias, row.state)
+    object.__setattr__(result, "committed", row.committed)
+    return result
+
+
+def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    if is_heard(task_enqueued, logging.DEBUG):
+        for result in Enqueued(backend, rows):
+            if not result.duplicate:
+                announce(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, len(rows), partial(_committed, backend, rows))
+
+
+#: A note on Django's connection: how many tasks it has enqueued since its last commit, rolled back or not.
+_COUNT = "dhara_enqueued"
+
+
+def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
+    """Call `committed` when an enqueue of so many tasks has committed, with whether the transaction had only one."""
+    if not connection.in_atomic_block and not connection.autocommit:
+        # Django runs no `on_commit` callbacks when the caller commits by hand. `committed` stays False, and workers
+        # find the task by polling.
+        return
+    notes = vars(connection)
+    notes[_COUNT] = notes.get(_COUNT, 0) + tasks
+    connection.on_commit(lambda: committed(notes.pop(_COUNT, 0) == 1), robust=True)
+
+
+_QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
+
+
+def _committed(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
+    """Mark the rows as committed, send the signals and wake the workers.
+
+    It runs as an `on_commit` callback: an `atomic()` block that ended without an exception does not prove a commit.
+    """
+    for row in rows:
+        row.committed = True
+        if row.result is not None:
+            object.__setattr__(row.result, "committed", True)
+    new = [row for row in rows if row.enqueued_at is not None]
+    for (queue, function), alike in groupby(new, _QUEUE_AND_FUNCTION):
+        counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(alike)))
+    if task_committed.receivers:
+        for result in Enqueued(backend, new):
+            announce(task_committed, type(backend), task_result=result)
+    if new and backend.settings.notify:
+        notify.send(
+            backend.settings.database,
+            backend.alias,
+            {row.queue for row in new},
+            prepare=backend.settings.prepared_enqueues,
+            only_task=new[0].id if is_alone and new[0].state is State.PENDING else "",
+        )

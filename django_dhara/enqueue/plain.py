@@ -1,0 +1,88 @@
+"""The most common enqueue, from start to end: one call without a key, a time, metadata or anything to wait for.
+
+`general.py` does the same for any number of any calls, with more steps in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields
+from functools import partial
+from logging import DEBUG
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+from django.db import OperationalError, connections
+
+from django_dhara.compat import DjangoTask, task_enqueued
+from django_dhara.database import notify, sql
+from django_dhara.database.isolation import isolation_explained
+from django_dhara.encoding import payload
+from django_dhara.encoding.ids import new_id_as_text
+from django_dhara.enqueue.general import on_commit, warn_of_other_alias
+from django_dhara.errors import PayloadError
+from django_dhara.lifecycle.insert import INSERT_PLAIN
+from django_dhara.results import TaskResult, of_new_task
+from django_dhara.signals import announce, current_task, is_heard, task_committed
+from django_dhara.tasks import Task
+from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.options import NoDelay
+from django_dhara.telemetry import counters, tracing
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+
+_STORED = {"func", "stored_name", "backend", "queue_name", "priority", "max_attempts", "timeout"}
+_NOT_IN_THE_ROW = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed"}
+_other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED - _NOT_IN_THE_ROW)
+
+
+def enqueue_plain(
+    backend: DharaBackend, task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> TaskResult | None:
+    """Enqueue a plain call. For any other it does nothing and returns None."""
+    options = backend.settings
+    if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay:
+        return None
+    if task.metadata is not None or options.hooks or tracing.tracer is not None:  # these two add metadata
+        return None
+    backend.validate_task(task)
+    bind_arguments(task, args, kwargs)
+    try:
+        encoded = payload.encode(args, kwargs, max_bytes=options.max_payload_bytes, strict=options.strict_json)
+    except PayloadError:  # results of other tasks may be among the arguments
+        return None
+    id_, function, connection = new_id_as_text(), task.module_path, connections[options.database]
+    values = {
+        "id": id_,
+        "backend": backend.alias,
+        "parent": current_task.get(),
+        "function": function,
+        "queue": task.queue_name,
+        "priority": int(task.priority),
+        "payload": encoded.text,
+        "max_attempts": task.max_attempts or options.max_attempts,
+        "timeout": task.timeout,
+    }
+    warn_of_other_alias(connection)
+    try:
+        [[now]] = sql.run(connection, INSERT_PLAIN, values, prepare=options.prepared_enqueues)
+    except OperationalError:
+        with isolation_explained():
+            raise
+    result = of_new_task(task, id_, now, encoded, backend.alias)
+    if is_heard(task_enqueued, DEBUG):
+        announce(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, 1, partial(_committed, backend, function, result))
+    return result
+
+
+def _committed(backend: DharaBackend, function: str, result: TaskResult, is_alone: bool) -> None:
+    options, queue = backend.settings, result.task.queue_name
+    object.__setattr__(result, "committed", True)
+    counters.ENQUEUED.add(backend.alias, queue, function)
+    if task_committed.receivers:
+        announce(task_committed, type(backend), task_result=result)
+    if options.notify:
+        only_task = result.id if is_alone else ""
+        notify.send(options.database, backend.alias, [queue], prepare=options.prepared_enqueues, only_task=only_task)

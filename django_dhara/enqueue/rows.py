@@ -1,0 +1,48 @@
+"""Validates calls and turns them into rows, before any SQL runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from django_dhara.compat import DjangoTask
+from django_dhara.conf import Options
+from django_dhara.errors import PayloadError
+from django_dhara.flows import inputs
+from django_dhara.tasks import Call
+from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.rows import Row, RowBuilder
+
+if TYPE_CHECKING:
+    from django_dhara.backend import QueueBackend
+
+
+def check(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
+    """Validate a call and return the values of its columns. Without a caller, hooks add no metadata.
+
+    Raises:
+        InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
+    """
+    return _row(call, _builder(backend, call.task, has_caller=has_caller), backend.settings)
+
+
+def check_all(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
+    """The same for many calls. What depends only on their task is done once."""
+    tasks, options = {id(call.task): call.task for call in calls}, backend.settings
+    builders = {key: _builder(backend, task) for key, task in tasks.items()}
+    return [_row(call, builders[id(call.task)], options) for call in calls]
+
+
+def _builder(backend: QueueBackend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
+    backend.validate_task(task)
+    return RowBuilder(task, backend.settings, has_caller=has_caller)
+
+
+def _row(call: Call, builder: RowBuilder, options: Options) -> Row:
+    bind_arguments(call.task, call.args, call.kwargs)
+    try:
+        encoded, input_ids = inputs.encode(call, options)
+    except PayloadError as error:
+        error.add_note(f"This call of {call.task.module_path} was not enqueued.")
+        raise
+    return builder.build(encoded, input_ids)

@@ -1,0 +1,284 @@
+"""Events: one publisher, any number of subscribers, each with a task of its own.
+
+    @on("order.placed")
+    def reserve_stock(order_id): ...
+
+    publish("order.placed", order_id=order.pk)
+
+`publish` enqueues the tasks in the caller's transaction. `@on(charge_card, "dead")` subscribes to the end of a task,
+whoever enqueued it.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache, partial
+from itertools import product
+from time import monotonic, sleep
+from typing import TYPE_CHECKING, Any, Literal
+
+from django.db import connections, transaction
+from django.db.transaction import TransactionManagementError
+from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules
+
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.database import sql
+from django_dhara.durations import length_of, to_seconds, to_timedelta
+from django_dhara.encoding import payload
+from django_dhara.encoding.ids import new_id
+from django_dhara.encoding.payload import check_text
+from django_dhara.signals import current_task
+from django_dhara.states import State
+from django_dhara.tasks import Call, Task, registry, task
+from django_dhara.tasks.backends import our_backend
+from django_dhara.tasks.calls import enqueue_many
+from django_dhara.telemetry import counters
+
+if TYPE_CHECKING:
+    from django.db.models import QuerySet
+
+    from django_dhara.models import Event
+    from django_dhara.results import TaskResult
+
+#: In characters: the name is part of an index.
+MAX_TOPIC_LENGTH = 255
+#: How long an event is shown that is not kept.
+SHOWN = timedelta(days=1)
+#: The longest time that events are kept.
+LONGEST = timedelta(days=3650)
+
+End = Literal["succeeded", "dead", "canceled", "ended"]
+#: The states in which a task has ended so.
+ENDS: dict[str, tuple[State, ...]] = {
+    "succeeded": (State.COMPLETED,),
+    "dead": (State.DEAD,),
+    "canceled": (State.CANCELED,),
+    "ended": (State.COMPLETED, State.DEAD, State.CANCELED),
+}
+
+
+#: The topics whose events are kept, by name: who publishes by the name alone keeps them, too.
+_kept: dict[str, Topic] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class Topic:
+    """A topic that functions can subscribe to. A plain name is enough, unless you want to keep its events.
+
+    Args:
+        name: such as "order.placed".
+        keep: how long events are kept with their arguments, so that a new subscriber can receive them; see `replay`.
+            Seconds or a timedelta.
+        backend: the alias in TASKS that stores them.
+    """
+
+    name: str
+    keep: timedelta = timedelta()
+    backend: str = "default"
+
+    def __post_init__(self) -> None:
+        check_text(self.name, "the name of a topic", max_length=MAX_TOPIC_LENGTH)
+        object.__setattr__(self, "keep", length_of(self.keep, "keep"))
+        if not timedelta() <= self.keep <= LONGEST:
+            raise ValueError(f"topic {self.name!r}: keep must be a timedelta of up to ten years, not {self.keep!r}.")
+        if self.keep:
+            _kept[self.name] = self
+
+
+#: The subscribers of each topic, by their paths.
+_subscribers: dict[str, dict[str, Task]] = {}
+
+
+def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callable[..., Any] | Task], Task]:
+    """Subscribe a function to a topic, or to the end of another task.
+
+    The decorated function becomes a task, unless it already is one, with its own options. It receives the event's
+    arguments as keyword arguments, or the result of the task that has ended.
+
+    Args:
+        what: the topic, or the task whose calls it follows.
+        when: for a task: "succeeded", "dead", "canceled", or "ended" for all three.
+    """
+
+    def decorate(function: Callable[..., Any] | Task) -> Task:
+        subscriber = function if isinstance(function, Task) else task(function)
+        if isinstance(what, (str, Topic)):
+            _subscribers.setdefault(_topic(what).name, {})[subscriber.module_path] = subscriber
+            return subscriber
+        if not hasattr(what, "module_path"):
+            raise InvalidTask(f"on() takes a topic or a task, not {what!r}.")
+        if when not in ENDS:
+            raise InvalidTask(f"on({what.module_path}, …) takes one of {', '.join(ENDS)}, not {when!r}.")
+        if subscriber.module_path == what.module_path:
+            raise InvalidTask(f"{what.module_path} cannot follow its own end: it would never stop.")
+        if any(limit.per for limit in subscriber.limits):
+            raise InvalidTask(
+                f"{subscriber.module_path} only receives a task result, so its limits cannot have per=..."
+            )
+        for end in product(registry.names_of(what), ENDS[when]):
+            registry.followers.setdefault(end, {})[subscriber.module_path] = subscriber
+        return subscriber
+
+    return decorate
+
+
+def subscribers(topic: str | Topic) -> list[Task]:
+    """The subscribers of a topic in this project, sorted by their paths."""
+    _discover()
+    return [subscriber for _, subscriber in sorted(_subscribers.get(_topic(topic).name, {}).items())]
+
+
+def names() -> list[str]:
+    """The topics that somebody subscribes to."""
+    _discover()
+    return sorted(_subscribers)
+
+
+def declared(name: str) -> Topic | None:
+    """The topic with this name, if the project declares it with `keep`."""
+    _discover()
+    return _kept.get(name)
+
+
+def _discover() -> None:
+    registry.discover_all()
+    _import_topics()
+
+
+@cache
+def _import_topics() -> None:
+    """Import the `topics` module of every installed app. An error is not cached, so it is raised every time."""
+    autodiscover_modules("topics")
+
+
+def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
+    """Enqueue one task for each subscriber, in the caller's transaction.
+
+    Args:
+        arguments: the keyword arguments for the subscribers.
+
+    Returns:
+        The results of the tasks. It is not an error if the topic has no subscribers; the admin shows it.
+
+    Raises:
+        ArgumentsError: a subscriber does not take these arguments. Nothing was published.
+        PayloadError: they cannot be stored.
+    """
+    receivers = subscribers(topic)  # first, because it imports the modules that declare topics
+    topic = _topic(topic)
+    backend = task_backends[topic.backend]
+    if hasattr(backend, "publish"):  # one for tests, which has no tables
+        return list(backend.publish(topic.name, receivers, arguments))
+    return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
+
+
+def _topic(given: str | Topic) -> Topic:
+    return given if isinstance(given, Topic) else _kept.get(given) or Topic(given)
+
+
+def write_event(
+    topic: str, receivers: Sequence[Task], arguments: dict[str, Any], *, alias: str, keep: timedelta
+) -> Sequence[TaskResult]:
+    """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
+    backend = our_backend(alias)
+    database = backend.settings.database
+    is_kept = keep or not receivers  # else the arguments are those of the tasks
+    text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if is_kept else None
+    with transaction.atomic(using=database):
+        results = [result for calls in _by_backend(receivers, arguments) for result in enqueue_many(calls)]
+        tasks = {result.task.module_path: result.id for result in results}
+        given = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
+        kept = {"id": new_id(), "seconds": max(keep, SHOWN).total_seconds(), "tasks": json.dumps(tasks)}
+        sql.on(database)(_INSERT_EVENT, {**given, **kept})
+    heard = "yes" if results else "no"
+    transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, heard), using=database)
+    return results
+
+
+def _by_backend(receivers: Sequence[Task], arguments: dict[str, Any]) -> Iterable[list[Call]]:
+    aliases = dict.fromkeys(receiver.backend for receiver in receivers)
+    return ([each.bind(**arguments) for each in receivers if each.backend == alias] for alias in aliases)
+
+
+_INSERT_EVENT = """/* dhara:publish */
+INSERT INTO dhara_event (id, backend, topic, payload, parent_id, tasks, published_at, kept_until)
+VALUES (%(id)s, %(backend)s, %(topic)s, %(payload)s, %(parent)s, %(tasks)s, statement_timestamp(),
+        statement_timestamp() + make_interval(secs => %(seconds)s))
+"""
+
+
+#: Events that a replay enqueues in one transaction.
+BATCH = 500
+#: Pause between two looks at the transactions that a replay waits for.
+LOOK_SECONDS = 0.2
+#: A new transaction id: all transactions that have written something have older ones.
+_NEWEST = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
+#: Each of them holds a lock on its id until its changes are visible. Other databases of the server do not matter.
+_ARE_OPEN = """/* dhara:replay */
+SELECT EXISTS (
+    SELECT FROM pg_locks AS lock JOIN pg_stat_activity AS session USING (pid)
+    WHERE lock.locktype = 'transactionid' AND lock.mode = 'ExclusiveLock' AND session.datname = current_database()
+      AND age(lock.transactionid) > age(%(newest)s::xid))
+"""
+
+
+def replay(
+    topic: Topic, subscriber: Task, *, since: datetime | timedelta | float, patience: float | timedelta = 600.0
+) -> int:
+    """Enqueue a subscriber's tasks for kept events that it has not received, because it is new or has been fixed.
+
+    Each event reaches a subscriber once, even if several processes replay at once. Transactions that are open at the
+    start may have published events that are not visible yet, so this first waits for them to end. Run it only after all
+    processes have the code with the new subscription.
+
+    Args:
+        since: only events since this datetime. Seconds or a timedelta count back from now.
+        patience: the longest time to wait for open transactions, as seconds or a timedelta.
+
+    Returns:
+        The number of tasks.
+
+    Raises:
+        TimeoutError: a transaction is still open. Nothing was enqueued.
+    """
+    from django_dhara.models import Event
+
+    if math.isnan(seconds := to_seconds(patience)):
+        raise ValueError(f"patience must be seconds or a timedelta, not {patience!r}.")
+    database = our_backend(topic.backend).settings.database
+    if connections[database].in_atomic_block:
+        raise TransactionManagementError(
+            "replay() cannot run inside a transaction: it waits for other transactions to end."
+        )
+    _wait_for_others(sql.on(database), monotonic() + seconds)
+    start = timezone.now() - length if (length := to_timedelta(since)) is not None else since
+    kept = Event.objects.using(database).filter(backend=topic.backend, topic=topic.name, payload__isnull=False)
+    missing = kept.filter(published_at__gte=start).exclude(tasks__has_any_keys=registry.names_of(subscriber))
+    count = 0
+    while missing.exists():  # a batch may be empty, because another replay has just sent it
+        count += _replay_batch(missing, subscriber)
+    return count
+
+
+def _wait_for_others(execute: sql.Execute, until: float) -> None:
+    [[newest]] = execute(_NEWEST, {})
+    while execute(_ARE_OPEN, {"newest": newest})[0][0]:
+        if monotonic() > until:
+            raise TimeoutError("a transaction that was open before the replay has not ended; nothing was enqueued.")
+        sleep(LOOK_SECONDS)
+
+
+def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
+    with transaction.atomic(using=missing.db):
+        # The lock makes another replay wait, which then finds the subscriber in the row.
+        events = list(missing.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
+        results = enqueue_many(subscriber.bind(**event.payload["kwargs"]) for event in events)
+        for event, result in zip(events, results, strict=True):
+            event.tasks[subscriber.module_path] = result.id
+            event.save(update_fields=["tasks"])
+    return len(events)

@@ -1,0 +1,78 @@
+"""What follows when tasks have ended: links are marked, and those who wait are released or canceled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from time import monotonic
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.flows import links
+from django_dhara.flows.cycles import parts_in_cycles
+from django_dhara.flows.release import break_cycles, release
+from django_dhara.lifecycle.expire import Decided
+
+#: Tasks in one statement.
+BATCH = 1000
+
+
+class Advance:
+    """Work that is done one statement at a time, since a cancellation can reach any number of tasks.
+
+    It is true while there is more to do.
+
+    Args:
+        ended: tasks and sets that may have ended.
+        waiters: tasks whose wait may be over.
+    """
+
+    def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
+        self.ended, self.waiters = set(ended), set(waiters)
+        #: Sets and tasks of which a part has succeeded. They matter only if it was the last one.
+        self.progressed: set[UUID] = set()
+        #: What `run` has not returned yet, because a later statement has failed.
+        self.decided: list[Decided] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.ended or self.progressed or self.waiters or self.decided)
+
+    def step(self, execute: Execute) -> list[Decided]:
+        """Run one statement. If it fails, the sweep makes up for it."""
+        if self.waiters:
+            decided = release(execute, _pop(self.waiters))
+            self.ended.update(task.id for task in decided if task.reason)
+            return decided
+        if self.ended:
+            self.mark(execute, _pop(self.ended))
+        else:
+            self.mark(execute, _pop(self.progressed), if_done=True)
+        return []
+
+    def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
+        """Like `links.mark`, and keep what follows for the next steps."""
+        marked = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
+        self.ended.update(marked.wholes, ids if marked.has_more else ())
+        self.progressed.update(marked.progressed)
+        self.waiters.update(marked.waiters)
+
+    def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
+        """Cancel the parts in cycles that these tasks wait for, and keep what follows for the next steps."""
+        if ids and (parts := parts_in_cycles(execute, ids)):
+            canceled = break_cycles(execute, parts)
+            self.decided += canceled
+            self.ended.update(task.id for task in canceled)
+
+    def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
+        """Run statements until nothing is left, or `seconds` have passed."""
+        ends = monotonic() + seconds
+        while (self.ended or self.progressed or self.waiters) and monotonic() < ends:
+            self.decided += self.step(execute)
+        decided, self.decided = self.decided, []
+        return decided
+
+
+def _pop(ids: set[UUID]) -> list[UUID]:
+    batch = list(islice(ids, BATCH))
+    ids.difference_update(batch)
+    return batch

@@ -1,0 +1,59 @@
+"""Finds parts that wait for their own step.
+
+`context.add()` refuses such a part, but two open transactions can each add one half of a cycle, and neither sees the
+other half. So each looks again after its commit, and the sweep does it for a process that dies before that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from graphlib import CycleError, TopologicalSorter
+from uuid import UUID
+
+from django_dhara.database.link_sql import NOT_COMPLETED
+from django_dhara.database.sql import Execute, array
+from django_dhara.models import AWAITING
+
+#: The most links that one search reads, the nearest first.
+MAX_LINKS = 50_000
+
+#: The links that hold up the row `node`.
+_UNMET = f"""LATERAL (
+        SELECT upstream_id, kind FROM dhara_link
+        WHERE {NOT_COMPLETED} AND owner_id = node.id
+          AND (kind = 'PART' OR (SELECT {AWAITING} FROM dhara_task WHERE id = node.id)) OFFSET 0) AS link"""
+#: What the held ones among these parts wait for, directly or through others.
+_EDGES = f"""/* dhara:part_edges */
+WITH RECURSIVE node(id) AS (
+    SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
+    WHERE EXISTS (SELECT FROM dhara_link AS link WHERE upstream_id = given.id AND kind = 'PART'
+                  AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0) OFFSET 0)
+      AND (SELECT {AWAITING} FROM dhara_task WHERE id = given.id)
+    UNION
+    SELECT link.upstream_id FROM node CROSS JOIN {_UNMET}
+)
+SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNMET} LIMIT {MAX_LINKS}
+"""
+
+
+def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
+    """The parts in all cycles that these tasks are in or wait for."""
+    rows = execute(_EDGES, {"id": array(ids)})
+    leading_in = _reaching_a_cycle([(owner, upstream) for owner, upstream, _ in rows])
+    cycles = set(_reaching_a_cycle([(upstream, owner) for owner, upstream in leading_in]))
+    return [upstream for owner, upstream, is_part in rows if is_part and (upstream, owner) in cycles]
+
+
+def _reaching_a_cycle(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
+    """The edges that remain when all paths that come to an end are removed."""
+    sorter: TopologicalSorter[UUID] = TopologicalSorter()
+    for start, end in edges:
+        sorter.add(start, end)
+    with suppress(CycleError):  # the sorter still yields all nodes that do not depend on a cycle
+        sorter.prepare()
+    removed: set[UUID] = set()
+    while ready := sorter.get_ready():
+        sorter.done(*ready)
+        removed.update(ready)
+    return [edge for edge in edges if removed.isdisjoint(edge)]

@@ -1,0 +1,70 @@
+"""What a held task waits for, in words."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from django.db.models.functions import Now
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_dhara.database import sql
+from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD
+from django_dhara.humanize import capped, grouped, isolated, span
+from django_dhara.limits.explain import obstacles
+from django_dhara.models import Queue, Task
+
+#: The most upstreams that are counted.
+MOST_COUNTED = 200_000
+
+#: Failed links come first, so that they are among those counted.
+_UPSTREAMS = f"""/* dhara:upstreams */
+WITH RECURSIVE upstream(id, is_set, status) AS (
+    SELECT upstream_id, is_set, status FROM dhara_link WHERE {ANY_STATUS} AND owner_id = %(id)s AND kind = 'AFTER'
+    UNION
+    SELECT part.* FROM upstream CROSS JOIN LATERAL (
+        SELECT upstream_id, is_set, status FROM unnest(ARRAY[{DEAD}, {CANCELED}, 0, {COMPLETED}]) AS wanted(is_it)
+        CROSS JOIN LATERAL (SELECT * FROM dhara_link WHERE status = is_it AND owner_id = upstream.id AND kind = 'PART'
+                            OFFSET 0) AS link) AS part
+    WHERE upstream.is_set OR upstream.status <> {COMPLETED}
+)
+SELECT count(*), count(*) FILTER (WHERE status = {COMPLETED} OR state = 'COMPLETED'),
+       count(*) FILTER (WHERE state = 'DEAD'), min(function) FILTER (WHERE state = 'DEAD')
+FROM (SELECT * FROM upstream WHERE NOT is_set LIMIT {MOST_COUNTED}) AS counted
+LEFT JOIN LATERAL (
+    SELECT state, function FROM dhara_task WHERE id = counted.id AND counted.status <> {COMPLETED} OFFSET 0
+) AS task ON true
+"""
+
+
+def waits_for(database: str, id_: UUID) -> str | None:
+    """Such as "2 of 3 done, shop.tasks.charge is dead". None if the task is not HELD. Names are `humanize.isolated`."""
+    rows = Task.objects.using(database).held().filter(id=id_).annotate(now=Now())
+    task = rows.values("backend", "function", "queue", "line", "awaits", "run_at", "now").first()
+    if task is None:
+        return None
+    if task["awaits"]:
+        return _of_upstreams(sql.on(database), id_)
+    found = obstacles(sql.on(database), task["backend"], task["function"], task["line"] or "")
+    if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
+        found.insert(0, _("the queue %(name)s is paused") % {"name": isolated(task["queue"])})
+    if task["run_at"] > task["now"]:
+        found.insert(0, _("due in %(time)s") % {"time": span((task["run_at"] - task["now"]).total_seconds())})
+    return ", ".join(found) or _("waiting for its turn or a free worker")
+
+
+def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:
+    return of_counts(*execute(_UPSTREAMS, {"id": id_})[0])
+
+
+def of_counts(total: int, done: int, dead: int, function: str) -> str:
+    """How far the upstreams of a task are. `function` is that of a dead one."""
+    if total < MOST_COUNTED:
+        text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}
+    else:
+        text = _("%(total)s tasks") % {"total": capped(total, MOST_COUNTED)}
+    if dead == 1:
+        return f"{text}, " + _("%(function)s is dead") % {"function": isolated(function)}
+    if dead:
+        return f"{text}, " + ngettext("%(count)s is dead", "%(count)s are dead", dead) % {"count": grouped(dead)}
+    return text

@@ -1,0 +1,98 @@
+"""Results as arguments. The payload has `{"result of": id}` in their place until the task runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django_dhara.compat import TaskResult
+from django_dhara.encoding import payload
+from django_dhara.encoding.jsonb import MAX_DEPTH
+from django_dhara.errors import Discard, PayloadTypeError, ResultMissing
+from django_dhara.results import read_results
+from django_dhara.tasks.after import MARK
+
+if TYPE_CHECKING:
+    from django_dhara.conf import Options
+    from django_dhara.tasks import Call
+
+
+def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ...]]:
+    """Encode the arguments of a call. Also returns the ids of the results among them.
+
+    Raises:
+        PayloadError: as in `payload.encode`.
+    """
+    most, strict = options.max_payload_bytes, options.strict_json
+    try:
+        return payload.encode(call.args, call.kwargs, max_bytes=most, strict=strict), ()
+    except PayloadTypeError:  # most calls have no results, and do not pay for the search
+        ids: dict[str, None] = {}
+        args, kwargs = _marked([call.args, call.kwargs], ids, {}, MAX_DEPTH + 1)
+        if not ids:
+            raise
+    encoded = payload.encode(args, kwargs, max_bytes=most, strict=strict)
+    form = "values" if getattr(call.task, "when", None) in (None, "succeeded") else "results"
+    return replace(encoded, text=f'{encoded.text[:-1]},"inputs":"{form}"}}'), tuple(ids)
+
+
+def _marked(value: Any, ids: dict[str, None], seen: dict[int, Any], depth: int) -> Any:
+    """A copy with marks in place of results. `seen` has the copies so far, so that each container is searched once."""
+    if isinstance(value, TaskResult):  # type: ignore[misc]  # a plain class at run time
+        ids[value.id] = None
+        return {MARK: value.id}
+    if not depth or not (isinstance(value, (dict, list, tuple)) or hasattr(type(value), "upstreams")):
+        return value
+    if id(value) not in seen:
+        seen[id(value)] = value
+        if isinstance(value, dict):
+            seen[id(value)] = {key: _marked(each, ids, seen, depth - 1) for key, each in value.items()}
+        else:
+            items = [_marked(each, ids, seen, depth - 1) for each in value]
+            seen[id(value)] = tuple(items) if isinstance(value, tuple) else items
+    return seen[id(value)]
+
+
+def form_of(text: str) -> str | None:
+    """How the task with this payload gets its inputs: as "values" or as "results". None: it has none."""
+    return json.loads(text).get("inputs") if '"inputs"' in text else None
+
+
+def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> Any:
+    """A copy of the arguments with each input in the place of its mark.
+
+    Args:
+        results: by the id in the mark; None for a task that is gone.
+
+    Raises:
+        Discard: such a task is needed, or a value that could not be stored.
+    """
+    if gone := next((id_ for id_, result in results.items() if result is None), None):
+        raise Discard(f"The result of task {gone} is an argument of this task, but that task was deleted.")
+    try:
+        return _filled(list(arguments), results, lambda result: result.return_value if form == "values" else result)
+    except ResultMissing as error:
+        raise Discard(f"An argument of this task is missing. {error}") from error
+
+
+def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any]) -> Any:
+    if isinstance(value, list):
+        return [_filled(each, results, convert) for each in value]
+    if not isinstance(value, dict):
+        return value
+    if len(value) == 1 and isinstance(value.get(MARK), str) and value[MARK] in results:
+        return convert(results[value[MARK]])
+    return {key: _filled(each, results, convert) for key, each in value.items()}
+
+
+def read(database: str, task: UUID) -> dict[str, Any]:
+    """Read the `results` for `filled`."""
+    from django_dhara.models import Link, Task
+
+    links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)
+    ids = dict(links.values_list("argument", "upstream_id"))
+    found = {row.id: result for row, result in read_results(Task.objects.using(database).filter(id__in=ids.values()))}
+    return {str(argument): found.get(id_) for argument, id_ in ids.items()}

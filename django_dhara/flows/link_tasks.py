@@ -1,0 +1,125 @@
+"""Links new tasks to their upstreams, and parts to their step, in the transaction of the enqueue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+from uuid import UUID, uuid4
+
+from django.db import transaction
+
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
+from django_dhara.database import sql
+from django_dhara.database.link_sql import NOT_COMPLETED, OPEN
+from django_dhara.database.sql import chunks
+from django_dhara.errors import LeaseLost, TaskCanceled
+from django_dhara.flows import links
+from django_dhara.flows.follow_up import follow_up
+from django_dhara.flows.links import NewLink
+from django_dhara.lifecycle.pins import pin
+from django_dhara.tasks.after import After, TaskSet
+
+if TYPE_CHECKING:
+    from django_dhara.tasks.rows import Row
+
+#: Until the commit nobody sees the new links. So both statements lock what could be deleted meanwhile. Tasks
+#: that have not ended are not locked: claims would pass over them. A pin protects those.
+_IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
+_MISSING = """/* dhara:missing */
+SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
+WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id AND finished_at IS NULL OFFSET 0)
+  AND NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id FOR KEY SHARE) LIMIT 1
+"""
+
+
+class Waiter(NamedTuple):
+    """A task that was inserted with `LINKED_LATER`, and what it waits for."""
+
+    id: str
+    after: After
+    inputs: tuple[str, ...] = ()
+
+
+def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
+    """Insert the links of tasks that were just inserted. Call it in the same transaction.
+
+    Raises:
+        TaskResultDoesNotExist: (Django's) an upstream is not in this database.
+    """
+    execute = sql.on(database)
+    new: list[NewLink] = []
+    sets = {each: each.id for row in rows if row.after for each in row.after.sets if each.members}
+    for each, id_ in sets.items():
+        if not id_ or not execute(_IS_LINKED, {"id": id_}):
+            sets[each] = each.id = str(uuid4())  # the sweep may be deleting what is left under its old id
+            new += [NewLink(sets[each], member, "PART") for member in each.members]
+    new += [link for row in rows for link in _links_of(row, sets)]
+    upstreams = list(dict.fromkeys(link.upstream for link in new if not link.is_set))
+    pin(database, upstreams)
+    for chunk in chunks(upstreams):
+        for (missing,) in execute(_MISSING, {"id": sql.array(chunk)}):
+            raise TaskResultDoesNotExist(
+                f"Task {missing} cannot be waited for: it is not in the database {database!r}. It was rolled back or "
+                "pruned, or is not committed yet. Nothing was enqueued."
+            )
+    links.insert(execute, new)
+    owners = {link.owner for link in new}
+    _look_at_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
+
+
+def _links_of(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
+    """Inputs come first: of two links to the same task the first is kept."""
+    yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
+    if row.after:
+        yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
+        yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets if each.members)
+
+
+#: It takes no lock. Claims would pass over the row, so a run that freezes before its commit would block the next one.
+#: If such a run commits after all, its parts are further ones, as after any retry.
+_FENCE = """/* dhara:fence */
+SELECT cancel_requested_at IS NOT NULL FROM dhara_task
+WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)
+"""
+_WAITS_FOR_STEP = f"""/* dhara:cycle */
+WITH RECURSIVE reached(id) AS (
+    SELECT unnest(%(parts)s::uuid[])
+    UNION
+    SELECT link.* FROM reached CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link WHERE {NOT_COMPLETED} AND owner_id = reached.id OFFSET 0) AS link
+)
+SELECT true FROM reached WHERE id = %(id)s LIMIT 1
+"""
+CYCLE = "context.add(): a part cannot wait for its own step, or for a task after it: they would wait for each other."
+
+
+def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> None:
+    """Make tasks the parts of a running one. Call it in the transaction that has enqueued them; see `Context.add`."""
+    execute = sql.on(database)
+    found = execute(_FENCE, {"id": step, "lease": lease})
+    if not found:
+        raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
+    if found[0][0]:
+        raise TaskCanceled(f"task {step} was canceled; nothing was added")
+    if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
+        raise InvalidTask(CYCLE)
+    links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
+    _look_at_commit(database, [str(step)], [], [*map(UUID, parts)])
+
+
+_ENDED = f"""/* dhara:ended_upstreams */
+SELECT DISTINCT link.upstream_id FROM unnest(%(id)s::uuid[]) AS owner(id) CROSS JOIN LATERAL (
+    SELECT upstream_id, is_set FROM dhara_link WHERE status = {OPEN} AND owner_id = owner.id OFFSET 0) AS link
+WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = link.upstream_id)
+"""
+
+
+def _look_at_commit(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()) -> None:
+    """Upstreams that end before the commit do not see the new links. So the enqueue looks for those itself."""
+    transaction.on_commit(partial(_look, database, owners, without_links, parts), using=database, robust=True)
+
+
+def _look(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]) -> None:
+    ended = [id_ for (id_,) in sql.on(database)(_ENDED, {"id": sql.array(owners)})]
+    follow_up(database, ended, without_links, parts)

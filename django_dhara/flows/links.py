@@ -1,0 +1,135 @@
+"""The statements on `dhara_link`.
+
+`OFFSET 0` keeps a lateral subquery apart, so that it is one lookup in an index for each row, whatever the statistics of
+a table that grows by a million rows at once say.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database.link_sql import CANCELED, COMPLETED, DEAD, OPEN, has_link
+from django_dhara.database.sql import CHUNK, Execute, array, chunks
+from django_dhara.states import DISCARDED, NOT_NEEDED
+
+#: Who waits for a result listens here for the id of its task.
+CHANNEL = "dhara ended"
+
+
+#: Usually no link at all says that something has failed. One look then saves two for each task. After a large revive
+#: that look walks over many dead index entries, so a statement about few tasks does without it.
+ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
+    SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
+#: SQL: was the row `task` canceled, discarded or deleted?
+WILL_NEVER_SUCCEED = f"(coalesce(task.state, 'CANCELED') = 'CANCELED' OR task.reason = '{DISCARDED}')"
+
+
+class NewLink(NamedTuple):
+    """The values of a link's columns."""
+
+    owner: str
+    upstream: str
+    kind: str
+    is_set: bool = False
+    argument: str | None = None
+
+
+_INSERT = """/* dhara:link */
+INSERT INTO dhara_link (owner_id, upstream_id, kind, is_set, argument)
+SELECT * FROM unnest(%(owner)s::uuid[], %(upstream)s::uuid[], %(kind)s::text[], %(is_set)s::bool[],
+                     %(argument)s::uuid[])
+ON CONFLICT (upstream_id, owner_id) DO NOTHING
+"""
+
+
+def insert(execute: Execute, links: Sequence[NewLink]) -> None:
+    """Insert the links that do not exist yet."""
+    for chunk in chunks(links):
+        execute(_INSERT, dict(zip(NewLink._fields, map(array, zip(*chunk, strict=True)), strict=True)))
+
+
+class Marked(NamedTuple):
+    """What to look at after `mark`: sets and tasks whose parts have changed, and tasks whose wait may be over.
+
+    `has_more`: there were too many links for one statement.
+    `progressed`: sets and tasks whose changed parts have all succeeded. They are not among `wholes`.
+    """
+
+    wholes: set[UUID]
+    waiters: set[UUID]
+    has_more: bool
+    progressed: frozenset[UUID] = frozenset()
+
+
+_NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
+                             AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0)
+                        THEN {COMPLETED} ELSE judged.status END"""
+
+#: - `node`: those of the tasks and sets that somebody waits for.
+#: - `judged`: their status, with their parts. A task that was deleted or discarded counts as canceled.
+#: - `locked`: their links that say something else. As a part of a task, a handler that was not needed counts as done.
+#: - `told`: processes that wait for a result. The owner of their link is the smallest id, so `node` sees it.
+#:
+#: A set that has a dead member keeps its status when its last member ends. Those who wait for it are returned as well.
+_MARK = f"""/* dhara:mark */
+WITH node AS MATERIALIZED (
+    SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,
+           CASE WHEN link.is_set THEN 'COMPLETED'
+                WHEN {WILL_NEVER_SUCCEED} THEN 'CANCELED' ELSE task.state END AS state,
+           task.reason = '{NOT_NEEDED}' AS was_not_needed
+    FROM unnest(%(id)s::uuid[]) AS given(id)
+    CROSS JOIN LATERAL (
+        SELECT is_set, kind FROM dhara_link WHERE upstream_id = given.id ORDER BY owner_id LIMIT 1) AS link
+    LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = given.id OFFSET 0) AS task ON true
+),
+judged AS MATERIALIZED (
+    SELECT id, has_open, is_watched, was_not_needed,
+           CASE WHEN state = 'CANCELED' OR ({ANY_FAILED} AND {has_link("node.id", "PART", CANCELED)}) THEN {CANCELED}
+                WHEN state = 'DEAD' OR ({ANY_FAILED} AND {has_link("node.id", "PART", DEAD)}) THEN {DEAD}
+                WHEN state = 'COMPLETED' AND NOT has_open THEN {COMPLETED} ELSE {OPEN} END AS status
+    FROM node WHERE NOT (has_open AND %(if_done)s)
+),
+locked AS MATERIALIZED (
+    SELECT link.* FROM judged CROSS JOIN LATERAL (
+        SELECT ctid AS place, {_NEW_STATUS} AS status FROM dhara_link AS link
+        WHERE upstream_id = judged.id AND kind <> 'WATCH' AND status NOT IN ({_NEW_STATUS}, {COMPLETED})
+        FOR NO KEY UPDATE SKIP LOCKED) AS link
+    LIMIT %(limit)s
+),
+marked AS (
+    UPDATE dhara_link AS link SET status = locked.status
+    FROM locked WHERE link.ctid = locked.place
+    RETURNING link.owner_id, link.kind, link.status
+),
+told AS (
+    DELETE FROM dhara_link WHERE owner_id = '{UUID(int=0)}' AND upstream_id = ANY (ARRAY(
+        SELECT upstream_id FROM dhara_link
+        WHERE owner_id = '{UUID(int=0)}'
+          AND upstream_id = ANY (ARRAY(SELECT id FROM judged WHERE is_watched AND status <> {OPEN}))
+        FOR UPDATE SKIP LOCKED))
+    RETURNING pg_notify('{CHANNEL}', upstream_id::text)
+)
+SELECT owner_id, kind, count(*), bool_and(status = {COMPLETED}) FROM marked GROUP BY 1, 2
+UNION ALL
+SELECT DISTINCT link.*, 0, false FROM judged CROSS JOIN LATERAL (
+    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = judged.id AND status + 0 = judged.status OFFSET 0) AS link
+WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.has_open
+"""
+
+
+def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> Marked:
+    """Write on the links to these tasks or sets how they have ended, or that they have not.
+
+    Args:
+        just_ended: False returns only the owners of links that have changed.
+        if_done: skip those that still have open parts. It spares a large set a search for failures after each success.
+    """
+    rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
+    return Marked(
+        {owner for owner, kind, _, has_succeeded in rows if kind == "PART" and not has_succeeded},
+        {owner for owner, kind, _, _ in rows if kind == "AFTER"},
+        has_more=sum(count for _, _, count, _ in rows) >= CHUNK,
+        progressed=frozenset(owner for owner, kind, _, has_succeeded in rows if kind == "PART" and has_succeeded),
+    )

@@ -1,0 +1,246 @@
+"""Tasks that start after others: the two most common forms, and a handle for a whole flow.
+
+Both forms are short for `using(after=...)`, which builds any graph.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import accumulate, pairwise
+from time import sleep
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django.db import transaction
+
+from django_dhara.compat import TaskResultDoesNotExist, task_backends
+from django_dhara.database import sql
+from django_dhara.database.link_sql import ANY_STATUS
+from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, locked
+from django_dhara.states import FINAL, REVIVABLE, State
+from django_dhara.tasks import Call
+from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, after_of
+from django_dhara.tasks.backends import backend_class, backend_of, our_backend
+from django_dhara.tasks.calls import checked_calls, enqueue_many, id_of, with_upstreams
+
+if TYPE_CHECKING:
+    from django_dhara.lifecycle import Answer
+    from django_dhara.operate.tasks import Verb
+    from django_dhara.results import TaskResult
+
+__all__ = ["Flow", "batch", "chain"]
+
+
+def chain(*steps: Call | Iterable[Call]) -> Any:
+    """Enqueue steps, each of which starts when the one before it has succeeded. All are enqueued, or none.
+
+    Args:
+        steps: calls from `task.bind(...)`. A list of calls is one step, whose tasks run side by side.
+
+    Returns:
+        The result of the last step, or a list of results if that step is a list.
+    """
+    stages = [checked_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
+    calls = [call for stage in stages for call in stage]
+    if not calls:
+        return []
+    backend = backend_of(calls[0].task)
+    is_one_bulk = isinstance(backend, backend_class()) and len({call.task.backend for call in calls}) == 1
+    with backend.atomic():
+        last = _enqueue_at_once(stages, backend.settings.database) if is_one_bulk else _enqueue_one_by_one(stages)
+    return last[0] if isinstance(steps[-1], Call) else last
+
+
+def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
+    """Insert all tasks, and then their links: a call with a key may turn out to be a task that exists already."""
+    from django_dhara.flows.link_tasks import Waiter, connect
+
+    first, *others = filled = [stage for stage in stages if stage]
+    later = with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
+    results = enqueue_many(first + later)
+    enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, filled), initial=0))]
+    waiters = [
+        Waiter(result.id, upstreams)
+        for upstreams, stage in zip(map(after_of, enqueued), enqueued[1:], strict=False)
+        for result in stage
+        if not result.duplicate
+    ]
+    if waiters:
+        connect(database, waiters)
+    return enqueued[-1] if stages[-1] else EmptyStage(after_of(enqueued[-1]))
+
+
+def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
+    results = enqueue_many(stages[0])
+    for stage in stages[1:]:
+        results = enqueue_many(stage, after=results)
+    return results
+
+
+def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> TaskResult:
+    """Enqueue calls, and a closing task that starts after all of them. All are enqueued, or none.
+
+    Args:
+        calls, then: from `task.bind(...)`. Without calls, the closing task starts at once.
+        when: as in `Task.using`.
+
+    Returns:
+        The result of the closing task.
+    """
+    [closing] = checked_calls([then], "batch")
+    with backend_of(closing.task).atomic():
+        members = enqueue_many(checked_calls(calls, "batch"))
+        return enqueue_many([closing], after=members, when=when)[0]
+
+
+#: The tasks that links connect with one of them, in either direction.
+_WALK = f"""/* dhara:flow */
+WITH RECURSIVE node(id) AS (
+    SELECT %(id)s::uuid
+    UNION
+    SELECT next.* FROM node CROSS JOIN LATERAL (
+        SELECT owner_id FROM dhara_link WHERE upstream_id = node.id AND kind <> 'WATCH'
+        UNION ALL
+        SELECT upstream_id FROM dhara_link WHERE {ANY_STATUS} AND owner_id = node.id OFFSET 0) AS next
+)"""
+_MEMBERS = f"""{_WALK}
+SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task WHERE id = node.id OFFSET 0) AS task {{}}
+"""
+_COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
+_STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
+#: Sets are nodes, too.
+_NODES = f"{_WALK} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
+#: A task that has begun to wait for a set since the flow was read is not among the nodes, and keeps its link.
+_UNLINK = f"""/* dhara:unlink */
+DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
+    SELECT link.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
+        SELECT ctid FROM dhara_link
+        WHERE ({ANY_STATUS} AND owner_id = given.id) OR (upstream_id = given.id AND owner_id = '{UUID(int=0)}')
+        FOR UPDATE SKIP LOCKED) AS link))
+"""
+_STILL_LINKED = """/* dhara:still_linked */
+SELECT true FROM unnest(%(id)s::uuid[]) AS given(id)
+WHERE EXISTS (SELECT FROM dhara_link WHERE upstream_id = given.id AND kind <> 'WATCH' OFFSET 0) LIMIT 1
+"""
+
+
+class Flow:
+    """A group of tasks that are connected by dependencies, directly or indirectly.
+
+    Each method reads the flow again, and raises Django's TaskResultDoesNotExist if none of its tasks is left.
+
+    Args:
+        member: any of its tasks: the result of `enqueue`, or its id.
+    """
+
+    def __init__(self, member: TaskResult | str | UUID, *, backend: str = "default") -> None:
+        self.id = id_of(member)
+        self.backend: str = getattr(member, "backend", backend)
+
+    def __repr__(self) -> str:
+        return f"<Flow of task {self.id}>"
+
+    def counts(self) -> dict[str, int]:
+        """The number of its tasks in each state, such as `{"COMPLETED": 7, "HELD": 1, "DEAD": 0, ...}`."""
+        backend: Any = task_backends[self.backend]
+        return dict.fromkeys(State.values, 0) | dict(backend.count_flow(self.id))
+
+    def cancel(self) -> int:
+        """Cancel all unfinished tasks, including those with `when="ended"` or `when="dead"`. Returns their number."""
+        if transaction.get_autocommit(using=self._database):
+            return self._cancel(keeps_locks=False)
+        while True:
+            with suppress(RowsLocked), transaction.atomic(using=self._database):
+                return self._cancel(keeps_locks=True)
+
+    def _cancel(self, *, keeps_locks: bool) -> int:
+        seen: set[UUID] = set()
+        count = 0
+        # Those that wait come first, so that none starts because of the others' end. A step may add parts meanwhile.
+        while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
+            if seen and keeps_locks:
+                lock_more(self._database, ids, "NO KEY UPDATE")
+            seen.update(ids)
+            count += len(_change_each("cancel", ids, database=self._database))
+        return count
+
+    def revive(self) -> int:
+        """Retry its dead and canceled tasks, and return how many. Tasks that have not run yet wait for them again."""
+        from django_dhara.lifecycle.change import HAS_NO_COPY
+        from django_dhara.lifecycle.wait_again import wait_again
+
+        without_copy = f"SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {HAS_NO_COPY}"
+        with transaction.atomic(using=self._database):
+            execute, states = sql.on(self._database), self._states()
+            failed = sql.array([id_ for id_, state in states if state in REVIVABLE])
+            ids = [id_ for (id_,) in execute(without_copy, {"id": failed})]
+            if revived := list(_change_each("revive", ids, database=self._database)):
+                wait_again(execute, revived, [id_ for id_, state in states if state not in FINAL])
+        return len(revived)
+
+    def delete(self) -> int:
+        """Delete all its tasks. Returns their number.
+
+        Raises:
+            ValueError: some have not ended, or another task needs one. Nothing was deleted.
+        """
+        ids = self._ended(dict(self._states()))
+        with locked(self._database, ids, "UPDATE"):
+            # The flow may have changed before the lock.
+            nodes: dict[UUID, str] = dict(sql.on(self._database)(_NODES, {"id": self.id}))
+            members = self._ended({id_: state for id_, state in nodes.items() if state})
+            if not members:
+                raise TaskResultDoesNotExist(str(self.id))
+            if not (set(members) <= set(ids) and self._unlink(list(nodes)) and self._delete(members)):
+                raise ValueError(
+                    "Another task still needs a task of this flow: a follower that has not completed, or a task that "
+                    "is being enqueued. Try again later, or delete that task first."
+                )
+        return len(members)
+
+    @staticmethod
+    def _ended(states: dict[UUID, str]) -> list[UUID]:
+        if left := sum(state not in FINAL for state in states.values()):
+            raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
+        return list(states)
+
+    def _unlink(self, nodes: list[UUID]) -> bool:
+        """Delete the links within the flow. False: a new task waits for one of its sets, or is about to."""
+        execute, given = sql.on(self._database), {"id": sql.array(nodes)}
+        for seconds in PAUSES:
+            sleep(seconds)
+            execute(_UNLINK, given)
+            if not execute(_STILL_LINKED, given):
+                return True
+        return False
+
+    def _delete(self, ids: list[UUID]) -> bool:
+        """Returns whether all of them are gone."""
+        return [*_change_each("delete", ids, database=self._database).values()].count("deleted") == len(ids)
+
+    @property
+    def _database(self) -> str:
+        return our_backend(self.backend).settings.database
+
+    def _states(self) -> Sequence[Any]:
+        return _read(self._database, _STATES, self.id)
+
+
+def count(database: str, member: UUID) -> dict[str, int]:
+    """The number of tasks in each state that occurs in a flow."""
+    return dict(_read(database, _COUNTS, member))
+
+
+def _read(database: str, statement: str, member: UUID) -> Sequence[Any]:
+    rows = sql.on(database)(statement, {"id": member})
+    if not rows:
+        raise TaskResultDoesNotExist(str(member))
+    return rows
+
+
+def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, Answer]:
+    """Change the tasks of a flow as an operator would."""
+    from django_dhara.operate.tasks import change_each  # operators' changes release flows, so they import this package
+
+    return change_each(verb, ids, database=database)

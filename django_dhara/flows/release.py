@@ -1,0 +1,121 @@
+"""The end of a wait: a task is released or canceled because of the tasks that it waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from uuid import UUID
+
+from django_dhara.database.link_sql import CANCELED, DEAD, OPEN, has_link
+from django_dhara.database.sql import Execute, array
+from django_dhara.encoding.payload import OPTIONS_KEY
+from django_dhara.flows.links import ANY_FAILED, WILL_NEVER_SUCCEED
+from django_dhara.lifecycle.expire import Decided, decide
+from django_dhara.lifecycle.followers import MARK
+from django_dhara.models import AWAITING
+from django_dhara.states import IN_CYCLE, NOT_NEEDED
+
+
+def _first(condition: str, statuses: str, answer: str = "true") -> str:
+    """SQL that searches the row `failed` and its failed parts, by their present states. It stops at the first match."""
+    return f"""(
+        WITH RECURSIVE node(id, is_set) AS (
+            SELECT failed.upstream_id, failed.is_set
+            UNION
+            SELECT part.* FROM node CROSS JOIN LATERAL (
+                SELECT upstream_id, is_set FROM dhara_link
+                WHERE status IN ({statuses}) AND owner_id = node.id AND kind = 'PART' OFFSET 0) AS part)
+        SELECT {answer} FROM node
+        LEFT JOIN LATERAL (SELECT state, function, reason FROM dhara_task WHERE id = node.id OFFSET 0) AS task ON true
+        WHERE {condition} LIMIT 1)"""
+
+
+_FAILED = f"{DEAD}, {CANCELED}"
+_CAUSE = _first(
+    f"NOT node.is_set AND {WILL_NEVER_SUCCEED}",
+    str(CANCELED),
+    """'It waited for ' || coalesce(task.function, 'task') || ' ' || node.id || ', which was '
+       || CASE task.state WHEN 'CANCELED' THEN 'canceled.' WHEN 'DEAD' THEN 'discarded.' ELSE 'deleted.' END""",
+)
+_HAS_DEAD = _first("task.state = 'DEAD'", _FAILED)
+_IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED)
+
+#: A release clears `awaits`, so a handler notes in its metadata what it has waited for; see `wait_again`.
+_NOTE_DEAD = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
+            '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
+
+#: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` looks at
+#:   their rows, once for all who wait for them.
+#: - `judged`: for each waiter whether it starts, or else why it never will.
+#: - `locked`: the state is checked again under the lock, so a task is released once. The UPDATE finds the row by its
+#:   `ctid`, which saves a lookup and leaves a row that has changed meanwhile to the sweep.
+#:
+#: `run_at` becomes now: with an older one the task would stand before the place at which claims begin.
+_RELEASE = f"""/* dhara:release */
+WITH waiter AS MATERIALIZED (
+    SELECT id, awaits FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND coalesce({AWAITING}, false)
+),
+failed AS MATERIALIZED (
+    SELECT link.upstream_id, link.is_set, waiter.awaits, array_agg(waiter.id) AS waiters
+    FROM waiter CROSS JOIN LATERAL (
+        SELECT upstream_id, is_set FROM dhara_link
+        WHERE status IN ({_FAILED}) AND owner_id = waiter.id OFFSET 0) AS link
+    WHERE {ANY_FAILED} GROUP BY 1, 2, 3
+),
+fact AS MATERIALIZED (
+    SELECT waiters, awaits,
+           CASE WHEN awaits = 'succeeded' THEN {_CAUSE} END AS cause,
+           awaits = 'dead' AND {_HAS_DEAD} AS has_dead,
+           awaits = 'succeeded' OR {_IS_UNFINISHED} AS holds
+    FROM failed
+    UNION ALL
+    SELECT ARRAY[id], awaits, NULL, false, {has_link("waiter.id", "AFTER", OPEN)} FROM waiter
+),
+judged AS MATERIALIZED (
+    SELECT id, CASE WHEN awaits = 'dead' THEN bool_or(has_dead) ELSE NOT bool_or(holds) END AS starts,
+           CASE WHEN awaits = 'dead' AND NOT bool_or(has_dead OR holds) THEN '{NOT_NEEDED}'
+                ELSE min(cause) END AS reason
+    FROM fact, unnest(waiters) AS id GROUP BY id, awaits
+),
+locked AS MATERIALIZED (
+    SELECT judged.*, task.place FROM judged CROSS JOIN LATERAL (
+        SELECT ctid AS place FROM dhara_task WHERE id = judged.id AND coalesce({AWAITING}, false)
+        FOR NO KEY UPDATE SKIP LOCKED) AS task
+    WHERE starts OR reason IS NOT NULL
+),
+decided AS (
+    UPDATE dhara_task AS task
+    SET state = CASE WHEN NOT starts THEN 'CANCELED' WHEN line IS NULL THEN 'PENDING' ELSE 'HELD' END,
+        awaits = CASE WHEN NOT starts THEN awaits END,
+        metadata = CASE WHEN starts AND task.awaits = 'dead' THEN {_NOTE_DEAD} ELSE metadata END,
+        run_at = CASE WHEN starts THEN greatest(run_at, statement_timestamp()) ELSE run_at END,
+        finished_at = CASE WHEN NOT starts THEN statement_timestamp() END,
+        reason = locked.reason
+    FROM locked WHERE task.ctid = locked.place
+    RETURNING task.id, task.backend, task.queue, task.function, task.reason, task.state
+)
+{MARK}
+SELECT * FROM decided
+"""
+
+
+def release(execute: Execute, ids: Sequence[UUID]) -> list[Decided]:
+    """held -> pending or canceled, for those of these tasks whose wait is over. A limited task joins its line."""
+    return decide(execute, _RELEASE, id=array(ids))
+
+
+_BREAK_CYCLE = f"""/* dhara:break_cycle */
+WITH decided AS (
+    UPDATE dhara_task SET state = 'CANCELED', finished_at = statement_timestamp(), reason = '{IN_CYCLE}'
+    WHERE id = ANY (ARRAY(
+        SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND coalesce({AWAITING}, false)
+        FOR NO KEY UPDATE SKIP LOCKED))
+    RETURNING id, backend, queue, function, reason, state
+)
+{MARK}
+SELECT * FROM decided
+"""
+
+
+def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[Decided]:
+    """held -> canceled, for parts that wait for their own step."""
+    return decide(execute, _BREAK_CYCLE, id=array(parts))

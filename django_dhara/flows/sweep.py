@@ -1,0 +1,98 @@
+"""The sweep: it looks at every link that is not COMPLETED, and then at every task that waits for others.
+
+So it finds what a worker left undone when it died, what a worker of the first release has ended, and rows that somebody
+has deleted by hand. It goes in slices, and one worker at a time continues where the last one stopped.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from uuid import UUID
+
+from django_dhara.database.link_sql import COMPLETED
+from django_dhara.database.sql import Execute
+from django_dhara.flows.advance import Advance
+from django_dhara.lifecycle.expire import Decided
+from django_dhara.models import AWAITING
+
+#: Rows of one slice.
+SLICE = 2000
+
+#: The status, owner and upstream of the last link. After the links: COMPLETED, and the last task as the owner.
+Place = list[Any]
+_NOBODY = str(UUID(int=0))
+START: Place = [0, _NOBODY, _NOBODY]
+
+_UNFINISHED = f"SELECT * FROM dhara_link WHERE status < {COMPLETED} {{}} ORDER BY status, owner_id, upstream_id LIMIT"
+_AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
+#: Is there anything to sweep?
+HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
+
+#: A link is an orphan if its owner is no task, and no set that anybody waits for.
+_LINKS = f"""/* dhara:sweep_links */
+WITH slice AS MATERIALIZED (
+    {_UNFINISHED.format("AND (status, owner_id, upstream_id) > (%(status)s, %(owner)s::uuid, %(upstream)s::uuid)")}
+    %(limit)s
+),
+gone AS MATERIALIZED (
+    SELECT owner_id FROM (SELECT DISTINCT owner_id FROM slice WHERE kind <> 'WATCH') AS owner
+    WHERE NOT EXISTS (SELECT FROM dhara_task WHERE id = owner.owner_id OFFSET 0)
+      AND NOT EXISTS (SELECT FROM dhara_link WHERE upstream_id = owner.owner_id OFFSET 0)
+),
+orphans AS (
+    DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
+        SELECT link.ctid FROM slice JOIN gone USING (owner_id) CROSS JOIN LATERAL (
+            SELECT ctid FROM dhara_link WHERE upstream_id = slice.upstream_id AND owner_id = slice.owner_id
+            FOR UPDATE SKIP LOCKED) AS link))
+)
+SELECT status, owner_id::text, upstream_id FROM slice
+"""
+_WAITERS = f"/* dhara:sweep_waiters */ {_AWAITING.format('AND id > %(owner)s::uuid')} %(limit)s"
+
+
+def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | None:
+    """Look at one slice, and add what follows to `advance`. Returns the next place; None after the last slice."""
+    given = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
+    if given["status"] < COMPLETED:
+        rows = execute(_LINKS, given)
+        advance.mark(execute, list({upstream for _, _, upstream in rows}), just_ended=False)
+        if len(rows) == SLICE:
+            return [*rows[-1][:2], str(rows[-1][2])]
+        given["owner"] = _NOBODY
+    waiters = [id_ for (id_,) in execute(_WAITERS, given)]
+    advance.waiters.update(waiters)
+    advance.break_cycles(execute, waiters)
+    return [COMPLETED, str(waiters[-1]), _NOBODY] if len(waiters) == SLICE else None
+
+
+def sweep_all(execute: Execute) -> list[Decided]:
+    """Do a whole sweep at once, and all that follows from it."""
+    advance = Advance()
+    place: Place | None = START
+    while place:
+        place = sweep_slice(execute, place, advance)
+    return advance.run(execute)
+
+
+#: A time that is too far ahead comes from a clock that was set back since.
+_BEGIN_TURN = """/* dhara:sweep_turn */
+INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
+ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at
+WHERE sweep.due_at NOT BETWEEN statement_timestamp() AND excluded.due_at + interval '1 second'
+RETURNING place::text
+"""
+_END_TURN = """/* dhara:sweep_place */
+UPDATE dhara_sweep SET place = %(place)s::jsonb, due_at = statement_timestamp() + make_interval(secs => %(seconds)s)
+"""
+
+
+def begin_turn(execute: Execute, seconds: float) -> Place | None:
+    """Return where to continue, and keep other workers from it for `seconds`. None: no slice is due."""
+    rows = execute(_BEGIN_TURN, {"seconds": seconds})
+    return json.loads(rows[0][0] or "null") or START if rows else None
+
+
+def end_turn(execute: Execute, place: Place | None, seconds: float) -> None:
+    """Let any worker continue at `place` in `seconds`."""
+    execute(_END_TURN, {"place": place and json.dumps(place), "seconds": seconds})

@@ -1,0 +1,145 @@
+"""`result.wait()`: a session of its own listens for the end of a task, and polls in case it hears nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from threading import Event
+from time import monotonic
+from typing import TYPE_CHECKING, NamedTuple
+from uuid import UUID
+
+import psycopg
+from django.db import connections
+
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.database import notify, sql
+from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
+from django_dhara.database.schema import can_hold
+from django_dhara.database.session import Busy, Disconnected, Session
+from django_dhara.errors import NotCommitted, WaitTimeout
+from django_dhara.flows import links
+from django_dhara.states import NOT_NEEDED, REVIVABLE, State
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+
+#: The first pause between two polls. It doubles up to POLL_SECONDS.
+FIRST_POLL_SECONDS = 0.05
+#: A statement gets at least so long, even if the timeout is over. It is also the longest pause in an outage.
+LEAST_SECONDS = 0.5
+
+_STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
+
+#: The first part that is not done, among those that such links lead to.
+_FIRST_PART = f"""(
+    WITH RECURSIVE part(id) AS (
+        SELECT %(id)s::uuid
+        UNION
+        SELECT link.* FROM part CROSS JOIN LATERAL (
+            SELECT upstream_id FROM dhara_link
+            WHERE {{links}} AND owner_id = part.id AND kind = 'PART' OFFSET 0) AS link)
+    SELECT id::text, state FROM part
+    LEFT JOIN LATERAL (SELECT state, reason FROM dhara_task WHERE id = part.id OFFSET 0) AS task ON true
+    WHERE id <> %(id)s::uuid AND coalesce({{states}}, true) AND reason IS DISTINCT FROM '{NOT_NEEDED}' LIMIT 1)"""
+_FAILED_PART = _FIRST_PART.format(links=f"status IN ({DEAD}, {CANCELED})", states="state IN ('DEAD', 'CANCELED')")
+_OPEN_PART = _FIRST_PART.format(links=NOT_COMPLETED, states="state <> 'COMPLETED'")
+_UNDONE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART} LIMIT 1"
+
+
+class Part(NamedTuple):
+    """A part that has not succeeded, or not yet. A deleted one has no state."""
+
+    id: str
+    state: str | None
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state is None or self.state in REVIVABLE
+
+
+class Watch:
+    """One wait for one task. Create it on the thread whose transaction may have enqueued the task."""
+
+    def __init__(self, backend: DharaBackend, task: str, seconds: float) -> None:
+        self._alias, self._options, self._task = backend.alias, backend.settings, task
+        self._seconds, self._ends = seconds, monotonic() + seconds
+        self.is_in_transaction = connections[self._options.database].in_atomic_block
+        self._session = Session(self._options.database, "dhara wait", deadline_seconds=0, dsn=self._options.listen_dsn)
+        self._is_abandoned = Event()
+        self._last_seen = ""
+
+    def wait(self) -> None:
+        """Return when the task has ended, with its parts. It outlasts an outage of the database."""
+        pause = FIRST_POLL_SECONDS
+        with closing(self._session):
+            while not self._is_abandoned.is_set() and not self._has_ended():
+                if monotonic() >= self._ends:
+                    raise WaitTimeout(f"Task {self._task} has not ended within {self._seconds:g} s: {self._last_seen}.")
+                self._listen(min(monotonic() + pause, self._ends))
+                pause = min(pause * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
+
+    async def await_(self) -> None:
+        """Wait on a thread of its own: in a shared pool, long waits would keep others from their timeouts."""
+        thread = ThreadPoolExecutor(1, "dhara-wait")
+        try:
+            await asyncio.wrap_future(thread.submit(self.wait))
+        finally:
+            self._is_abandoned.set()
+            thread.shutdown(wait=False)
+
+    def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
+        """A part of the task that has failed, or else one that has not ended. By default on Django's connection."""
+        execute = execute or sql.on(self._options.database)
+        rows = execute(_UNDONE_PART, {"id": self._task}) if can_hold(execute) else ()
+        return Part(*rows[0]) if rows else None
+
+    def _has_ended(self) -> bool:
+        remaining = max(self._ends - monotonic(), LEAST_SECONDS)
+        self._session.deadline_seconds = min(self._options.deadline_seconds, remaining)
+        try:
+            if not self._session.is_open:
+                self._session.open()
+                self._subscribe()
+            return self._read()[0]
+        except (Busy, Disconnected) as error:
+            self._last_seen = str(error)
+            return False
+
+    def _read(self) -> tuple[bool, str]:
+        """Whether the task has ended, and its queue."""
+        for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
+            part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
+            self._last_seen = f"its part {part.id} is {part.state}" if part else f"it is {state}"
+            return part.has_failed if part else has_ended, queue
+        if self.is_in_transaction:
+            raise NotCommitted(
+                f"Task {self._task} is not committed, so no worker can run it while this transaction is open. Call "
+                "wait() after the atomic() block; ATOMIC_REQUESTS opens one, too. In a TestCase, call run_all() first."
+            )
+        raise TaskResultDoesNotExist(self._task)
+
+    def _subscribe(self) -> None:
+        """Ask for a notification. The wake-up makes workers claim, by which they learn that there are links."""
+        execute = self._session.execute
+        has_ended, queue = self._read()
+        if not has_ended and self._options.notify and not self._session.is_pooled and can_hold(execute):
+            execute(f'LISTEN "{links.CHANNEL}"')
+            links.insert(execute, [links.NewLink(str(UUID(int=0)), self._task, "WATCH")])
+            notify.send_on(execute, self._alias, [queue])
+
+    def _listen(self, until: float) -> None:
+        """Sleep until this time, or until the end of the task is announced."""
+        if not self._session.is_open:
+            self._is_abandoned.wait(min(max(until - monotonic(), 0.0), LEAST_SECONDS))
+            return
+        connection = self._session.raw.pgconn
+        # If the session is lost, the next poll notices it.
+        with selectors.DefaultSelector() as selector, suppress(psycopg.OperationalError):
+            selector.register(connection.socket, selectors.EVENT_READ)
+            while monotonic() < until and selector.select(until - monotonic()):
+                connection.consume_input()
+                if any(each.extra == self._task.encode() for each in iter(connection.notifies, None)):
+                    return

@@ -1,0 +1,45 @@
+"""pending, held -> canceled: tasks that have not started in time."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle.followers import MARK, with_followers
+from django_dhara.states import EXPIRED
+
+
+class Decided(NamedTuple):
+    """A task that was released, or canceled for `reason`."""
+
+    id: UUID
+    backend: str
+    queue: str
+    function: str
+    reason: str | None
+    state: str
+
+
+OVERDUE = """SELECT id FROM dhara_task
+    WHERE expires_at <= statement_timestamp() AND started_at IS NULL AND finished_at IS NULL
+      AND backend = %(backend)s AND state <> 'RUNNING' ORDER BY expires_at"""
+_EXPIRE = f"""/* dhara:expire */
+WITH decided AS (
+    UPDATE dhara_task SET state = 'CANCELED', finished_at = statement_timestamp(), reason = '{EXPIRED}'
+    WHERE id = ANY (ARRAY({OVERDUE} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
+    RETURNING id, backend, queue, function, reason, state
+)
+{MARK}
+SELECT * FROM decided
+"""
+
+
+def expire(execute: Execute, backend: str, *, limit: int) -> list[Decided]:
+    """pending, held -> canceled, for at most `limit` tasks that have not started by their `expires_at`."""
+    return decide(execute, _EXPIRE, backend=backend, limit=limit)
+
+
+def decide(execute: Execute, statement: str, **parameters: object) -> list[Decided]:
+    statement, followers = with_followers(statement, "SELECT id, state FROM decided")
+    return [Decided(*row) for row in execute(statement, parameters | followers)]

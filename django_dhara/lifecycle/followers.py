@@ -1,0 +1,121 @@
+"""What follows from the end of a task: the tasks of the functions that subscribe to it, by `@on(task, "dead")`.
+
+The statement that ends the task inserts them, so a worker that dies right after it loses none. While nobody subscribes
+to any end, these statements stay as they are.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache, lru_cache
+from typing import Any
+from uuid import UUID
+
+from django_dhara.conf import Options
+from django_dhara.database.sql import array
+from django_dhara.encoding.payload import Encoded, encode_metadata
+from django_dhara.errors import PayloadError
+from django_dhara.lifecycle.insert import arrays, columns, insert_from
+from django_dhara.tasks import Task, registry
+from django_dhara.tasks.rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
+
+#: Where a statement that ends tasks has room for what follows.
+MARK = "/* after the end */"
+
+#: A UUIDv7, as `new_id` makes them: 48 bits of milliseconds, and the version in place of that of a random one.
+_NEW_ID = """encode(set_bit(set_bit(overlay(
+        uuid_send(gen_random_uuid())
+        PLACING substring(int8send((extract(epoch FROM statement_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
+    ), 52, 1), 53, 1), 'hex')::uuid"""
+
+#: The columns that differ from one end to the next.
+_OF_THE_END = {
+    "id": _NEW_ID,
+    "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
+}
+_COLUMNS = ", ".join(f"{_OF_THE_END.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
+
+#: `ended` has the id and the new state of each task. The function of a task is read from its row, which no statement
+#: changes.
+_FOLLOWERS = f"""
+    SELECT follower.backend, task.id AS parent,
+           {_COLUMNS}
+    FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ended.id
+    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {arrays("follower_")})
+         AS follower(followed, state, backend, {", ".join(NewTask._fields)})
+    ON follower.followed = task.function AND follower.state = ended.state
+"""
+
+
+def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
+    """Return the statement to run, and its further parameters.
+
+    Args:
+        statement: a statement that ends tasks, with `MARK` after its CTEs.
+        ended: a query of the CTEs with the columns `id` and `state`.
+    """
+    if MARK not in statement:
+        return statement, {}
+    with suppress(Exception):  # a site that cancels a task, or a reaper, may not have imported the subscribers yet
+        registry.discover()
+    if not registry.followers:
+        return statement, {}
+    subscriptions = tuple(
+        _Subscription(path, state, id(each), each, options)
+        for (path, state), followers in registry.followers.items()
+        for each in followers.values()
+        if (options := getattr(each.get_backend(), "settings", None))  # a system check reports the others
+    )
+    return (_extended(statement, ended), _parameters(subscriptions)) if subscriptions else (statement, {})
+
+
+@dataclass(frozen=True, slots=True)
+class _Subscription:
+    """Everything that a follower's row depends on. Tasks with different options can be equal, so `identity` counts."""
+
+    path: str
+    state: str
+    identity: int
+    follower: Task = field(compare=False)
+    options: Options = field(hash=False)
+
+
+@lru_cache(maxsize=4)
+def _parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
+    """They are cached, because every statement that ends tasks needs them."""
+    return {
+        "followed": array([each.path for each in subscriptions]),
+        "at": array([each.state for each in subscriptions]),
+        "follower_backend": array([each.follower.backend for each in subscriptions]),
+        **columns([new_task(follower_row(each.follower)) for each in subscriptions], "follower_"),
+    }
+
+
+def follower_row(follower: Task, ended: UUID | None = None) -> Row:
+    """The row of a task that follows the end of the task `ended`."""
+    task = without_options(follower, ignored_options(follower))
+    text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
+    return RowBuilder(task, follower.get_backend().settings, has_caller=False).build(Encoded([], {}, text))
+
+
+def ignored_options(follower: Task) -> list[str]:
+    """The options that have no effect on a follower. Followers are never merged, since each reports another end."""
+    names = [*one_time_options(follower), *["unique"] * (follower.unique is not None)]
+    return names if _has_valid_metadata(follower) else [*names, "metadata"]
+
+
+def _has_valid_metadata(follower: Task) -> bool:
+    """Invalid metadata must not fail the statement that ends other tasks."""
+    try:
+        if follower.metadata:
+            encode_metadata(follower.metadata, max_bytes=follower.get_backend().settings.max_payload_bytes)
+    except PayloadError:
+        return False
+    return True
+
+
+@cache
+def _extended(statement: str, ended: str) -> str:
+    return statement.replace(MARK, f", followed AS ({insert_from(_FOLLOWERS.format(ended=ended))})")

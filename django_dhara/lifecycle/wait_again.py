@@ -1,0 +1,61 @@
+"""pending -> held: a task that was released waits again, because one of its upstreams was revived."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from uuid import UUID
+
+from django_dhara.database.link_sql import COMPLETED
+from django_dhara.database.sql import Execute, array
+from django_dhara.encoding.payload import OPTIONS_KEY
+
+IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
+
+#: Only a task with `when="ended"` or `"dead"` can have been released while one of its links is not COMPLETED. A handler
+#: is released while other upstreams still run, so it waits again only for a task that has just been revived.
+_WAIT_AGAIN = f"""/* dhara:wait_again */
+WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
+    SELECT *, false FROM unnest(%(id)s::uuid[], %(is_revived)s::bool[])
+    UNION
+    SELECT owner_id, is_revived, kind = 'AFTER' FROM unfinished CROSS JOIN LATERAL (
+        SELECT owner_id, kind FROM dhara_link
+        WHERE upstream_id = unfinished.id AND kind <> 'WATCH' AND status <> {COMPLETED} OFFSET 0) AS link
+    WHERE NOT is_waiter
+)
+UPDATE dhara_task SET state = 'HELD', awaits = CASE WHEN {IS_HANDLER} THEN 'dead' ELSE 'ended' END
+WHERE id = ANY (ARRAY(
+    SELECT task.id FROM unfinished CROSS JOIN LATERAL (
+        SELECT id FROM dhara_task
+        WHERE id = unfinished.id AND coalesce(state IN ('PENDING', 'HELD') AND awaits IS NULL, false)
+          AND (is_revived OR NOT {IS_HANDLER}) AND {{applies}}
+        FOR NO KEY UPDATE SKIP LOCKED) AS task
+    WHERE is_waiter))
+RETURNING id
+"""
+#: A revive sets `run_at` to the time of its statement.
+_WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
+    %(since)s::timestamptz, (SELECT run_at FROM dhara_task WHERE id = (%(id)s::uuid[])[1])
+) AND statement_timestamp(), false)"""
+
+
+def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
+    """pending -> held, for the tasks that were released after some of these had failed.
+
+    Args:
+        revived: tasks that this transaction has revived.
+        unfinished: other tasks that have not ended.
+    """
+    is_revived = [True] * len(revived) + [False] * len(unfinished)
+    execute(_WAIT_AGAIN.format(applies="true"), {"id": array([*revived, *unfinished]), "is_revived": array(is_revived)})
+
+
+def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime | None = None) -> None:
+    """pending -> held, for the tasks that were revived together with some of their upstreams.
+
+    Args:
+        revived: tasks that one statement of this transaction has revived.
+        since: tasks that were revived since this time wait for them, too.
+    """
+    parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since}
+    execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)

@@ -1,0 +1,229 @@
+"""How many more tasks each key lets start.
+
+Slots are counted from the running tasks each time, so none can leak. A rate is a bucket of tokens: its row has their
+number at one moment, and the rest follows from the database's clock.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, floor, inf
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from django_dhara.database.sql import Execute, array
+from django_dhara.limits.keys import key_of, keys_of, split
+from django_dhara.limits.rules import Rule
+from django_dhara.models import LIMITED, PAUSED
+
+#: Without `burst`, a rate has the tokens of so many seconds. A worker also loses nothing if it is that late.
+SLACK_SECONDS = 0.05
+
+#: The tokens of the row `known` now; needs `per_second` and `capacity`. `least` ignores NULL, so a new row is full.
+TOKENS = """least(capacity, known.tokens
+                  + per_second * greatest(extract(epoch FROM statement_timestamp() - known.counted_at)::float8, 0))"""
+#: A row is deleted an hour after its bucket is full again, which is assumed to take ten years at most.
+KEPT_UNTIL = """greatest(known.kept_until, statement_timestamp() + make_interval(
+        secs => 3600 + least(coalesce((capacity - least(known.tokens - 1, 0)) / per_second, 0), 3e8)))"""
+#: The overrides of keys, of their limits and of a function, as one text that `take` can compare.
+OVERRIDES = f"""
+    SELECT coalesce(json_agg(json_build_array(is_function, name, value, number, {PAUSED},
+                                              extract(epoch FROM paused_until), reason) ORDER BY id), '[]')::text
+    FROM (SELECT false, split_part(key, E'\\t', 1), split_part(key, E'\\t', 2) FROM unnest(%(asked)s::text[]) AS key
+          UNION ALL SELECT true, %(function)s, '') AS asked(is_function, name, value)
+    CROSS JOIN LATERAL (
+        SELECT id, number, paused_at, paused_until, reason FROM dhara_override
+        WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
+        OFFSET 0) AS override
+    WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
+#: The tasks that have a slot. One that is PENDING counts, too: a worker of the first release could start it. The order
+#: asks for a plain index scan, which marks the entries of ended tasks so that the next scan skips them.
+HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
+              ORDER BY state"""
+
+#: Stamps and counts must come from one snapshot.
+_READ = f"""/* dhara:room */
+SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
+       (SELECT string_agg(line, '') FROM ({HOLDERS}) AS task),
+       (SELECT json_object_agg(asked.key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
+                                                           date_part('epoch', throttled_until)))
+        FROM unnest(%(asked)s::text[]) AS asked(key) CROSS JOIN LATERAL (
+            SELECT * FROM dhara_limit_key WHERE key = asked.key AND backend = %(backend)s OFFSET 0) AS known)::text
+"""
+_CREATE = """/* dhara:new_keys */
+INSERT INTO dhara_limit_key (key, backend, stamp, counted_at, kept_until)
+SELECT unnest(%(key)s::text[]), %(backend)s, %(stamp)s, statement_timestamp(), statement_timestamp() + interval '1 hour'
+ON CONFLICT (key, backend) DO NOTHING
+"""
+_REWIND = """/* dhara:rewind_keys */
+UPDATE dhara_limit_key SET counted_at = statement_timestamp()
+WHERE backend = %(backend)s AND key = ANY (ARRAY(
+    SELECT key FROM dhara_limit_key
+    WHERE key = ANY (%(key)s::text[]) AND backend = %(backend)s AND counted_at > statement_timestamp()
+    FOR NO KEY UPDATE SKIP LOCKED))
+"""
+
+
+class Pause(NamedTuple):
+    """A pause that lasts for so many more seconds, which may be infinite."""
+
+    seconds: float
+    reason: str
+
+
+@dataclass(slots=True)
+class Room:
+    """The state of one key."""
+
+    rule: Rule
+    #: The number in force: the key's own, or its limit's, or that of the code.
+    number: int | None
+    running: int
+    pause: Pause | None
+    #: None: the key has no row.
+    stamp: str | None = None
+    tokens: float = inf
+    throttled_seconds: float = 0.0
+
+    @property
+    def per_second(self) -> float | None:
+        return self.number / self.rule.seconds if self.number and self.rule.seconds else None
+
+    @property
+    def capacity(self) -> float | None:
+        """The most tokens of a rate: its burst, and less than one more for a worker that comes late."""
+        if self.per_second is None:
+            return None
+        slack = self.per_second * SLACK_SECONDS
+        return (self.rule.burst or ceil(slack)) + min(slack, 0.9)
+
+    @property
+    def closed_seconds(self) -> float:
+        """How much longer it is paused or throttled."""
+        return max(self.pause.seconds if self.pause else 0.0, self.throttled_seconds)
+
+    @property
+    def free(self) -> float:
+        """How many more tasks may start now."""
+        if self.pause or self.throttled_seconds:
+            return 0
+        if self.number is None:
+            return inf
+        return max(floor(self.tokens) if self.rule.seconds else self.number - self.running, 0)
+
+    @property
+    def opens_in(self) -> float:
+        """The seconds until a task may start. Infinite if time alone does not help."""
+        if self.per_second is not None:
+            return max(self.closed_seconds, (1 - self.tokens) / self.per_second)
+        return self.closed_seconds or (0.0 if self.free else inf)
+
+
+class Rooms(dict[str, Room]):
+    """The state of keys, read at one moment. Keys of limits that have no rule are left out.
+
+    Args:
+        function: the path of the function whose tasks have them, which may be paused.
+    """
+
+    def __init__(
+        self, execute: Execute, backend: str, rules: Mapping[str, Rule], keys: Collection[str], function: str = ""
+    ) -> None:
+        super().__init__()
+        names = {key: name for key in keys if (name := split(key)[0]) in rules}
+        self._asked = {"backend": backend, "function": function, "asked": array([*{*names, *names.values()}])}
+        [[self._now, self._overrides, holders, rows]] = execute(_READ, self._asked)
+        #: The pause of the function.
+        self.pause: Pause | None = None
+        #: Keys whose tokens were counted in the future: the server's clock was set back.
+        self._ahead: list[str] = []
+        numbers, pauses = self._read_overrides()
+        counts, rows = Counter(keys_of(holders or "")), json.loads(rows or "{}")
+        for key, name in names.items():
+            number = numbers.get(key) or numbers.get(name) or rules[name].number
+            self[key] = Room(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
+            self._fill(key, *rows.get(key, (None, None, self._now, None)))
+
+    def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:
+        numbers, pauses = {}, {}
+        for is_function, name, value, number, is_paused, until, reason in json.loads(self._overrides):
+            pause = Pause((until or inf) - self._now, reason) if is_paused else None
+            if is_function:
+                self.pause = pause
+            else:
+                numbers[key_of(name, value)], pauses[key_of(name, value)] = number, pause
+        return numbers, pauses
+
+    def _fill(self, key: str, stamp: str | None, tokens: float | None, counted: float, throttled: float | None) -> None:
+        room = self[key]
+        room.stamp, room.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
+        if room.per_second and room.capacity:
+            earned = max(self._now - counted, 0.0) * room.per_second
+            room.tokens = room.capacity if tokens is None else min(room.capacity, tokens + earned)
+            if counted > self._now:
+                self._ahead.append(key)
+
+    def share_out(self, lines: Sequence[str], most: int) -> dict[str, int]:
+        """Give the lines one task each in turn, while their keys have room, and `most` in all."""
+        free = {key: room.free for key, room in self.items()}
+        shares: dict[str, int] = {}
+        waiting = [] if self.pause else [(line, [key for key in keys_of(line) if key in free]) for line in lines]
+        for line, keys in waiting:  # a line that got one is appended for another turn
+            if most and all(free[key] >= 1 for key in keys):
+                shares[line], most = shares.get(line, 0) + 1, most - 1
+                for key in keys:
+                    free[key] -= 1
+                if self.is_fifo(line):
+                    free[keys[0]] += 1  # of all lines with this key, only the one with its oldest task can use it
+                else:
+                    waiting.append((line, keys))
+        return shares
+
+    def use(self, line: str, count: int) -> None:
+        """Count tasks that were taken."""
+        for room in filter(None, map(self.get, keys_of(line))):
+            room.running += count
+            room.tokens -= count
+
+    def full_keys(self, line: str) -> list[str]:
+        """The keys that hold this line up."""
+        return [key for key in keys_of(line) if key in self and not self[key].free]
+
+    def is_counted(self, key: str) -> bool:
+        return key in self and self[key].number is not None
+
+    def is_fifo(self, line: str) -> bool:
+        room = self.get(line.partition("\n")[0])
+        return room is not None and room.rule.fifo
+
+    def create_missing(self, execute: Execute, keys: Sequence[str]) -> None:
+        """Insert the rows that these keys lack. If somebody was faster, the row does not get the expected stamp.
+
+        Args:
+            keys: sorted, so that two workers do not deadlock.
+        """
+        if missing := [key for key in keys if self[key].stamp is None]:
+            stamp = uuid4()
+            execute(_CREATE, {**self._asked, "key": array(missing), "stamp": stamp})
+            for key in missing:
+                self[key].stamp = str(stamp)
+
+    def rewind(self, execute: Execute) -> None:
+        """If the clock was set back, let rates earn tokens from now on, and not only when it has caught up."""
+        if self._ahead:
+            execute(_REWIND, {**self._asked, "key": array(self._ahead)})
+
+    def parameters(self, keys: Sequence[str]) -> dict[str, Any]:
+        """What `take` needs to check that all of this is still true, and to use these keys."""
+        rooms = [self[key] for key in keys]
+        return {
+            **self._asked,
+            "overrides": self._overrides,
+            "read_at": self._now,
+            "new_stamp": uuid4(),
+            "key": array(keys),
+            **{name: array([getattr(room, name) for room in rooms]) for name in ("stamp", "per_second", "capacity")},
+        }

@@ -1,0 +1,139 @@
+"""The claim of tasks under limits: HELD -> RUNNING, if their keys have room.
+
+A worker reads how much room the keys have (`limits/capacity.py`), decides how many tasks each line gets, and takes them
+with one statement. That statement needs the stamp that was read of each key, and gives the key a new one. So of two
+workers that have seen the same free slot, one takes it. Nothing else uses up room, so a count can only have fallen
+since it was read. No lock is held between two statements: a worker that is frozen there stops nobody.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import NamedTuple
+
+from django_dhara.database.sql import Execute, array
+from django_dhara.lifecycle.claim import Claim, start_of_run
+from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated, level_of
+from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Rooms
+from django_dhara.limits.keys import Lane, keys_of
+from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
+
+#: What was read is valid for so long. It must be less than the time for which an unused key keeps its row.
+VALID_SECONDS = 60
+
+#: NULL for a task that is not a suspect.
+_SUSPICION = f"CASE WHEN lost > 0 THEN nullif({level_of('dhara_task')}, {CLEARED}) END"
+_MAY_START = f"""run_at <= statement_timestamp()
+        AND (lost = 0 OR (%(suspects)s > 0 AND {level_of("dhara_task")} <= %(suspicion)s::int))
+        AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
+        AND NOT EXISTS (SELECT FROM dhara_queue
+                        WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""
+_IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
+        AND priority = %(priority)s AND line = share.line"""
+
+#: - `locked`: the keys that nobody has changed since they were read.
+#: - `share`: the lines all of whose keys are locked, if no override has changed.
+#: - `candidate`: their first tasks. With `fifo` that is the oldest task of the key, if it is in this line and due.
+#: - `chosen`: the same, with no more suspects than the worker has room for.
+#: - `stamped`: the keys that were used.
+#:
+#: The planner cannot see into `coalesce` and `(SELECT 'HELD')`, which leaves it only the right index. The rows are
+#: returned without their contents: the server could not commit while it waits to send much to a frozen worker.
+_TAKE = f"""/* dhara:take */
+WITH given AS MATERIALIZED (
+    SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[])
+                  AS given(key, stamp, per_second, capacity)
+),
+locked AS MATERIALIZED (
+    SELECT given.* FROM given CROSS JOIN LATERAL (
+        SELECT FROM dhara_limit_key WHERE key = given.key AND backend = %(backend)s AND stamp = given.stamp
+        FOR NO KEY UPDATE SKIP LOCKED) AS known
+),
+share AS MATERIALIZED (
+    SELECT * FROM unnest(%(line)s::text[], %(count)s::int[], %(fifo)s::bool[]) AS share(line, count, fifo)
+    WHERE NOT string_to_array(line, E'\\n') && ARRAY(SELECT key FROM given EXCEPT SELECT key FROM locked)
+      AND ({OVERRIDES}) = %(overrides)s
+      AND statement_timestamp() < to_timestamp(%(read_at)s::float8 + {VALID_SECONDS})
+),
+candidate AS MATERIALIZED (
+    SELECT task.* FROM share CROSS JOIN LATERAL (
+        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
+        WHERE {IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}
+        ORDER BY run_at, id LIMIT share.count FOR UPDATE SKIP LOCKED) AS task
+    WHERE NOT share.fifo
+    UNION ALL
+    SELECT task.* FROM share CROSS JOIN LATERAL (
+        SELECT id FROM dhara_task
+        WHERE {LIMITED} AND backend = %(backend)s AND state = (SELECT 'HELD')
+              AND {FIRST_KEY} = split_part(share.line, E'\\n', 1) || E'\\n'
+        ORDER BY enqueued_at, id LIMIT 1) AS oldest
+    CROSS JOIN LATERAL (
+        SELECT id, line, {_SUSPICION} AS suspicion FROM dhara_task
+        WHERE id = oldest.id AND coalesce({IN_LINE} AND {_IN_THIS_LINE} AND {_MAY_START}, false)
+        FOR UPDATE SKIP LOCKED) AS task
+    WHERE share.fifo
+),
+chosen AS MATERIALIZED (
+    SELECT id, line FROM candidate WHERE suspicion IS NULL
+    UNION ALL ({at_most_one_repeated("candidate", "id, line")} LIMIT %(suspects)s)
+),
+used AS MATERIALIZED (
+    SELECT key, sum(count) AS count, max(per_second) AS per_second, max(capacity) AS capacity
+    FROM (SELECT key, 0 AS count, per_second, capacity FROM locked
+          UNION ALL SELECT unnest(string_to_array(line, E'\\n')), 1, NULL, NULL FROM chosen) AS use
+    GROUP BY key HAVING min(count) = 0 AND max(count) = 1
+),
+stamped AS (
+    UPDATE dhara_limit_key AS known
+    SET stamp = %(new_stamp)s, tokens = {TOKENS} - count, counted_at = statement_timestamp(), kept_until = {KEPT_UNTIL}
+    FROM used WHERE known.key = used.key AND known.backend = %(backend)s
+),
+claimed AS ({start_of_run(with_contents=False, line="task.line")})
+SELECT NULL::text[], claimed.* FROM claimed
+UNION ALL
+SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {", ".join(["NULL"] * len(fields(Claim)))}
+"""
+
+
+class Taken(NamedTuple):
+    """The claims, without their contents; and the lines for which what was read is out of date."""
+
+    claims: list[Claim]
+    missed: set[str]
+
+
+def take(execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Rooms, terms: Terms) -> Taken:
+    """held -> running: claim the first tasks of lines.
+
+    Args:
+        shares: the most tasks of each line, from `rooms.share_out()`.
+    """
+    used = sorted({key for line in shares for key in keys_of(line) if rooms.is_counted(key)})
+    rooms.create_missing(execute, used)
+    parameters = {
+        **rooms.parameters(used),
+        **lane._asdict(),
+        **terms._asdict(),
+        "lease": terms.lease_seconds,
+        "line": array(list(shares)),
+        "count": array(list(shares.values())),
+        "fifo": array([rooms.is_fifo(line) for line in shares]),
+    }
+    rows = execute(_TAKE, parameters)
+    claims = sorted((Claim(*row[1:]) for row in rows if row[0] is None), key=lambda claim: (claim.run_at, claim.id))
+    return Taken(claims, {line for row in rows for line in row[0] or ()})
+
+
+#: Workers of the first release make a limited task PENDING when they rescue it.
+STRAYS = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
+_HOLD_AGAIN = f"""/* dhara:hold_again */
+UPDATE dhara_task SET state = 'HELD' WHERE id = ANY (ARRAY({STRAYS} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
+RETURNING 1
+"""
+
+
+def hold_again(execute: Execute, backend: str, *, limit: int) -> int:
+    """pending -> held, for tasks with a line. Until then each of them counts as running. Returns their number."""
+    return len(execute(_HOLD_AGAIN, {"backend": backend, "limit": limit}))

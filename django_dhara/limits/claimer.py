@@ -1,0 +1,216 @@
+"""Takes tasks that wait under limits, for one worker: find the lanes, choose lines, read their room, take.
+
+A look finds what others have changed: new tasks, freed slots, other numbers. It happens at each poll and wake-up, but
+less often if there are so many lines that looking would keep the database busy. A worker that has no limits in its code
+does not look until the sweep tells it that there are lines.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from math import inf
+from time import monotonic
+
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle.claim import Claim, Wanted
+from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.limits import rules
+from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.claim import Taken, take
+from django_dhara.limits.fairness import SLICE, Turns
+from django_dhara.limits.keys import Lane, keys_of, split
+from django_dhara.models import IN_LINE
+from django_dhara.tasks import registry
+
+#: The most tasks of one statement. Their rows fit into the buffers of a socket; see `limits/claim.py`.
+MOST_TASKS = 250
+#: The least time from one look to the next, as a multiple of what it cost: for a wake-up, and for a poll.
+WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
+#: A higher cost does not count: the worker may have been frozen meanwhile.
+MOST_COST_SECONDS = 0.2
+#: A search that finds nothing gives way to the worker's other duties after so many seconds.
+SEARCH_SECONDS = 0.02
+
+_FIRST = f"""(SELECT queue, function, priority FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
+         ORDER BY queue, function, priority LIMIT 1)"""
+#: The first lane of a backend.
+FIRST_LANE = _FIRST.format("true")
+#: It jumps from lane to lane. The columns are compared one by one for the reason given in `lifecycle/lanes.py`.
+_LANES = f"""/* dhara:held_lanes */
+WITH RECURSIVE lane AS (
+    {FIRST_LANE}
+    UNION ALL
+    SELECT next.* FROM lane CROSS JOIN LATERAL (
+        {_FIRST.format("queue = lane.queue AND function = lane.function AND priority > lane.priority")}
+        UNION ALL {_FIRST.format("queue = lane.queue AND function > lane.function")}
+        UNION ALL {_FIRST.format("queue > lane.queue")}
+        LIMIT 1) AS next
+)
+SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
+"""
+#: Ids grow with time, so these are the lines of the newest tasks.
+_NEWEST = f"""/* dhara:newest_lines */
+SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
+WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
+"""
+
+
+def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
+    """The lanes in which tasks wait, each with whether its queue is paused."""
+    return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
+
+
+class Taker:
+    """What one worker knows of the lines in its queues. All times are those of the monotonic clock."""
+
+    def __init__(self, wanted: Wanted, poll_seconds: float) -> None:
+        self._wanted, self._poll_seconds = wanted, poll_seconds
+        #: Were there lines at the last look, or has somebody seen one since?
+        self.has_lines = False
+        self._turns: dict[Lane, Turns] = {}
+        self._rules: Mapping[str, rules.Rule] = {}
+        self._keeps_rules_until = 0.0
+        #: When the last look began, and the seconds that it took, with its walks.
+        self._looked_at = self._cost = 0.0
+        self._wakes_at = 0.0
+        #: While looks are expensive, a wake-up first finds the lines of the newest tasks.
+        self._seeks_newest = False
+        #: How many lines to try at once. It grows while they are all held up.
+        self._reach = 0
+
+    @property
+    def is_needed(self) -> bool:
+        return self.has_lines or bool(registry.limited)
+
+    @property
+    def look_at(self) -> float:
+        if self._seeks_newest:
+            return 0.0
+        cost = min(self._cost, MOST_COST_SECONDS)
+        woken = max(self._wakes_at, self._looked_at + cost * WOKEN_RATIO)
+        return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
+
+    def due_at(self, left_out: Collection[str]) -> float:
+        """When there is a line to try, other than those of the functions `left_out`."""
+        return min((each.due_at for lane, each in self._turns.items() if lane.function not in left_out), default=inf)
+
+    def goes_on(self, left_out: Collection[str], seconds: float) -> bool:
+        """For a worker that is about to end: is a look due, or could a line open within `seconds`?"""
+        times = [turns.opens_at for lane, turns in self._turns.items() if lane.function not in left_out]
+        return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
+
+    def keep_rules(self, seconds: float) -> None:
+        """Keep the rules that are known for a while. After an outage their workers seem dead until they are back."""
+        self._keeps_rules_until = monotonic() + seconds if self._rules else 0.0
+
+    def wake(self) -> None:
+        """Look again soon."""
+        self._wakes_at, self._seeks_newest = 0.0, self._cost > SEARCH_SECONDS
+
+    def free(self, line: str) -> None:
+        """A run of this line was settled."""
+        for key in keys_of(line):
+            for turns in self._turns.values():
+                turns.free(key)
+            if (rule := self._rules.get(split(key)[0])) and rule.fifo:
+                self.wake()  # the next task may be in a line that had none to give, and was forgotten
+
+    def look(self, execute: Execute) -> None:
+        """Read which lanes there are, and the rules."""
+        if self._seeks_newest:
+            self._add_newest(execute)
+            if monotonic() < self.look_at:
+                return
+        began = monotonic()
+        found = {lane: shut for lane, shut in lanes(execute, self._wanted.backend).items() if self._serves(lane)}
+        kept = self._rules if began < self._keeps_rules_until else {}
+        self._rules = {**(rules.in_force(execute, self._wanted.backend) if found else {}), **kept}
+        self._turns = {
+            lane: self._turns.get(lane) or Turns(self._wanted.backend, lane) for lane in found if not found[lane]
+        }
+        for turns in self._turns.values():
+            turns.look_again()
+        self.has_lines = bool(found)
+        self._looked_at, self._cost, self._wakes_at = began, monotonic() - began, inf
+
+    def _add_newest(self, execute: Execute) -> None:
+        self._seeks_newest = False
+        for *lane, line in execute(_NEWEST, {"backend": self._wanted.backend}):
+            if turns := self._turns.get(Lane(*lane)):
+                turns.add(line)
+
+    def _serves(self, lane: Lane) -> bool:
+        return self._wanted.takes(lane.queue)
+
+    def next_lane(self, left_out: Collection[str]) -> Lane | None:
+        """The lane to try next."""
+        now = monotonic()
+        due = [lane for lane, turns in self._turns.items() if turns.due_at <= now and lane.function not in left_out]
+        return min(due, key=lambda lane: _rank(self._turns[lane]), default=None)
+
+    def take(self, execute: Execute, terms: Terms, most: int, left_out: Collection[str] = ()) -> list[Claim]:
+        """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
+        ends, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
+        while first and (lane := self.next_lane(left_out)) and lane.priority >= first.priority:
+            if (claims := self._try(execute, self._turns[lane], terms, min(most, MOST_TASKS))) or monotonic() > ends:
+                return claims
+        return []
+
+    def _try(self, execute: Execute, turns: Turns, terms: Terms, most: int) -> list[Claim]:
+        began = monotonic()
+        due_in = turns.walk(execute)
+        walked = monotonic()
+        self._wakes_at = min(self._wakes_at, walked + due_in)
+        lines = turns.pop(max(most, self._reach))
+        claims = self._serve(execute, turns, lines, terms, most) if lines else []
+        if claims:
+            turns.served_at = walked
+        self._reach = 0 if claims else min(len(lines) * 16, SLICE)
+        self._cost += walked - began
+        return claims
+
+    def _serve(self, execute: Execute, turns: Turns, lines: list[str], terms: Terms, most: int) -> list[Claim]:
+        rooms = self._rooms(execute, turns.lane, {key for line in lines for key in keys_of(line)})
+        rooms.rewind(execute)
+        shares = {} if self._gives_way(turns, rooms) else rooms.share_out(lines, most)
+        taken = take(execute, turns.lane, shares, rooms, terms) if shares else Taken([], set())
+        counts = Counter(claim.line or "" for claim in taken.claims)
+        for line, count in counts.items():
+            rooms.use(line, count)
+        # A line that had less than its share is empty, for all we know.
+        waiting = [line for line in lines if line not in shares or line in taken.missed]
+        served = [line for line in turns.served([*filter(counts.get, shares)]) if counts[line] == shares[line]]
+        _put_back(turns, rooms, waiting + served)
+        if taken.missed:
+            turns.skip_ahead()
+        for claim in taken.claims:  # a limit has no rule here before its module is imported; `admit` has to see that
+            claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
+        return taken.claims
+
+    def _gives_way(self, turns: Turns, rooms: Rooms) -> bool:
+        """Pass keys that have room on to the lanes that come before this one. Returns whether one waited for them."""
+        before = [other for other in self._turns.values() if _rank(other) < _rank(turns)]
+        return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
+
+    def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Rooms:
+        return Rooms(execute, self._wanted.backend, self._rules, keys, lane.function)
+
+
+def _rank(turns: Turns) -> tuple[int, float]:
+    """Of the lanes with the highest priority, the one that has waited longest comes first."""
+    return -turns.lane.priority, turns.served_at
+
+
+def _put_back(turns: Turns, rooms: Rooms, lines: list[str]) -> None:
+    """A line that waits for a key of its own is set aside. A key of all lines closes the lane."""
+    if rooms.pause:
+        turns.close("", rooms.pause.seconds)
+    for line in lines:
+        full = rooms.full_keys(line)
+        if common := next((key for key in full if not split(key)[1]), None):
+            turns.close(common, rooms[common].opens_in)
+        if full and not common:
+            turns.set_aside(line, full[0], rooms[full[0]].opens_in)
+        else:
+            turns.add(line)

@@ -1,0 +1,42 @@
+"""What a task in a line waits for, in words."""
+
+from __future__ import annotations
+
+from math import inf
+
+from django.utils.translation import gettext as _
+
+from django_dhara.database.sql import Execute
+from django_dhara.humanize import grouped, isolated, span
+from django_dhara.limits import rules
+from django_dhara.limits.capacity import Pause, Room, Rooms
+from django_dhara.limits.keys import keys_of, split
+
+
+def obstacles(execute: Execute, backend: str, function: str, line: str) -> list[str]:
+    """What keeps the tasks of this line from starting now. Empty: its limits have room."""
+    rooms = Rooms(execute, backend, rules.in_force(execute, backend), keys_of(line), function)
+    paused = [of_pause(isolated(function), rooms.pause)] if rooms.pause else []
+    return [*paused, *(of_key(key, rooms[key]) for key in rooms.full_keys(line))]
+
+
+def of_key(key: str, room: Room) -> str:
+    """Why a key has no room."""
+    name, value = split(key)
+    shown = _("%(limit)s for %(key)s") % {"limit": isolated(name), "key": isolated(value)} if value else isolated(name)
+    if room.pause:
+        return of_pause(shown, room.pause)
+    if room.throttled_seconds:
+        return _("%(limit)s is throttled for %(time)s") % {"limit": shown, "time": span(room.throttled_seconds)}
+    if room.rule.seconds:
+        return _("%(limit)s allows the next start in %(time)s") % {"limit": shown, "time": span(room.opens_in)}
+    counts = {"taken": grouped(room.running), "slots": grouped(room.number or 0)}
+    return _("%(limit)s has %(taken)s of %(slots)s slots in use") % {**counts, "limit": shown}
+
+
+def of_pause(name: str, pause: Pause) -> str:
+    if pause.seconds == inf:
+        text = _("%(name)s is paused") % {"name": name}
+    else:
+        text = _("%(name)s is paused for %(time)s") % {"name": name, "time": span(pause.seconds)}
+    return f"{text} ({isolated(pause.reason)})" if pause.reason else text

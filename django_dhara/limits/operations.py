@@ -1,0 +1,108 @@
+"""Change, pause and resume limits while workers run."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING
+
+from django_dhara.compat import DjangoTask
+from django_dhara.database import sql
+from django_dhara.limits import rules
+from django_dhara.limits.keys import value_of
+from django_dhara.limits.options import AnyLimit, check_number
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import our_backend
+
+if TYPE_CHECKING:
+    from django_dhara.limits.overrides import Subject
+
+
+def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str = "default") -> bool:  # noqa: A001
+    """Override the number that the code declares for a limit or a rate. Running tasks continue.
+
+    Args:
+        limit: a named limit, or its name.
+        key: override it only for this value of `per`, such as one customer. This takes precedence over an override of
+            the whole limit.
+
+    Returns:
+        False if that number was set already.
+
+    Raises:
+        ValueError: there is no such limit, or the number is not valid.
+    """
+    from django_dhara.limits import overrides
+
+    return overrides.set_number(_of_limit(limit, key, backend), check_number(number))
+
+
+def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
+    """Undo `set()` for the same `limit` and `key`. Returns False if no number was set."""
+    from django_dhara.limits import overrides
+
+    return overrides.reset(_of_limit(limit, key, backend))
+
+
+def pause(
+    what: DjangoTask | AnyLimit | str,
+    *,
+    key: object = None,
+    reason: str = "",
+    until: datetime | timedelta | float | None = None,
+    backend: str = "default",
+) -> bool:
+    """Pause a function, a limit or a key, so that no more of its tasks start. Running tasks continue.
+
+    Args:
+        what: a task (with or without limits), a named limit, or the name of a limit.
+        key: pause only this value of the limit's `per`.
+        reason: shown with each task that waits because of the pause.
+        until: when the pause ends automatically: a datetime, or seconds or a timedelta from now.
+
+    Returns:
+        False if it was already paused. In that case its reason and end time are updated.
+
+    Raises:
+        ValueError: there is no such limit, or a value is not valid.
+    """
+    from django_dhara.limits import overrides
+
+    return overrides.pause(_subject(what, key, backend), reason, until)
+
+
+def resume(what: DjangoTask | AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
+    """Undo `pause()` for the same `what` and `key`. Returns False if it was not paused."""
+    from django_dhara.limits import overrides
+
+    return overrides.resume(_subject(what, key, backend))
+
+
+def _subject(what: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subject:
+    from django_dhara.limits.overrides import Subject
+
+    if not isinstance(what, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+        return _of_limit(what, key, alias)
+    if key is not None:
+        raise ValueError(f"{what.module_path} is a function, which has no keys: pass the limit or its name.")
+    alias = what.backend if alias == "default" else alias
+    return Subject(our_backend(alias).settings.database, alias, what.module_path, is_function=True)
+
+
+def _of_limit(limit: object, key: object, alias: str) -> Subject:
+    from django_dhara.limits.overrides import Subject
+
+    database = our_backend(alias).settings.database
+    if isinstance(limit, AnyLimit) and limit.name:
+        name, rule = limit.name, rules.rule_of(limit)
+    else:
+        registry.discover()
+        known = rules.in_code(alias) | rules.declared(sql.on(database), alias)
+        if not isinstance(limit, str) or limit not in known:
+            shown = getattr(limit, "module_path", limit)
+            raise ValueError(
+                f"{shown!r} is not the name of a limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+            )
+        name, rule = limit, known[limit].rule
+    if key is not None and not rule.per:
+        raise ValueError(f"The limit {name!r} has no per=..., so it has no key {key!r}.")
+    return Subject(database, alias, name, "" if key is None else value_of(key))

@@ -1,0 +1,202 @@
+"""How many tasks run at once, and how often they start, over all workers.
+
+    @task(limits=[Limit(20), Limit(1, per="customer_id"), Rate(100, seconds=60, per="account_id")])
+    def sync(customer_id, account_id): ...
+
+The functions of this module change a limit while workers run. They take effect with the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from copy import copy
+from datetime import timedelta
+from inspect import Parameter, signature
+from math import isnan
+from typing import Any
+
+from asgiref.sync import sync_to_async
+
+from django_dhara.compat import DjangoTask
+from django_dhara.durations import to_seconds
+from django_dhara.encoding.payload import check_text
+from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, key_of, line_of, value_of
+from django_dhara.tasks.options import LimitOption, TaskLimits
+
+MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
+
+Per = str | Callable[..., Any] | None
+
+
+class AnyLimit(LimitOption):
+    """What `Limit` and `Rate` have in common."""
+
+    seconds: float | None = None
+    burst: int | None = None
+    fifo = False
+
+    def __init__(self, number: int | None, per: Per, name: str) -> None:
+        given: object = per
+        if not (given is None or isinstance(given, str) or callable(given)):
+            raise ValueError(f"per must be the name of an argument, or a callable that returns the key, not {per!r}.")
+        self.number, self.per = number, per
+        self.name = check_text(name, "name", max_length=MAX_NAME_LENGTH) if name else ""
+
+    def __repr__(self) -> str:
+        options = [f"{name}={value!r}" for name, value in vars(self).items() if value and name != "number"]
+        return f"{type(self).__name__}({', '.join([repr(self.number), *options])})"
+
+    @property
+    def per_name(self) -> str:
+        """The name of the argument or of the callable; empty without `per`."""
+        name = getattr(self.per, "__name__", "key") if callable(self.per) else self.per or ""
+        return "key" if name == "<lambda>" else name
+
+    @staticmethod
+    def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
+        """See the function `of_task`. A task reaches it through the first of its limits."""
+        return of_task(task, given)
+
+    line_of = staticmethod(line_of)
+
+    def throttle(self, seconds: float | timedelta | str, key: object = None, *, backend: str = "default") -> None:
+        """Throttle a named limit for `seconds`, in all workers. It takes effect at once, even in a transaction.
+
+        Args:
+            seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
+            key: the value of `per`, if the limit has it.
+        """
+        from django_dhara.limits import rate_tokens
+
+        rate_tokens.throttle(backend, [self._key(key)], seconds)
+
+    def _key(self, value: object) -> str:
+        if not self.name:
+            raise ValueError(f"{self!r} needs a name to be used outside of @task: add name=...")
+        if (value is None) != (self.per is None):
+            raise ValueError(f"{self!r} needs a key." if self.per else f"{self!r} has no per=..., so it takes no key.")
+        return key_of(self.name, "" if value is None else value_of(value))
+
+
+class Limit(AnyLimit):
+    """At most `number` tasks run at once, across all workers.
+
+    Args:
+        number: the maximum. If it is omitted, there is no maximum, and the keys of `per` only take turns.
+        per: the limit applies separately to each value of this argument. It can also be a callable that takes the
+            arguments and returns the value.
+        name: functions whose limits have the same name share the slots. The default is based on the function's path.
+        fifo: tasks start in the order in which they were enqueued. No task overtakes one that is waiting for a retry or
+            for its scheduled time.
+
+    Raises:
+        ValueError: a value is not valid.
+    """
+
+    def __init__(self, number: int | None = None, *, per: Per = None, name: str = "", fifo: bool = False) -> None:
+        needs_number = number is not None or per is None or fifo
+        super().__init__(check_number(number) if needs_number else None, per, name)
+        self.fifo = bool(fifo)
+
+
+class Rate(AnyLimit):
+    """`number` tasks start per `seconds`, evenly spaced, across all workers.
+
+    Args:
+        seconds: a number or a timedelta.
+        burst: how many tasks may start at once after an idle period. The default is one, or as many as the rate allows
+            in 50 ms if that is more.
+        per, name: as for `Limit`.
+
+    Raises:
+        ValueError: a value is not valid.
+    """
+
+    def __init__(
+        self, number: int, seconds: float | timedelta = 1, *, burst: int | None = None, per: Per = None, name: str = ""
+    ) -> None:
+        super().__init__(check_number(number), per, name)
+        length = to_seconds(seconds)
+        if not 0.001 <= length <= MAX_SECONDS:
+            raise ValueError(f"seconds must be a number or a timedelta from 1 ms to a year, not {seconds!r}.")
+        self.seconds, self.burst = length, None if burst is None else check_number(burst, "burst")
+
+    def take(self, key: object = None, *, timeout: float | timedelta | None = None, backend: str = "default") -> None:
+        """Wait for a token of a named rate, in a function that makes many calls.
+
+        If an exception interrupts the wait, the token is returned.
+
+        Args:
+            key: the value of `per`, if the rate has it.
+            timeout: seconds or a timedelta. None waits without a limit.
+
+        Raises:
+            TimeoutError: there will be no token within `timeout`.
+        """
+        with closing(self._waits(key, timeout, backend)) as waits:
+            for seconds in waits:
+                time.sleep(seconds)
+
+    async def atake(
+        self,
+        key: object = None,
+        *,
+        timeout: float | timedelta | None = None,  # noqa: ASYNC109
+        backend: str = "default",
+    ) -> None:
+        """See `take()`."""
+        waits = self._waits(key, timeout, backend)
+        try:
+            while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
+                await asyncio.sleep(seconds)
+        except (Exception, asyncio.CancelledError):
+            await sync_to_async(waits.close)()  # on the same thread, so after a `next()` that is still running
+            raise
+
+    def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Generator[float, None, None]:
+        from django_dhara.limits import rate_tokens
+
+        seconds = None if timeout is None else to_seconds(timeout)
+        if seconds is not None and isnan(seconds):
+            raise ValueError(f"timeout must be seconds, a timedelta or None, not {timeout!r}.")
+        return rate_tokens.waits(backend, self, self._key(key), seconds)
+
+
+def check_number(number: object, label: str = "the number of a limit") -> int:
+    if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= MAX_NUMBER:
+        hint = " To stop all tasks from starting, use limits.pause()." if number == 0 else ""
+        raise ValueError(f"{label} must be a whole number from 1 to {MAX_NUMBER:,}, not {number!r}.{hint}")
+    return number
+
+
+def of_task(task: DjangoTask, given: Any) -> TaskLimits:
+    """Check the value of `@task(limits=...)`.
+
+    Raises:
+        ValueError: it does not fit the function.
+    """
+    limits = [_named(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
+    names = [limit.name for limit in limits]
+    if twice := next((name for name in names if names.count(name) > 1), None):
+        raise ValueError(f"two limits are called {twice!r}: give one of them another name=...")
+    if sum(limit.fifo for limit in limits) > 1:
+        raise ValueError("only one limit of a task can have fifo=True.")
+    if sum(len(each.name.encode()) + 2 + MAX_VALUE_BYTES * bool(each.per) for each in limits) > MAX_LINE_BYTES:
+        raise ValueError(
+            f"the names and keys of its {len(limits)} limits are too long in total: use fewer limits or shorter names."
+        )
+    return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
+
+
+def _named(task: DjangoTask, given: AnyLimit) -> AnyLimit:
+    parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
+    names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    if isinstance(given.per, str) and given.per not in names:
+        raise ValueError(f"per={given.per!r} is not one of its arguments ({', '.join(names)}).")
+    limit = copy(given)
+    time_, per = f"@{limit.seconds:.10g}s" if limit.seconds else "", f":{limit.per_name}" if limit.per else ""
+    limit.name = limit.name or f"{task.module_path}{time_}{per}"
+    return limit

@@ -1,0 +1,91 @@
+"""Numbers and pauses that people or programs set. They win over the code until they are taken back."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from django.utils import timezone
+
+from django_dhara.database import sql
+from django_dhara.durations import to_timedelta
+from django_dhara.encoding.payload import check_text
+from django_dhara.limits.claimer import lanes
+from django_dhara.models import PAUSED
+from django_dhara.tasks.backends import wake_at_commit
+from django_dhara.tasks.options import MAX_DELAY
+
+MAX_REASON_LENGTH = 500
+
+
+class Subject(NamedTuple):
+    """What is overridden: a limit, one of its keys, or a function."""
+
+    database: str
+    backend: str
+    name: str
+    value: str = ""
+    is_function: bool = False
+
+
+_IS_IT = "backend = %(backend)s AND is_function = %(is_function)s AND name = %(name)s AND value = %(value)s"
+_SET = """/* dhara:override */
+INSERT INTO dhara_override AS known (backend, is_function, name, value, number)
+VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, %(number)s)
+ON CONFLICT (backend, is_function, name, value) DO UPDATE SET number = excluded.number
+WHERE known.number IS DISTINCT FROM excluded.number RETURNING true
+"""
+_RESET = f"/* dhara:reset */ UPDATE dhara_override SET number = NULL WHERE {_IS_IT} AND number > 0 RETURNING true"
+_PAUSE = f"""/* dhara:pause_limit */
+INSERT INTO dhara_override AS known (backend, is_function, name, value, paused_at, paused_until, reason)
+VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, statement_timestamp(),
+        coalesce(%(until)s::timestamptz, statement_timestamp() + make_interval(secs => %(seconds)s)), %(reason)s)
+ON CONFLICT (backend, is_function, name, value) DO UPDATE
+SET paused_at = coalesce((SELECT paused_at FROM (SELECT known.*) AS before WHERE {PAUSED}), excluded.paused_at),
+    paused_until = excluded.paused_until, reason = excluded.reason
+RETURNING paused_at = statement_timestamp()
+"""
+_RESUME = f"""/* dhara:resume_limit */
+UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = '' WHERE {_IS_IT} AND {PAUSED} RETURNING true
+"""
+
+
+def set_number(subject: Subject, number: int) -> bool:
+    """Returns False if it had this number already."""
+    return _write(subject, _SET, number=number)
+
+
+def reset(subject: Subject) -> bool:
+    """Take a number back. Returns False if none was set."""
+    return _write(subject, _RESET)
+
+
+def pause(subject: Subject, reason: str = "", until: datetime | timedelta | float | None = None) -> bool:
+    """Returns False if it was paused already. It then gets the new reason and end.
+
+    Raises:
+        ValueError: `reason` or `until` is not valid.
+    """
+    reason = reason and check_text(reason, "reason", max_length=MAX_REASON_LENGTH)
+    if isinstance(until, datetime) and timezone.is_naive(until):
+        until = timezone.make_aware(until)
+    span = until - datetime.now(UTC) if isinstance(until, datetime) else to_timedelta(until)
+    if until is not None and not (span and timedelta(0) < span <= MAX_DELAY):
+        shown = until if isinstance(until, datetime | timedelta) else repr(until)
+        raise ValueError(f"until must be a datetime, a timedelta or seconds within a hundred years, not {shown}.")
+    if isinstance(until, datetime):
+        return _write(subject, _PAUSE, reason=reason or "", until=until.astimezone(UTC), seconds=None)
+    return _write(subject, _PAUSE, reason=reason or "", until=None, seconds=span and span.total_seconds())
+
+
+def resume(subject: Subject) -> bool:
+    """Returns False if it was not paused."""
+    return _write(subject, _RESUME)
+
+
+def _write(subject: Subject, statement: str, **given: object) -> bool:
+    execute = sql.on(subject.database)
+    rows = execute(statement, {**subject._asdict(), **given})
+    for queue in {lane.queue for lane in lanes(execute, subject.backend)} if rows else ():
+        wake_at_commit(subject.database, subject.backend, queue)
+    return any(is_changed for (is_changed,) in rows)

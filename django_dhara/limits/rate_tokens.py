@@ -1,0 +1,163 @@
+"""What a running function does to a key: take a token of a rate, or hold the key back after a 429.
+
+Both commit at once, also inside a transaction. The other system has seen the call even if that is rolled back, and a
+lock on the key's row would stop all its tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from math import inf, nan
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+from django.db import Error, connections
+
+from django_dhara.compat import task_backends
+from django_dhara.database import sql
+from django_dhara.database.session import Busy, Disconnected, Session
+from django_dhara.durations import to_seconds
+from django_dhara.limits import rules
+from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.keys import keys_of, split
+from django_dhara.limits.token_waiter import Waiter
+from django_dhara.tasks.backends import backend_class
+from django_dhara.tasks.options import MAX_DELAY
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+    from django_dhara.limits.options import AnyLimit, Rate
+
+#: How often `take()` looks whether a pause has ended, and declares its rate for the admin.
+LOOK_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
+#: False while `testing.run_all()` runs a function: tests do not wait for tokens.
+is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
+
+_declared_at: dict[tuple[str, str], float] = {}
+
+
+def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[float, None, None]:
+    """Take a token. Yields seconds, which the caller has to sleep; it has the token when the iteration ends.
+
+    A caller that is interrupted must close the generator, which returns the token that it has reserved.
+
+    Raises:
+        TimeoutError: there will be none within `timeout` seconds.
+    """
+    backend = task_backends[alias]
+    if not isinstance(backend, backend_class()) or not is_enforced.get():
+        return
+    waiter = Waiter(alias, key)
+    try:
+        yield from _waits(backend, rate, waiter, timeout)
+    except BaseException:
+        _give_back(backend, rate, waiter)
+        raise
+
+
+def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
+    ends = monotonic() + (inf if timeout is None else timeout)
+    while True:
+        patience = max(ends - monotonic(), 0.0)
+        with _outside_transaction(backend) as execute:
+            rooms = Rooms(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
+            if closed := rooms[waiter.key].closed_seconds:  # also if that has happened while it waited for its token
+                seconds, waiter.token = min(closed, LOOK_SECONDS), None
+            else:
+                seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, patience)
+        if not seconds:
+            return
+        if seconds > patience:
+            raise TimeoutError(f"The rate {rate.name!r} will not have a token available within {timeout:g} s.")
+        yield seconds
+
+
+def _give_back(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
+    """An error of the database must not replace the exception that has interrupted the wait."""
+    if waiter.token is None:
+        return
+    try:
+        with _outside_transaction(backend) as execute:
+            waiter.give_back(execute)
+    except (Error, psycopg.Error, Busy, Disconnected) as error:
+        log_lines.TOKEN_LOST.log_throttled(rate.name, rate=rate.name, reason=error)
+
+
+def _rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule]:
+    own = rules.rule_of(rate)
+    if monotonic() > _declared_at.get((alias, rate.name), -inf) + DECLARE_SECONDS:
+        rules.declare(execute, alias, {rate.name: rules.Declared(own, [])})
+        _declared_at[alias, rate.name] = monotonic()
+    rule = rules.in_force(execute, alias).get(rate.name, own)
+    if rule.seconds is None:
+        raise ValueError(f"{rate.name!r} is the name of a Limit, which has no tokens: give the Rate another name.")
+    return {rate.name: rule}
+
+
+_THROTTLE = """/* dhara:throttle */
+INSERT INTO dhara_limit_key AS known (key, backend, stamp, counted_at, throttled_until, kept_until)
+SELECT unnest(%(key)s::text[]), %(backend)s, gen_random_uuid(), statement_timestamp(), until, until + interval '1 hour'
+FROM (SELECT statement_timestamp() + make_interval(secs => %(seconds)s) AS until) AS given
+ON CONFLICT (key, backend) DO UPDATE
+SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, excluded.throttled_until),
+    kept_until = greatest(known.kept_until, excluded.kept_until)
+"""
+
+
+def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
+    """Let nothing with these keys start for `delay`; see `throttle_seconds`."""
+    seconds = throttle_seconds(delay)
+    backend = task_backends[alias]
+    if isinstance(backend, backend_class()):
+        with _outside_transaction(backend) as execute:
+            execute(_THROTTLE, {"key": sorted(keys), "backend": alias, "seconds": seconds})
+
+
+def throttle_seconds(delay: object) -> float:
+    """Convert seconds, a timedelta or the value of a Retry-After header to seconds.
+
+    Raises:
+        ValueError: `delay` is none of these.
+    """
+    seconds = _retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
+    if not 0 <= seconds <= MAX_DELAY.total_seconds():
+        raise ValueError(
+            f"throttle() needs zero or more seconds, a timedelta or the value of a Retry-After header, not {delay!r}."
+        )
+    return seconds
+
+
+def _retry_after(header: str) -> float:
+    """The header is a number of seconds or an HTTP date, which is always in UTC. Any other text gives NaN."""
+    with suppress(ValueError):
+        return float(header)
+    with suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(header)
+        return max((date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds(), 0.0)
+    return nan
+
+
+def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
+    """The keys of a task's rates, or else of its limits; only those with `per`, if there are such."""
+    chosen = [limit for limit in limits if limit.seconds] or limits
+    names = {limit.name for limit in [limit for limit in chosen if limit.per] or chosen}
+    return [key for key in keys_of(line) if split(key)[0] in names]
+
+
+@contextmanager
+def _outside_transaction(backend: DharaBackend) -> Iterator[sql.Execute]:
+    """Django's connection, or a new one if that is in a transaction. What a TestCase does stays in its transaction."""
+    options = backend.settings
+    connection: Any = connections[options.database]
+    if connection.get_autocommit() or any(getattr(each, "_from_testcase", False) for each in connection.atomic_blocks):
+        yield sql.on(options.database)
+        return
+    with closing(Session(options.database, "dhara rate", deadline_seconds=options.deadline_seconds)) as session:
+        session.open()
+        yield session.execute

@@ -1,0 +1,93 @@
+"""The rules of limits, and which of them are in force.
+
+Each worker writes the rules of its code to `dhara_limit`. While workers disagree, the rule that came last holds for all
+of them, however often older workers restart. It holds as long as one of its workers lives, so a rollback undoes it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute
+from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.limits.options import AnyLimit
+
+
+class Rule(NamedTuple):
+    """What the code says of a limit; see `Limit` and `Rate`. A rate has `seconds`. `per` is only for display."""
+
+    number: int | None
+    seconds: float | None = None
+    burst: int | None = None
+    fifo: bool = False
+    per: str = ""
+
+
+class Declared(NamedTuple):
+    """A rule, the functions that have it, and whether a living worker has declared it."""
+
+    rule: Rule
+    functions: list[str]
+    is_live: bool = True
+
+
+def rule_of(limit: AnyLimit) -> Rule:
+    return Rule(limit.number, limit.seconds, limit.burst, limit.fifo, limit.per_name)
+
+
+def in_code(backend: str) -> dict[str, Declared]:
+    """The limits of the functions that this process has imported, by name."""
+    found: dict[str, Declared] = {}
+    for path, task in sorted(registry.limited.copy().items()):
+        for limit in task.limits if task.backend == backend else ():
+            found.setdefault(limit.name, Declared(rule_of(limit), [])).functions.append(path)
+    return found
+
+
+#: A worker that was killed still counts for four leases, in which its successor starts.
+_LIVING = """SELECT worker.id FROM jsonb_array_elements_text(known.workers) AS listed(id)
+    JOIN dhara_worker AS worker ON worker.id = listed.id::uuid
+    WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => 4 * lease_seconds)"""
+
+_DECLARE = f"""/* dhara:declare_limits */
+INSERT INTO dhara_limit AS known (backend, name, rule, functions, workers, since, kept_until)
+SELECT %(backend)s, name, rule, functions, %(workers)s::jsonb, statement_timestamp(),
+       statement_timestamp() + interval '1 day'
+FROM jsonb_to_recordset(%(limits)s::jsonb) AS given(name text, rule jsonb, functions jsonb) ORDER BY name
+ON CONFLICT (backend, name, rule) DO UPDATE
+SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVING}) THEN known.since ELSE excluded.since END,
+    workers = CASE WHEN known.workers @> excluded.workers THEN known.workers
+                   ELSE excluded.workers || to_jsonb(ARRAY({_LIVING})) END,
+    functions = coalesce(nullif(excluded.functions, '[]'), known.functions), kept_until = excluded.kept_until
+"""
+
+
+def declare(execute: Execute, backend: str, limits: Mapping[str, Declared], workers: Iterable[UUID] = ()) -> None:
+    """Write down that the code of `workers` has these limits. Their rows are kept for a day from now."""
+    rows = [{"name": name, "rule": each.rule._asdict(), "functions": each.functions} for name, each in limits.items()]
+    execute(_DECLARE, {"backend": backend, "limits": json.dumps(rows), "workers": json.dumps([*map(str, workers)])})
+
+
+_NEWEST = f"""/* dhara:limits */
+SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVING}) AS is_live
+FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, since DESC, id DESC
+"""
+
+
+def declared(execute: Execute, backend: str) -> dict[str, Declared]:
+    """All limits by name, each with its rule in force, or else with the last one that it had."""
+    return {
+        name: Declared(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
+        for name, rule, functions, is_live in execute(_NEWEST, {"backend": backend})
+    }
+
+
+def in_force(execute: Execute, backend: str) -> dict[str, Rule]:
+    """The rules by name. This process's own code fills in for limits that no living worker has declared."""
+    own = {limit.name: rule_of(limit) for task in list(registry.limited.values()) for limit in task.limits}
+    return own | {name: each.rule for name, each in declared(execute, backend).items() if each.is_live}

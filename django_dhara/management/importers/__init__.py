@@ -1,0 +1,15 @@
+"""Moves waiting tasks and schedules from the tables of other queues into ours, for `dhara_import`.
+
+Each other queue has a module that describes its tables and translates their rows; `move` and `undo` do the writing. The
+tables are read by SQL, so the other package need not be installed.
+"""
+
+from django_dhara.management.importers import celery_beat, django_q2, procrastinate, tasks_db
+
+#: The tables of each queue, in the order in which they are moved.
+SOURCES = {
+    "celery-beat": (celery_beat.ROWS, celery_beat.ENTRIES),
+    "django-q2": (django_q2.SCHEDULES, django_q2.TASKS),
+    "django-tasks-db": (tasks_db.TASKS,),
+    "procrastinate": (procrastinate.JOBS,),
+}

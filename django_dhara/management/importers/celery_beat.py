@@ -1,0 +1,195 @@
+"""The rows of django-celery-beat, and the entries of `beat_schedule`. A moved row is disabled, and says so."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta, tzinfo
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+from django.conf import settings
+from django.utils import timezone
+
+from django_dhara.contrib.celery import _arguments, _options, _sending, _state, _values
+from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries
+from django_dhara.database import sql
+from django_dhara.database.times import utc
+from django_dhara.management.importers.tables import Table
+from django_dhara.management.importers.translation import Needless, Repeat, Stays, Translation, find
+from django_dhara.schedules.options import Recurrence
+
+_IN_CODE = "Workers run this entry of beat_schedule automatically."
+_OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
+#: The options that a task of `contrib.celery` keeps. Any other task keeps only its queue.
+_KEPT = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
+
+
+def _row(row: Any) -> Translation:
+    _correct_times(row)
+    _check_is_needed(row)
+    options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _loaded(row.headers or "{}")}
+    if row.one_off:
+        options["expire_seconds"] = None  # it counts from the enqueue, which is now
+    found = _call(row.task, _loaded(row.args or "[]"), _loaded(row.kwargs or "{}"), options)
+    if row.clocked_time:
+        return _once(row, found, utc(max(row.clocked_time, row.start_time or row.clocked_time)))
+    when, first = _times(row, found.notes)
+    if first is None or (row.expires and utc(row.expires) <= first):
+        raise Needless("It expires before its next run.")
+    if row.one_off:
+        return _once(row, found, first)
+    return replace(found, repeat=Repeat(row.name, replace(when, end=row.expires), first, is_paused=not row.enabled))
+
+
+def _is_tz_aware() -> bool:
+    return bool(getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True))
+
+
+def _correct_times(row: Any) -> None:
+    """Beat means UTC by a naive time, while Django stores one as a time in TIME_ZONE. Restore what beat has meant."""
+    names = [] if _is_tz_aware() else ["last_run_at"]
+    if not settings.USE_TZ:
+        names += ["clocked_time"] if _is_tz_aware() else ["clocked_time", "start_time", "expires"]
+    default = timezone.get_default_timezone()
+    for name in names:
+        if stored := getattr(row, name):
+            meant = utc(stored).astimezone(default).replace(tzinfo=UTC)
+            setattr(row, name, meant if settings.USE_TZ else timezone.make_naive(meant, default))
+
+
+def _zone_of(row: Any) -> str | tzinfo:
+    """Without DJANGO_CELERY_BEAT_TZ_AWARE, beat ignores the zone of a crontab and uses that of the app."""
+    if _is_tz_aware():
+        return str(row.timezone)
+    apps = [app for app in _state.apps() if not app.is_implicit]
+    return apps[0].timezone if apps else getattr(settings, "CELERY_TIMEZONE", None) or settings.TIME_ZONE
+
+
+def _check_is_needed(row: Any) -> None:
+    if row.task == "celery.backend_cleanup":
+        raise Needless("Workers prune results automatically.")
+    if row.name in running_entries():
+        raise Needless(_IN_CODE) if row.enabled else Stays(f"{_IN_CODE} It is disabled here: remove it there.")
+    if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
+        raise Needless("It has had its last run.")
+    if row.solar_id:
+        raise Stays("It follows the sun. Let a daily task compute the time and enqueue it with run_after.")
+
+
+def _loaded(text: str) -> Any:
+    return _values.decode(json.loads(text, object_hook=_from_kombu))
+
+
+def _from_kombu(stored: dict[str, Any]) -> Any:
+    """The two values that Celery marks in another way than `contrib.celery`."""
+    match stored:
+        case {"__type__": "uuid", "__value__": {"hex": digits}}:
+            return UUID(digits)
+        case {"__type__": "bytes", "__value__": text}:
+            return text.encode()
+    return stored
+
+
+def _call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Translation:
+    found = Translation(find(name), args, kwargs)
+    options = {option: value for option, value in given.items() if value not in (None, "", {})}
+    task = _state.declared.tasks.get(found.task.module_path)
+    for option in sorted(options.keys() - ({"queue"} if task is None else _KEPT)):
+        found.notes.append(f"Its option {option} is dropped.")
+    if task is None:
+        queue = options.get("queue")
+        return replace(found, task=found.task.using(queue_name="default" if queue == "celery" else queue))
+    encoded, lasts = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
+    metadata = _sending.metadata_of_slots(options, _arguments.order_of(task, *encoded), lasts=lasts)
+    native = found.task.using(**_options.of_call(task, args, kwargs, options), metadata=metadata)
+    return Translation(native, *encoded, found.notes)
+
+
+def _once(row: Any, found: Translation, when: datetime) -> Translation:
+    expires = row.expires
+    if row.expire_seconds:
+        expires = max(when, utc(timezone.now())) + timedelta(seconds=row.expire_seconds)
+    return replace(found, task=found.task.using(run_after=when, expires=expires))
+
+
+def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
+    """The times of a row, and the first of them that beat has not sent."""
+    last, start = utc(row.last_run_at or row.date_changed), row.start_time and utc(row.start_time)
+    is_new = start is not None and (row.last_run_at is None or last < start)
+    if row.interval_id:
+        interval = timedelta(**{row.period: row.every})
+        first = start if is_new else last + interval
+        return recurrence_of(interval, start=first), first
+    times = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
+    notes.extend(_traps(times))
+    when = recurrence_of(times, timezone=_zone_of(row), start=start)
+    return when, when.after(start - timedelta(seconds=1) if is_new else last)
+
+
+def _traps(times: Any) -> Iterator[str]:
+    if not hasattr(times, "minute"):
+        return
+    if len(times.minute) == 60 and len(times.hour) < 24:
+        yield "It runs every minute of its hours, as in Celery. For one run in each, set the minute."
+    if len(times.day_of_month) < 31 and len(times.day_of_week) < 7:
+        yield "Day of month and day of week must both match, as in Celery: 1#2 is the second Monday."
+
+
+def _entry(entry: Any) -> Translation:
+    if entry.id in running_entries():
+        raise Needless(_IN_CODE)
+    given = entry.given
+    found = _call(given["task"], given.get("args") or (), given.get("kwargs") or {}, given.get("options") or {})
+    when = recurrence_of(given["schedule"], timezone=entry.timezone)
+    found.notes += [*_traps(given["schedule"]), "Delete the entry after the import: changes to it have no effect."]
+    return replace(found, repeat=Repeat(entry.id, when))
+
+
+class _Entries(Table):
+    """`beat_schedule`, read like a table. Entries that beat has copied into its own table are left to that."""
+
+    def exists(self, database: str) -> bool:
+        return any(self.read(database, lock=False))
+
+    def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
+        entries = {
+            name: SimpleNamespace(id=name, given=given, timezone=app.conf.timezone)
+            for app in _state.apps()
+            for name, given in (app.conf.beat_schedule or {}).items()
+        }
+        copied = f"SELECT name FROM {ROWS.name} WHERE name = ANY (%(names)s)"
+        for [name] in sql.on(database)(copied, {"names": [*entries]}) if ROWS.exists(database) else ():
+            del entries[name]
+        yield [*entries.values()]
+
+
+ENTRIES = _Entries(name="CELERY_BEAT_SCHEDULE", translate=_entry, waiting="", take="", taken="", give_back="")
+
+_MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"
+_UNMARKED = f"regexp_replace(description, {_MARK}, '')"
+#: A time as beat writes it. Without USE_TZ, the time zone of Django's session is TIME_ZONE.
+_FOR_BEAT = "CASE WHEN %(is_naive_utc)s THEN ({0} AT TIME ZONE 'UTC')::timestamptz ELSE {0} END"
+
+ROWS = Table(
+    name="django_celery_beat_periodictask",
+    waiting=f"(enabled OR NOT one_off AND description !~ {_MARK})",
+    columns="theirs.*, every, period, clocked_time, minute, hour, day_of_week, day_of_month, month_of_year, timezone",
+    joins="""LEFT JOIN django_celery_beat_intervalschedule AS intervals ON intervals.id = interval_id
+             LEFT JOIN django_celery_beat_crontabschedule AS crontabs ON crontabs.id = crontab_id
+             LEFT JOIN django_celery_beat_clockedschedule AS clocks ON clocks.id = clocked_id""",
+    translate=_row,
+    take=f"enabled = false, description = concat('[Moved to Dhara', ' ' || schedule, '] ', {_UNMARKED})",
+    taken=f"NOT enabled AND description ~ {_MARK}",
+    give_back=f"enabled = true, description = {_UNMARKED}",
+    schedule_id=f"substring(description FROM {_MARK})",
+    resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
+               last_run_at = coalesce({_FOR_BEAT.format("%(last_slot)s::timestamptz")}, last_run_at)""",
+    # The rows of `beat_schedule` were never moved. Beat would take their slots since the switch for missed.
+    after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
+                   SET last_run_at = greatest(last_run_at, {_FOR_BEAT.format("last_slot")})
+                   FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
+    undo_parameters=lambda: {"is_naive_utc": not settings.USE_TZ and not _is_tz_aware()},
+)

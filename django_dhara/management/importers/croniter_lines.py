@@ -1,0 +1,83 @@
+"""Translates the cron lines of django-q2, which the library croniter reads differently from cron in a few cases."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from functools import lru_cache
+from importlib import import_module
+from itertools import islice, zip_longest
+from typing import Any
+
+from django_dhara.management.importers.translation import Stays
+from django_dhara.schedules.options import cron
+
+NOT_COMPARED = "Its times could not be compared with those of django-q2. Install croniter for that."
+#: How many slots of each part of a line are compared, from a fixed day on. That covers more than a year of daily slots.
+SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
+
+
+def translated(line: str, notes: list[str]) -> str:
+    """Return a line that means for us what `line` means for django-q2.
+
+    Raises:
+        Stays: there is none.
+        ScheduleError: the line is not valid.
+    """
+    ours = cron(_rewritten(line)).line
+    try:
+        croniter = import_module("croniter").croniter
+    except ImportError:
+        notes.append(NOT_COMPARED)
+        return ours
+    return _compared(croniter, line, ours)
+
+
+def _rewritten(line: str) -> str:
+    """Rewrite the two differences that are known.
+
+    In croniter, a week with an open end, as in `1/2`, ends on Saturday; in cron it ends on Sunday. With two day fields,
+    croniter runs if either fits, while cron wants both if one begins with `*`, as `*/2` does.
+    """
+    match line.split():
+        case [minute, hour, day, month, weekday]:
+            weekday = re.sub(r"(^|,)([0-6]|[a-zA-Z]{3})/", r"\1\2-6/", weekday)
+            if "*" not in (day, weekday):
+                day, weekday = day.replace("*", "1-31"), weekday.replace("*", "0-6")
+            return f"{minute} {hour} {day} {month} {weekday}"
+    return line
+
+
+@lru_cache(maxsize=1000)
+def _compared(croniter: Any, theirs: str, ours: str) -> str:
+    if _has_same_slots(croniter, theirs, ours):
+        return ours
+    listed = " ".join(",".join(map(str, values)) for values in croniter.expand(theirs)[0])
+    if _has_same_slots(croniter, theirs, listed):
+        return listed
+    raise Stays(f"django-q2 and Dhara read its cron line {theirs!r} differently. Write it with plain lists of numbers.")
+
+
+def _has_same_slots(croniter: Any, theirs: str, ours: str) -> bool:
+    """Compare in UTC, since the two differ in any case when clocks change."""
+    pairs = zip(_parts(theirs), _parts(ours), strict=False) if len(theirs.split()) == 5 else [(theirs, ours)]
+    return all(
+        their_slot == our_slot
+        for their_part, our_part in pairs
+        for their_slot, our_slot in zip_longest(_their_slots(croniter, their_part), _our_slots(our_part))
+    )
+
+
+def _parts(line: str) -> list[str]:
+    """Minutes, hours and days as separate lines. Otherwise the slots of one day could fill the whole comparison."""
+    minute, hour, *days = line.split()
+    return [f"{minute} * * * *", f"0 {hour} * * *", f"0 0 {' '.join(days)}"]
+
+
+def _their_slots(croniter: Any, line: str) -> Iterator[datetime]:
+    return islice(croniter(line, START).all_next(datetime), SLOTS)
+
+
+def _our_slots(line: str) -> Iterator[datetime]:
+    return islice(cron(line, tz="UTC").upcoming(START), SLOTS)

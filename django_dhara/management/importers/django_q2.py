@@ -1,0 +1,192 @@
+"""The schedules of django-q2, and the tasks of its ORM broker.
+
+A moved schedule has no repeats left there, and a moved task has a lock that never ends.
+"""
+
+from __future__ import annotations
+
+import ast
+import calendar
+import pickle
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import datetime, timedelta
+from io import BytesIO
+from itertools import islice
+from typing import Any
+
+from django.conf import settings
+from django.core import signing
+from django.utils import timezone
+
+from django_dhara.compat import DjangoTask
+from django_dhara.database.times import utc
+from django_dhara.management.importers.croniter_lines import translated
+from django_dhara.management.importers.tables import Table
+from django_dhara.management.importers.translation import Repeat, Stays, Translation, find
+from django_dhara.schedules.options import Recurrence, cron, every, zone
+from django_dhara.tasks import registry
+
+#: Keyword arguments that `async_task` keeps for itself.
+_OPTIONS = (
+    "ack_failure", "broker", "cached", "chain", "cluster", "group", "hook", "iter_cached", "iter_count", "save", "sync",
+    "task_name", "timeout",
+)  # fmt: skip
+#: Options without which work would be left undone.
+_REFUSED = {
+    "hook": "has a hook. Let the cluster run it, or remove the hook and follow the function with @on.",
+    "chain": "is part of a chain. Let the cluster finish it.",
+    "iter_count": "is part of an async_iter. Let the cluster finish it.",
+}
+#: Types of schedules that count in months.
+_MONTHS = {"M": 1, "BM": 2, "Q": 3, "Y": 12}
+#: The last slot of a schedule is found by counting.
+MAX_REPEATS = 100_000
+_NEVER = "'9000-01-01T00:00Z'"
+
+
+def _task(row: Any) -> Translation:
+    if row.is_claimed:
+        raise Stays("A cluster runs it, or will retry it. Import again when its lock has ended.")
+    package = _verified(row.payload)
+    return _call(_name_of(package["func"]), package["args"], package["kwargs"], {**package, "cluster": row.key})
+
+
+def _verified(payload: str) -> Any:
+    """Loading a pickle can run any code, so `signing` loads it only if it has the project's signature."""
+    try:
+        return signing.loads(payload, salt=_setting("name", "default"), serializer=_Pickles)  # type: ignore[arg-type]
+    except signing.BadSignature:
+        raise Stays(
+            "Its signature is wrong. Use the SECRET_KEY and Q_CLUSTER['name'] that it was signed with."
+        ) from None
+    except Exception as error:
+        raise Stays(f"It cannot be unpickled ({type(error).__name__}: {error}). Let the cluster run it.") from error
+
+
+class _Pickles:
+    def loads(self, data: bytes) -> Any:
+        return _Unpickler(BytesIO(data)).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        """A function is pickled as its path, which may now be only an alias."""
+        return registry.known(f"{module}.{name}") or super().find_class(module, name)
+
+
+def _name_of(function: Any) -> str:
+    if isinstance(function, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+        return function.module_path
+    return function if isinstance(function, str) else f"{function.__module__}.{function.__qualname__}"
+
+
+def _call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Translation:
+    for option, reason in _REFUSED.items():
+        if options.get(option):
+            raise Stays(f"This call of {name} {reason}")
+    cluster, timeout = options.get("cluster"), options.get("timeout") or 0
+    task = find(name).using(
+        queue_name=cluster if cluster and cluster != _setting("name", "default") else None,
+        timeout=timeout if timeout > 0 else None,
+    )
+    notes = ["Its result will be missing from its group."] if options.get("group") else []
+    return Translation(task, args, kwargs, notes)
+
+
+def _setting(name: str, default: Any) -> Any:
+    return getattr(settings, "Q_CLUSTER", {}).get(name, default)
+
+
+def _schedule(row: Any) -> Translation:
+    if row.next_run is None:
+        raise Stays("It has no next run, so it is switched off. Give it one to import it.")
+    args, kwargs = _arguments(row)
+    options = {name: kwargs.pop(name) for name in _OPTIONS if name in kwargs} | kwargs.pop("q_options", {})
+    options["hook"] = row.hook or options.get("hook")
+    options["cluster"] = row.cluster or options.get("cluster") or options.get("broker_name")
+    found = _call(row.func, args, kwargs, options)
+    if row.schedule_type == "O":
+        intended = {row.intended_date_kwarg: row.next_run.isoformat()} if row.intended_date_kwarg else {}
+        return replace(found, task=found.task.using(run_after=row.next_run), kwargs=kwargs | intended)
+    if row.intended_date_kwarg:
+        raise Stays(f"It has an intended_date_kwarg. Remove that, and read context.slot in {row.func}.")
+    return replace(found, repeat=_repeat(row, found.notes))
+
+
+def _arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """They are Python literals: `1, 'a'`, and `{'x': 1}` or `x=1`."""
+    try:
+        args = ast.literal_eval(row.args or "()")
+        call: Any = ast.parse(f"f({row.kwargs or ''})", mode="eval").body
+        named = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
+        return args if isinstance(args, tuple) else (args,), dict(*map(ast.literal_eval, call.args), **named)
+    except (AttributeError, SyntaxError, TypeError, ValueError):
+        raise Stays("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
+
+
+def _repeat(row: Any, notes: list[str]) -> Repeat:
+    first = utc(row.next_run)
+    when = replace(_times(row, first, notes), overlaps=True)
+    if when.line:
+        first = first.replace(second=0, microsecond=0)
+    if (second := when.after(first)) and second < utc(timezone.now()):
+        notes.append("It has missed several runs. Only the most recent one will run.")
+    if row.repeats > MAX_REPEATS:
+        raise Stays(f"It has {row.repeats} repeats. Set them to -1, or to at most {MAX_REPEATS}.")
+    if row.repeats > 0:
+        when = replace(when, end=max(islice(when.upcoming(first), row.repeats - 1), default=first))
+        notes.append(f"Its {row.repeats} repeats become an end time: {when.end:%Y-%m-%d %H:%M} UTC.")
+    name = row.name if row.name and not row.has_namesake else f"{row.name or row.func} {row.id}"
+    return Repeat(name, when, first)
+
+
+def _times(row: Any, first: datetime, notes: list[str]) -> Recurrence:
+    kind, tz = row.schedule_type, _setting("time_zone", "") if settings.USE_TZ else ""
+    intervals = {"I": timedelta(minutes=row.minutes or 1), "H": timedelta(hours=1), "BW": timedelta(weeks=2)}
+    if kind == "BW":
+        notes.append("It runs every 336 hours, so its time of day shifts when clocks change.")
+    if kind in intervals:
+        return every(intervals[kind], start=first)
+    if kind == "C":
+        return cron(translated(row.cron or "", notes), tz=tz)
+    local = first.astimezone(zone(tz))
+    return cron(f"{local.minute} {local.hour} {_days(kind, local, notes)}", tz=tz)
+
+
+def _days(kind: str, first: datetime, notes: list[str]) -> str:
+    """The last three fields of a cron line."""
+    if kind in ("D", "W"):
+        return "* * *" if kind == "D" else f"* * {first.isoweekday() % 7}"
+    months = [month for month in range(1, 13) if (month - first.month) % _MONTHS[kind] == 0]
+    day = min(first.day, *(calendar.monthrange(2001, month)[1] for month in months))
+    if day != first.day:
+        notes.append(f"Not every month has a day {first.day}: after its next run it continues on day {day}.")
+    return f"{day} {'*' if kind == 'M' else ','.join(map(str, months))} *"
+
+
+TASKS = Table(
+    name="django_q_ormq",
+    waiting=f"lock < {_NEVER}",
+    columns="theirs.*, lock > clock_timestamp() AS is_claimed",
+    translate=_task,
+    # A cluster claims a row only if its lock is still the one that it has read.
+    take=f"lock = {_NEVER}",
+    taken=f"lock = {_NEVER}",
+    give_back="lock = now()",
+)
+
+SCHEDULES = Table(
+    name="django_q_schedule",
+    waiting="repeats <> 0",
+    order="next_run",  # the order in which a cluster locks them
+    columns="""theirs.*,
+               name IN (SELECT name FROM django_q_schedule GROUP BY name HAVING count(*) > 1) AS has_namesake""",
+    translate=_schedule,
+    take="repeats = 0, task = concat('Moved to Dhara ', schedule)",
+    taken="repeats = 0 AND starts_with(task, 'Moved to Dhara')",
+    give_back="repeats = 1, task = NULL",
+    schedule_id=r"substring(task FROM '\d+')",
+    resume="""repeats = CASE WHEN %(is_on)s THEN coalesce(%(slots_left)s::int, -1) ELSE 0 END,
+              next_run = coalesce(%(next_slot)s, next_run), task = NULL""",
+)

@@ -1,0 +1,62 @@
+"""The jobs of procrastinate. A moved one is cancelled there."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+from django_dhara.limits import Limit
+from django_dhara.management.importers.tables import Table
+from django_dhara.management.importers.translation import Stays, Translation, attempts_of, find
+from django_dhara.models.bounds import MAX_PRIORITY, MIN_PRIORITY
+from django_dhara.tasks import Task
+
+
+def _translate(row: Any) -> Translation:
+    task = find(row.task_name)
+    if row.lock is not None:
+        _check_lock(row, task)
+    task = task.using(
+        queue_name=row.queue_name,
+        priority=max(MIN_PRIORITY, min(row.priority, MAX_PRIORITY)),
+        run_after=row.scheduled_at,
+        max_attempts=max(1, attempts_of(task) - row.attempts),
+    )
+    return Translation(task, (), json.loads(row.args), list(_notes(row, task)))
+
+
+def _check_lock(row: Any, task: Task) -> None:
+    if not any(isinstance(limit, Limit) and limit.number == 1 for limit in task.limits):
+        raise Stays(f"It has a lock. Give {row.task_name} limits=Limit(1, per=..., fifo=True) instead.")
+    if row.is_blocked:
+        raise Stays("A running job has its lock. Import again when that job has ended.")
+
+
+def _notes(row: Any, task: Task) -> Iterator[str]:
+    if task.priority != row.priority:
+        yield f"Priorities beyond {task.priority} become {task.priority}."
+    if row.attempts:
+        yield "Its earlier attempts count, but it gets at least one more."
+    if row.lock is not None:
+        yield "The function's Limit replaces the lock. It does not see jobs that procrastinate runs."
+    if row.queueing_lock is not None and task.unique is None:
+        yield "The queueing lock is dropped. For new calls, give the function unique=Unique(...)."
+
+
+JOBS = Table(
+    name="procrastinate_jobs",
+    waiting="status = 'todo'",
+    columns="""theirs.*, EXISTS (SELECT FROM procrastinate_jobs AS other
+                                 WHERE other.lock = theirs.lock AND other.status = 'doing') AS is_blocked""",
+    translate=_translate,
+    take="status = 'cancelled'",
+    # Only one job with a queueing lock may wait.
+    taken="""status = 'cancelled' AND NOT EXISTS (
+        SELECT FROM procrastinate_jobs AS other
+        WHERE other.queueing_lock = theirs.queueing_lock AND other.status = 'todo') AND NOT EXISTS (
+        SELECT FROM procrastinate_jobs AS other
+        WHERE other.queueing_lock = theirs.queueing_lock AND other.id = ANY (%(id)s::bigint[]) AND other.id < theirs.id
+    )""",
+    give_back="status = 'todo'",
+)

@@ -1,0 +1,34 @@
+"""The tasks of django-tasks-db. It has no state for a canceled task, so a moved one is FAILED there."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from django_dhara.management.importers.tables import Table
+from django_dhara.management.importers.translation import Translation, attempts_of, find
+
+_MARK = "'Moved to Dhara by dhara_import.'"
+
+
+def _translate(row: Any) -> Translation:
+    run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after  # its value for "now"
+    task = find(row.task_path).using(queue_name=row.queue_name, priority=row.priority, run_after=run_after)
+    arguments = json.loads(row.args_kwargs)
+    found = Translation(task, arguments["args"], arguments["kwargs"])
+    if task.max_attempts is None and attempts_of(task) > 1:
+        found.notes.append(f"It gets {attempts_of(task)} attempts instead of one. To keep one, set max_attempts=1.")
+    return found
+
+
+TASKS = Table(
+    name="django_tasks_database_dbtaskresult",
+    id_type="uuid",
+    waiting="status IN ('READY', 'NEW')",  # NEW is the name in early releases
+    order="enqueued_at",
+    translate=_translate,
+    take=f"""status = 'FAILED', finished_at = now(), traceback = {_MARK},
+             exception_class_path = 'concurrent.futures.CancelledError'""",
+    taken=f"status = 'FAILED' AND traceback = {_MARK}",
+    give_back="status = 'READY', finished_at = NULL, traceback = '', exception_class_path = ''",
+)

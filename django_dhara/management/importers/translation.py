@@ -1,0 +1,75 @@
+"""What a row of another queue means in our terms."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from django_dhara.backend import DharaBackend
+from django_dhara.errors import UnknownFunction
+from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks import Task, registry
+from django_dhara.tasks.backends import backend_of
+
+
+class Stays(Exception):
+    """A row is not moved. The message has the reason, and what to do."""
+
+
+class Needless(Exception):
+    """A row is not moved, and nothing is lost by that. The message says why."""
+
+
+@dataclass(frozen=True)
+class Repeat:
+    """What a schedule has beside its call."""
+
+    name: str
+    when: Recurrence
+    #: The first slot that the other queue has not run; it may be in the past. None: the first slot from now.
+    first: datetime | None = None
+    is_paused: bool = False
+
+
+@dataclass
+class Translation:
+    """A task, or with `repeat` a schedule."""
+
+    task: Task
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    #: What will behave differently, in sentences.
+    notes: list[str] = field(default_factory=list)
+    repeat: Repeat | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.args, (list, tuple)) or not isinstance(self.kwargs, dict):
+            kinds = f"{type(self.args).__name__} and {type(self.kwargs).__name__}"
+            raise Stays(f"The arguments of {self.task.module_path} are {kinds}: make them a list and a dictionary.")
+
+
+def find(name: str) -> Task:
+    """The task with this name or alias.
+
+    Raises:
+        Stays: there is none, or it belongs to another queue.
+    """
+    try:
+        task = registry.resolve(name)
+    except UnknownFunction:
+        raise Stays(
+            f"No task is called {name}. Decorate the function with @task, or add aliases=[{name!r}] to an existing "
+            "task."
+        ) from None
+    except Exception as error:
+        raise Stays(f"The module of {name} cannot be imported: {type(error).__name__}: {error}") from error
+    if not isinstance(task, Task) or not isinstance(task.get_backend(), DharaBackend):
+        raise Stays(f"{name} belongs to TASKS[{task.backend!r}]. Make that a DharaBackend.")
+    return task
+
+
+def attempts_of(task: Task) -> int:
+    """How many failed runs make a task DEAD."""
+    return task.max_attempts or int(backend_of(task).settings.max_attempts)

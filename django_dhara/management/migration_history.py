@@ -1,0 +1,175 @@
+"""Comparison of the migrations applied to a database with those in the code: which were renamed, deleted or changed.
+
+Django stores only names. The table of `AppliedMigration`, in the same database, also stores a digest of each migration,
+from the time when `dhara_migrate` applied or first found it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from importlib.abc import InspectLoader
+from importlib.util import find_spec
+from typing import Any, NamedTuple
+
+from django.apps import apps
+from django.core.management.base import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.models.functions import Now
+
+from django_dhara.management import migration_digest
+from django_dhara.models import AppliedMigration
+
+#: Our migrations that were rewritten after their release but do the same in PostgreSQL: the digest of the current file,
+#: and that of the released one, which is stored and compared instead. So the previous release recognizes them, too.
+REWRITTEN = {
+    # 0001_initial
+    "1:353fffb8dff5dbf33bbeb1c9381dbfaaf2d05a1065582f05c88cf4a237b93118":
+        "1:75d1956091e94ffd13bd57be736aa1fd83128a08ea39e98bdea121fa2d4ca73c",
+    # 0002_applied_migrations
+    "1:a2e50cedc14c27a9256c926fe6ae917df50c96868581df3545590a2a869945e8":
+        "1:e4d5716a0e16bb2cb1f66d89a80acc2c87571d06f5a80f7030fcbe11c3814354",
+    # 0003_operators
+    "1:faeec340c759d4921c553f3286b975125637b0ca596bc2ca5ba2662c11816807":
+        "1:93b042f6527cadc7efca8924e258990e273eb73d70e7d2111ac3b0e2d2bf17ac",
+    # 0004_dead_letters
+    "1:bcaeb5276c16231b3b554c708332698f17f6ea058fc09a5541a6604b955acaf8":
+        "1:572d39f898f2e3cb42abb9a86549bcdfd927a922604d6a153e18196057cb0aae",
+}  # fmt: skip
+
+
+class Name(NamedTuple):
+    """The name of a migration as Django prints it: `shop.0001_initial`."""
+
+    app: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.app}.{self.name}"
+
+
+class History:
+    """The migrations applied to the database of `connection`, compared with the code."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        loader = MigrationLoader(None, load=False)
+        loader.load_disk()
+        files: dict[tuple[str, str], Any] = loader.disk_migrations
+        rows = MigrationRecorder(connection).applied_migrations()
+        #: In the order in which they were applied.
+        self.applied = {Name(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
+        self.files = {Name(*key) for key in files}
+        self._squashed = {Name(*key) for migration in files.values() for key in migration.replaces}
+        self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
+        kept = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
+        self._kept = {Name(row.app, row.name): row for row in kept}
+        self._digests: dict[Name, str] = {}
+
+    @property
+    def changed(self) -> list[Name]:
+        """Applied migrations whose file now has another digest."""
+        return sorted(name for name in self.applied.keys() & self.files & self._kept.keys() if self._is_changed(name))
+
+    def _is_changed(self, name: Name) -> bool:
+        kept, now = self._kept[name].digest, self._digest_of(name)
+        return bool(now) and migration_digest.is_comparable(kept) and kept != now
+
+    def _digest_of(self, name: Name) -> str:
+        if name not in self._digests:
+            self._digests[name] = _read(name)
+        return self._digests[name]
+
+    @property
+    def missing(self) -> list[Name]:
+        """Applied migrations without a file, whose app is in the project and which no other migration replaces."""
+        known = self.files | self._squashed | {name for name, row in self._kept.items() if row.file_may_go}
+        return sorted(name for name in self.applied.keys() - known if _has_migrations(name.app))
+
+    @property
+    def newer(self) -> list[Name]:
+        """Missing migrations that were applied after all those in the code. Probably newer code has applied them.
+
+        The newest files may also have been deleted; the two cases look the same.
+        """
+        last = max((place for name, place in self.applied.items() if name in self.files), default=0)
+        return [name for name in self.missing if self.applied[name] > last]
+
+    def new_name(self, missing: Name) -> Name | None:
+        """The unapplied migration that has the same digest as a missing one, if there is one."""
+        kept = self._kept[missing].digest if missing in self._kept else ""
+        news = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
+        return next((name for name in news if kept and self._digest_of(name) == kept), None)
+
+    def troubles(self, accepted: Collection[Name] = ()) -> list[str]:
+        """The reasons to refuse a migration, as text, except for migrations in `accepted`."""
+        lines = [f"{name} was changed since it was applied" for name in self.changed if name not in accepted]
+        for name in self.missing:
+            if name not in accepted:
+                new = self.new_name(name)
+                lines.append(f"{name} was applied and is now " + (f"called {new.name}" if new else "gone"))
+        return lines
+
+    def keep(self, accepted: Collection[Name] = ()) -> None:
+        """Store new migrations and those in `accepted`, and delete the rows of unapplied ones."""
+        if not self.has_table:
+            return
+        rows = AppliedMigration.objects.using(self._connection.alias)
+        rows.bulk_create(
+            list(self._new_rows(accepted)),
+            update_conflicts=True,
+            unique_fields=("app", "name"),
+            update_fields=("digest", "file_may_go", "accepted_at"),
+        )
+        rows.filter(pk__in=[row.pk for name, row in self._kept.items() if name not in self.applied]).delete()
+
+    def _new_rows(self, accepted: Iterable[Name]) -> Iterator[AppliedMigration]:
+        """The rows that differ from the stored ones."""
+        accepted = (set(self.changed) | set(self.missing)) & set(accepted)
+        for name in sorted(self.applied):
+            kept, is_gone, is_accepted = self._kept.get(name), name not in self.files, name in accepted
+            row = AppliedMigration(app=name.app, name=name.name, digest=kept.digest if kept else "")
+            if not is_gone and (is_accepted or not migration_digest.is_comparable(row.digest)):
+                row.digest = self._digest_of(name)
+            may_go = is_accepted or (kept is not None and kept.file_may_go)
+            row.file_may_go = name in self._squashed or (is_gone and may_go)
+            row.accepted_at = Now() if is_accepted else kept.accepted_at if kept else None
+            # A missing file that nobody has accepted leaves nothing to store.
+            if (row.digest or row.file_may_go) and (kept is None or _values(kept) != _values(row)):
+                yield row
+
+
+def _values(row: AppliedMigration) -> tuple[object, ...]:
+    return row.digest, row.file_may_go, row.accepted_at
+
+
+def unapplied(connection: BaseDatabaseWrapper, app: str | None = None) -> list[Name]:
+    """Migrations in the code that are not applied, in the order in which they would run.
+
+    Raises:
+        CommandError: the app does not exist or has no migrations, or an app has several newest migrations.
+    """
+    executor = MigrationExecutor(connection)
+    if app is not None and app not in executor.loader.migrated_apps:
+        raise CommandError(f"there is no app {app!r} that has migrations.")
+    for label, names in executor.loader.detect_conflicts().items():
+        raise CommandError(f"{label} has several newest migrations, {', '.join(names)}: run makemigrations --merge.")
+    targets = executor.loader.graph.leaf_nodes(app)
+    return [Name(migration.app_label, migration.name) for migration, _ in executor.migration_plan(targets)]
+
+
+def _has_migrations(app: str) -> bool:
+    """Whether the app is in the project and `MIGRATION_MODULES` does not disable its migrations."""
+    labels = {config.label for config in apps.get_app_configs()}
+    return app in labels and MigrationLoader.migrations_module(app)[0] is not None
+
+
+def _read(name: Name) -> str:
+    """The digest of a migration's file; empty if there is only bytecode."""
+    module, _ = MigrationLoader.migrations_module(name.app)
+    spec = find_spec(f"{module}.{name.name}")
+    source = spec.loader.get_source(spec.name) if spec and isinstance(spec.loader, InspectLoader) else None
+    found = migration_digest.digest(source) if source is not None else ""
+    return REWRITTEN.get(found, found)

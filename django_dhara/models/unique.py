@@ -1,0 +1,42 @@
+"""The keys of unique tasks."""
+
+from __future__ import annotations
+
+from django.db import models
+
+from django_dhara.models.bounds import readable
+
+
+class UniqueKey(models.Model):
+    """The newest task with a key; see `Unique` and `unique/keys.py`."""
+
+    key = models.BinaryField(primary_key=True, help_text="A hash of the function and of chosen arguments.")
+    task_id = models.UUIDField()
+    patience = models.FloatField(help_text="Seconds past its time until another task may take the key.")
+    expires_at = models.DateTimeField()
+
+    class Meta:
+        db_table = "dhara_unique"
+        constraints = (readable("dhara_unique_times", "expires_at"),)
+        indexes = (models.Index(name="dhara_unique_expires", fields=("expires_at",)),)
+
+    def __str__(self) -> str:
+        return bytes(self.key).hex()
+
+
+class UniqueStart(models.Model):
+    """The newest task of a key that has started, for `Unique(replace=True)`. Older tasks must not run after it."""
+
+    key = models.BinaryField(primary_key=True)
+    task_id = models.UUIDField()
+    enqueued_at = models.DateTimeField(help_text="Of that task, which may have been pruned since.")
+    kept_until = models.DateTimeField()
+
+    class Meta:
+        db_table = "dhara_unique_start"
+        default_permissions = ()
+        constraints = (readable("dhara_unique_start_times", "enqueued_at", "kept_until"),)
+        indexes = (models.Index(name="dhara_unique_start_kept", fields=("kept_until",)),)
+
+    def __str__(self) -> str:
+        return bytes(self.key).hex()

@@ -1,0 +1,341 @@
+"""Operations on tasks and queues for the project's code: enqueue many, cancel, revive, pause, resume and others.
+
+They use Django's connection of the current thread. Inside `atomic()` they take effect at the commit.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, overload
+from uuid import UUID
+
+from django.db import transaction
+
+from django_dhara.compat import TaskResultDoesNotExist, task_enqueued
+from django_dhara.database import sql
+from django_dhara.database.locking import locked
+from django_dhara.database.sql import chunks
+from django_dhara.encoding.ids import new_id
+from django_dhara.signals import is_heard, task_committed
+from django_dhara.tasks.backends import our_backend, our_backends, wake_at_commit
+from django_dhara.tasks.calls import id_of
+from django_dhara.tasks.options import check_queue
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+    from django_dhara.lifecycle import Answer, Tally
+    from django_dhara.results import TaskResult
+
+
+#: Operations on tasks. `copy` revives a task as a new one, `snooze` delays it.
+Verb = Literal["cancel", "revive", "run_now", "copy", "change_queue", "change_priority", "snooze", "delete"]
+
+#: The longest delay for `snooze`: ten years, in seconds.
+MAX_SNOOZE = 10 * 365 * 86_400.0
+
+
+@overload
+def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> Answer: ...  # type: ignore[overload-overlap]
+
+
+@overload
+def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[Answer]: ...
+
+
+def cancel(task: Any, *, backend: str = "default") -> Answer | list[Answer]:
+    """Cancel a task, or many. Tasks that wait for their success are canceled, too.
+
+    Args:
+        task: its id, or the result of `enqueue`. Pass a list to get a list of answers, in which a task that
+            no longer exists is "finished".
+
+    Returns:
+        "canceled": the task was waiting and will not run. "requested": it is running, and is notified within a second.
+        It will not run again, but if this run succeeds it is COMPLETED. "finished": it had already ended.
+
+    Raises:
+        TaskResultDoesNotExist: (Django's) there is no such task.
+    """
+    if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
+        ids = [id_of(each) for each in task]
+        answers: Any = change_each("cancel", ids, database=our_backend(backend).settings.database)
+        return [answers.get(id_, "finished") for id_ in ids]
+    answer: Answer = next(iter(_changed("cancel", task, backend)), "finished")
+    return answer
+
+
+def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
+    """Put a DEAD or CANCELED task back into its queue, with all its attempts. It keeps its history.
+
+    Args:
+        task: its id, or the result of `enqueue`.
+
+    Returns:
+        False if the task is in another state, in which case nothing is changed.
+
+    Raises:
+        TaskResultDoesNotExist: (Django's) there is no such task.
+    """
+    return bool(_changed("revive", task, backend))
+
+
+def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
+    """Make a scheduled task, or one that waits for a retry, run as soon as possible.
+
+    If the task is already due or running, its next snooze or retry is due at once instead.
+
+    Args:
+        task: its id, or the result of `enqueue`.
+
+    Returns:
+        Whether the task was waiting for a later time.
+
+    Raises:
+        TaskResultDoesNotExist: (Django's) there is no such task.
+    """
+    from django_dhara.lifecycle import wake
+
+    wake.flag(sql.on(our_backend(backend).settings.database), id_of(task))
+    return bool(_changed("run_now", task, backend))
+
+
+def _changed(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
+    task_id = id_of(task)
+    tally = change(verb, [task_id], database=our_backend(alias).settings.database, wait=True)
+    if tally.missing:
+        raise TaskResultDoesNotExist(str(task_id))
+    return tally.changed
+
+
+def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
+    """Change any number of tasks, and wait for those that are locked. Returns what was done, by id."""
+    if transaction.get_autocommit(using=database):  # no lock outlasts its statement
+        return _change_in_chunks(verb, ids, database)
+    with locked(database, ids, "UPDATE" if verb == "delete" else "NO KEY UPDATE"):
+        return _change_in_chunks(verb, ids, database)
+
+
+def _change_in_chunks(verb: Verb, ids: Sequence[UUID], database: str) -> dict[UUID, str]:
+    done: dict[UUID, str] = {}
+    for chunk in chunks(ids, 1000):
+        tally = change(verb, chunk, database=database)
+        done |= {id_: answer for answer, changed in tally.changed.items() for id_ in changed}
+        for id_ in [id_ for id_ in chunk if id_ not in done] if tally.busy else ():
+            done.update((id_, answer) for answer in change(verb, [id_], database=database, wait=True).changed)
+    return done
+
+
+def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False, **arguments: object) -> Tally:
+    """Change the tasks with these ids at once. Workers and signals are notified at the commit.
+
+    Args:
+        database: the alias in DATABASES that holds them.
+        wait: wait for locked rows, instead of counting them as busy.
+        arguments: `queue` for change_queue, `priority` for change_priority, `seconds` for snooze.
+
+    Raises:
+        ValueError: an argument is missing, unknown or not valid; see `check_arguments`.
+    """
+    from django_dhara import lifecycle
+
+    given = check_arguments(verb, arguments)
+    if verb == "change_queue":
+        given["without"] = _without_queue(str(given["queue"]))
+    verbs: Mapping[Verb, Callable[..., Tally]] = {
+        "cancel": lifecycle.cancel_all,
+        "revive": lifecycle.revive_all,
+        "run_now": lifecycle.run_now_all,
+        "copy": _copy_all,
+        "change_queue": lifecycle.change_queue_all,
+        "change_priority": lifecycle.change_priority_all,
+        "snooze": lifecycle.put_off_all,
+        "delete": lifecycle.delete_all,
+    }
+    # These two keep their locks from one statement to the next.
+    with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
+        tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
+    _follow_at_commit(database, tally)
+    return tally
+
+
+def _follow_at_commit(database: str, tally: Tally) -> None:
+    from django_dhara.flows.follow_up import announce_canceled, follow_up
+
+    for alias, queue in tally.wake:
+        wake_at_commit(database, alias, queue)
+    if canceled := tally.changed.get("canceled"):
+        transaction.on_commit(partial(announce_canceled, database, canceled), using=database, robust=True)
+    if tally.copies:
+        _announce_copied(database, list(tally.copies.values()))
+    ended = [*(canceled or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
+    waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
+    if ended or waiters:
+        transaction.on_commit(partial(follow_up, database, ended, waiters), using=database, robust=True)
+
+
+def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, object]:
+    """Check and convert the arguments of a verb, for example numbers given as text.
+
+    Raises:
+        ValueError: says what is wrong, for example a queue that no backend has.
+    """
+    checks: Mapping[str, tuple[str, Callable[[object], object]]] = {
+        "change_queue": ("queue", _checked_queue),
+        "change_priority": ("priority", _checked_priority),
+        "snooze": ("seconds", _checked_seconds),
+    }
+    name, check = checks.get(verb, ("", None))
+    if set(arguments) != ({name} if check else set()):
+        raise ValueError(f"{verb} takes {name or 'no argument'}, not {', '.join(sorted(arguments)) or 'nothing'}.")
+    return {name: check(arguments[name])} if check else {}
+
+
+def _checked_queue(queue: object) -> str:
+    check_queue(queue, "queue")
+    ours = [*our_backends()]
+    if ours and len(_without_queue(str(queue))) == len(ours):
+        known = sorted({name for backend in ours for name in backend.queues})
+        raise ValueError(f"no backend in TASKS has a queue {queue!r}; they have: {', '.join(known)}.")
+    return str(queue)
+
+
+def _without_queue(queue: str) -> list[str]:
+    """The backends whose QUEUES do not contain it. Empty QUEUES allow every name."""
+    return [backend.alias for backend in our_backends() if backend.queues and queue not in backend.queues]
+
+
+def _checked_priority(priority: object) -> int:
+    from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
+
+    number = _as_number(priority)
+    if not (MIN_PRIORITY <= number <= MAX_PRIORITY and number == int(number)):
+        raise ValueError(f"a priority is a whole number between {MIN_PRIORITY} and {MAX_PRIORITY}, not {priority!r}.")
+    return int(number)
+
+
+def _checked_seconds(seconds: object) -> float:
+    number = _as_number(seconds)
+    if not 0 < number <= MAX_SNOOZE:
+        raise ValueError(f"the delay must be between 0 and {MAX_SNOOZE:.0f} seconds, not {seconds!r}.")
+    return number
+
+
+def _as_number(value: object) -> float:
+    """Convert a value to a number. Returns NaN, which fails every range check, if that is not possible."""
+    if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+        return math.nan
+    try:
+        return float(value)
+    except (ValueError, OverflowError):
+        return math.nan
+
+
+def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
+    from django_dhara import lifecycle
+
+    return lifecycle.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
+
+
+def _announce_copied(database: str, ids: Sequence[UUID]) -> None:
+    """Send the signals for copies, which are new tasks: `task_enqueued` now, `task_committed` at the commit."""
+    from django_dhara.flows.follow_up import announce_all
+
+    if is_heard(task_enqueued, logging.DEBUG):
+        announce_all(task_enqueued, database, ids)
+    if task_committed.receivers:
+        transaction.on_commit(partial(announce_all, task_committed, database, ids), using=database, robust=True)
+
+
+def pause(queue: str, *, backend: str = "default") -> bool:
+    """Pause a queue: workers claim no more tasks from it. Running tasks continue. The pause survives restarts.
+
+    Returns:
+        False if the queue was already paused.
+
+    Raises:
+        ValueError: the backend has no such queue.
+    """
+    ours = our_backend(backend)
+    _check_name(ours, queue)
+    return set_paused(queue, paused=True, backend=backend, database=ours.settings.database) is not None
+
+
+def resume(queue: str, *, backend: str = "default") -> bool:
+    """Resume a paused queue, and wake the workers. This also works if the queue has been removed from QUEUES.
+
+    A queue that nothing else uses, such as a misspelled one, then disappears from all lists.
+
+    Returns:
+        False if the queue was not paused.
+
+    Raises:
+        ValueError: the backend has no such queue, and it was not paused.
+    """
+    ours = our_backend(backend)
+    is_changed = set_paused(queue, paused=False, backend=backend, database=ours.settings.database) is not None
+    if not is_changed:
+        _check_name(ours, queue)
+    forget_unknown(queue, backend=backend)
+    return is_changed
+
+
+#: It keeps a queue that another user has paused again in the meantime.
+_FORGET = """/* dhara:forget_queue */
+DELETE FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NULL RETURNING 1
+"""
+
+
+def forget_unknown(queue: str, *, backend: str) -> bool:
+    """Delete the row of a queue that is not paused and that nothing else uses. Returns whether there was one."""
+    from django_dhara.operate import fleet
+
+    ours = our_backend(backend)
+    if fleet.is_known(ours, queue):
+        return False
+    return bool(sql.on(ours.settings.database)(_FORGET, {"backend": backend, "queue": queue}))
+
+
+def _check_name(backend: DharaBackend, queue: str) -> None:
+    if backend.queues and queue not in backend.queues:
+        raise ValueError(
+            f"TASKS[{backend.alias!r}] has no queue {queue!r}; it has: {', '.join(sorted(backend.queues))}."
+        )
+    check_queue(queue, "queue")
+
+
+#: RETURNING shows whether this statement changed the row. `update_or_create` would overwrite the time of an earlier
+#: pause.
+_PAUSE = """/* dhara:pause */
+INSERT INTO dhara_queue AS queue (backend, name, paused_at) VALUES (%(backend)s, %(queue)s, statement_timestamp())
+ON CONFLICT (backend, name) DO UPDATE SET paused_at = statement_timestamp() WHERE queue.paused_at IS NULL
+RETURNING paused_at
+"""
+_RESUME = """/* dhara:resume */
+UPDATE dhara_queue SET paused_at = NULL
+WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL
+RETURNING statement_timestamp()
+"""
+
+
+def set_paused(queue: str, *, paused: bool, backend: str, database: str) -> datetime | None:
+    """Pause or resume a queue of the alias `backend`, which need not be in this project's TASKS.
+
+    Args:
+        database: the alias in DATABASES that holds it.
+
+    Returns:
+        The time of the change by the database's clock; None if there was nothing to change. If two users do the same
+        at once, only one of them gets a time.
+    """
+    rows = sql.on(database)(_PAUSE if paused else _RESUME, {"backend": backend, "queue": queue})
+    if rows and not paused:  # workers notice a pause at their next claim, so they need not be woken for it
+        wake_at_commit(database, backend, queue)
+    return rows[0][0] if rows else None
+
+
+__all__ = ["Verb", "cancel", "change", "check_arguments", "pause", "resume", "revive", "run_now"]

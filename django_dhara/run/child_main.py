@@ -1,0 +1,300 @@
+"""A child process, which runs one function at a time and can be killed whatever that function does.
+
+It is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a socket
+pair, over which both sides send tuples. The parent sends runs and changes of their state; the child sends progress,
+checkpoints and outcomes. A listening thread lets the function learn of a cancel, and ends the child when the parent is
+gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import ctypes
+import locale
+import os
+import signal
+import sys
+import threading
+from asyncio import CancelledError
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from time import monotonic, sleep
+from typing import Any, NoReturn
+from uuid import UUID
+
+from django_dhara import __version__, signals
+from django_dhara.compat import task_backends
+from django_dhara.conf import Options
+from django_dhara.lifecycle import Claim
+from django_dhara.run import announcements, execution, isolation, query_interrupt, stacks
+from django_dhara.run.checkpoints import refusal
+from django_dhara.run.execution import Run
+from django_dhara.run.executors import call_coroutine
+from django_dhara.states import Outcome
+from django_dhara.tasks import registry
+from django_dhara.telemetry import counters
+
+#: An idle child closes its connections after this many seconds, as an idle thread does.
+IDLE_SECONDS = 60.0
+#: The time that an idle child has to end normally after its parent has ended.
+LEAVE_SECONDS = 1.0
+#: A cancel waits at most this long for a safe moment in the function's database work.
+MAX_POSTPONED_SECONDS = 1.0
+_PR_SET_PDEATHSIG = 1
+
+
+def _process_state() -> tuple[str, str]:
+    """The state of the process that a function may change and the next one would notice: locale and working
+    directory."""
+    try:
+        return locale.setlocale(locale.LC_ALL), str(Path.cwd())
+    except OSError:  # the directory was deleted
+        return locale.setlocale(locale.LC_ALL), ""
+
+
+def main(socket: int) -> None:
+    """Run a child; Django is set up already.
+
+    Args:
+        socket: the inherited file descriptor.
+    """
+    _die_with_parent()
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole process group; the parent decides when to stop
+        signal.signal(number, lambda *_: None)
+    registry.discover()
+    isolation.watch()
+    signals.announce(signals.child_started, None)
+    isolation.close_all()  # functions must not get connections that apps opened during setup
+    os.set_inheritable(socket, False)  # programs that functions start must not inherit it
+    Child(Connection(socket)).serve()
+    signals.announce(signals.child_stopping, None)
+
+
+def _die_with_parent() -> None:
+    """Have the kernel kill this child when its parent dies (Linux only). That also ends one that is stuck in C.
+    Otherwise the listening thread ends the child."""
+    if sys.platform == "linux":
+        parent = os.getppid()
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)
+
+
+class Child:
+    """The child's side of the connection."""
+
+    def __init__(self, connection: Connection[Any, Any]) -> None:
+        self._connection = connection
+        self._pid = os.getpid()
+        self._sending = threading.Lock()
+        self._commands: SimpleQueue[tuple[Any, ...] | None] = SimpleQueue()
+        self._answers: SimpleQueue[tuple[int, bool]] = SimpleQueue()
+        self._asked = 0
+        self._asking = threading.Lock()
+        #: The run whose function is being called, and the one to stop.
+        self._current: Run | None = None
+        self._to_stop: Run | None = None
+        #: The asyncio task of the run, if its function is `async def`.
+        self._coroutine: asyncio.Task[Any] | None = None
+        #: The main thread is sending. An exception in the middle of a message would corrupt all later ones.
+        self._is_shielded = False
+        #: The function was in the middle of database work when the signal came, which therefore has to be sent again.
+        self._is_postponed = False
+        self._stop_by = 0.0
+        #: The last state of the run that the parent has sent, maybe while its function was still being imported.
+        self._run_state: tuple[bool, ...] = ()
+        self._context = isolation.own_context(contextvars.copy_context())
+        self._process_state = _process_state()
+
+    def serve(self) -> None:
+        """Run functions until the parent closes the connection."""
+        self._take_signals()
+        threading.Thread(target=self._listen, name="dhara-parent", daemon=True).start()
+        self._send("ready", __version__)
+        while (arguments := self._next_run()) is not None:
+            self._context.copy().run(self._run, *arguments)
+
+    def _take_signals(self) -> None:
+        """Reset signal handlers and timers. Functions run on the main thread here, so they can change these and leave
+        them changed."""
+        for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+            signal.setitimer(timer, 0)
+        signal.signal(signal.SIGINT, lambda *_: None)
+        signal.signal(signal.SIGTERM, self._on_stop)
+
+    def _restore(self) -> None:
+        """Restore the locale and the working directory if the run has changed them. Threads cannot do that, because
+        others run beside them."""
+        if _process_state() != self._process_state:
+            name, folder = self._process_state
+            with suppress(locale.Error, OSError):
+                locale.setlocale(locale.LC_ALL, name)
+                os.chdir(folder)
+
+    def _next_run(self) -> tuple[Any, ...] | None:
+        try:
+            return self._commands.get(timeout=IDLE_SECONDS)
+        except Empty:
+            isolation.close_all()
+            return self._commands.get()
+
+    def _run(self, claim: Claim, worker: UUID, alias: str, options: Options) -> None:
+        self._send("begun")
+        run = Run(
+            claim=claim,
+            worker=worker,
+            backend=type(task_backends[alias]),
+            alias=alias,
+            options=options,
+            reporter=self,
+            lease_ends=float("inf"),
+        )
+        run.outcome = execution.run_task(run, self._call)
+        self._take_signals()
+        unknown = str(run.exception) if run.unknown else None
+        exception, run.exception = run.exception, None
+        if exception is not None:
+            announcements.clear_locals(exception)  # the exception and the run would hold each other
+        self._send("ended", run.outcome, run.settled, unknown, counters.ENQUEUED.take())
+
+    def _call(self, run: Run) -> Outcome:
+        isolation.fresh_numbers()
+        isolation.before_run()
+        outcome = self._call_stoppable(run)
+        isolation.after_run(run.claim.function)
+        self._restore()
+        return outcome
+
+    def _call_stoppable(self, run: Run) -> Outcome:
+        """Call the function. The parent can stop it until this returns."""
+        run.started = monotonic()
+        try:
+            self._current = run
+            if self._run_state:
+                self._hear(run, *self._run_state)
+            return asyncio.run(self._call_coroutine(run)) if run.is_async else execution.execute(run)
+        except BaseException as error:
+            return execution.judge(run, error)
+        finally:
+            self._current = self._coroutine = None
+
+    async def _call_coroutine(self, run: Run) -> Outcome:
+        self._coroutine = asyncio.current_task()
+        if run.canceled:
+            raise CancelledError
+        return await call_coroutine(run)
+
+    # ------------------------------------------------------------------------------------------ the run's `Reporter`
+
+    def start(self, run: Run) -> bool:
+        """Return True: the parent has recorded the start already."""
+        return True
+
+    def progress(self, run: Run, text: str) -> None:
+        """Send it to the parent, which writes it."""
+        self._send("progress", text)
+
+    def checkpoint(self, run: Run, text: str) -> None:
+        """Send it to the parent, which writes it and reports whether it was stored."""
+        with self._asking:
+            self._asked += 1
+            self._send("checkpoint", self._asked, text)
+            number, accepted = 0, False
+            while number != self._asked:  # older answers are for runs that were stopped while they waited
+                number, accepted = self._answers.get()
+        if not accepted:
+            raise refusal(run)
+
+    # --------------------------------------------------------------------------------------------- the connection
+
+    def _send(self, *message: Any) -> None:
+        if os.getpid() != self._pid:
+            os._exit(1)  # a process that a function has forked; the original process reports the outcome
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main:
+            self._is_shielded = True
+        try:
+            with self._sending:
+                self._connection.send(message)
+        except OSError:
+            os._exit(1)
+        if is_main:
+            self._is_shielded = False
+            self._stop_here()
+
+    def _listen(self) -> None:
+        try:
+            while True:
+                self._take_in(*self._connection.recv())
+        except BaseException:
+            self._exit()
+
+    def _take_in(self, kind: str, *values: Any) -> None:
+        if kind == "run":
+            self._run_state = ()
+            self._commands.put(tuple(values))
+        elif kind == "answer":
+            self._answers.put((values[0], values[1]))
+        elif kind == "stack":
+            stacks.ask(partial(self._send, "stack", values[0]), self._stack)
+        else:
+            self._run_state = tuple(values)
+            if self._current is not None:
+                self._hear(self._current, *values)
+
+    def _hear(self, run: Run, stops: bool, stopping: bool, at_risk: bool) -> None:
+        run.stopping, run.at_risk = stopping, at_risk
+        if stops and not run.canceled:
+            run.canceled = True
+            if run.is_async:
+                self._cancel_coroutine()
+            else:
+                self._to_stop, self._stop_by = run, monotonic() + MAX_POSTPONED_SECONDS
+                threading.Thread(target=self._repeat_stop, args=(run,), name="dhara-stop", daemon=True).start()
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def _repeat_stop(self, run: Run) -> None:
+        while self._to_stop is run and self._current is run:
+            if self._is_postponed:
+                self._is_postponed = False
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            sleep(0.005)
+
+    def _cancel_coroutine(self) -> None:
+        coroutine = self._coroutine
+        if coroutine is not None:  # otherwise it checks `run.canceled` when it starts
+            with suppress(RuntimeError):  # its loop has just ended
+                coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
+
+    def _stack(self) -> str:
+        coroutine = self._coroutine
+        if coroutine is not None and asyncio.current_task(coroutine.get_loop()) is not coroutine:
+            return stacks.text(stacks.of_coroutine(coroutine.get_coro()))
+        return stacks.text(stacks.of_thread(threading.main_thread().ident))
+
+    def _on_stop(self, number: int, frame: Any) -> None:
+        """Raise CancelledError in the function, as `async def` functions get it. Python calls this on the main thread
+        between two bytecode instructions."""
+        if self._is_shielded:
+            return
+        exception = query_interrupt.exception_for(frame)
+        if exception is None and monotonic() < self._stop_by:
+            self._is_postponed = self._to_stop is not None
+        else:
+            self._stop_here(exception or CancelledError)
+
+    def _stop_here(self, exception: type[CancelledError] = CancelledError) -> None:
+        run, self._to_stop = self._to_stop, None
+        if run is not None and run is self._current:
+            raise exception
+
+    def _exit(self) -> NoReturn:
+        """End the process: the parent is gone or has closed the connection."""
+        if self._current is None:
+            self._commands.put(None)
+            sleep(LEAVE_SECONDS)
+        os._exit(1)

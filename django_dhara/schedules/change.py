@@ -1,0 +1,104 @@
+"""What people and programs ask of schedules: pause, resume, run now, remove.
+
+Each changes a schedule only if it is in the right state, and returns whether it has changed it. None of them, except
+`run_now`, starts a task.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from uuid import UUID
+
+from django_dhara.conf import Options
+from django_dhara.database.isolation import isolation_explained
+from django_dhara.database.sql import Execute
+from django_dhara.database.times import utc
+from django_dhara.lifecycle.insert import insert
+from django_dhara.schedules.define import place, recurrence_of
+from django_dhara.schedules.slots import SlotOf
+from django_dhara.schedules.tick import Due, Started, row_of
+from django_dhara.tasks import registry
+from django_dhara.tasks.rows import new_task
+from django_dhara.unique.deduplicate import by_key, find_existing
+
+_PAUSE = """/* dhara:pause_schedule */
+UPDATE dhara_schedule SET paused_at = statement_timestamp(), revision = revision + 1
+WHERE id = %(id)s AND paused_at IS NULL RETURNING id
+"""
+_RESUME = """/* dhara:resume_schedule */
+UPDATE dhara_schedule
+SET paused_at = NULL, skipped = 0, next_slot = %(next_slot)s, due_at = %(due_at)s, revision = revision + 1
+WHERE id = %(id)s AND paused_at IS NOT NULL AND revision = %(revision)s RETURNING id
+"""
+_REMOVE = """/* dhara:remove_schedule */
+WITH removed AS (DELETE FROM dhara_schedule WHERE id = %(id)s RETURNING id),
+history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed))
+SELECT id FROM removed
+"""
+_READ = f"""/* dhara:schedule */
+SELECT statement_timestamp(), {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
+FROM dhara_schedule WHERE id = %(id)s
+"""
+#: A last task that has not ended stays the last one, since it keeps the next slot from starting.
+_BY_HAND = """/* dhara:run_schedule */
+WITH taken AS (
+    INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
+    VALUES (%(id)s, %(slot)s, 'BY_HAND', %(task)s, statement_timestamp())
+    ON CONFLICT (schedule_id, slot) DO NOTHING
+)
+UPDATE dhara_schedule SET last_task_id = %(task)s
+WHERE id = %(id)s AND NOT EXISTS (SELECT FROM dhara_task WHERE id = last_task_id AND finished_at IS NULL)
+"""
+
+
+def pause(execute: Execute, id_: int) -> bool:
+    """Start nothing until `resume`."""
+    return bool(execute(_PAUSE, {"id": id_}))
+
+
+def resume(execute: Execute, id_: int) -> bool:
+    """Continue with the first slot from now."""
+    found = _read(execute, id_)
+    if found is None:
+        return False
+    now, schedule = found
+    next_slot, due_at = place(recurrence_of(schedule), schedule.name, utc(now))
+    given = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
+    return bool(execute(_RESUME, given))
+
+
+def remove(execute: Execute, id_: int) -> bool:
+    """Delete a schedule and its history. Its tasks stay."""
+    return bool(execute(_REMOVE, {"id": id_}))
+
+
+def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Started | None:
+    """Start a task of this schedule now, even if it is paused or its last task has not ended. None: there is none.
+
+    Its slot is the current time. The slots of the schedule stay as they are, and so do their previous ones. If
+    the function is unique and an equal task is waiting, that task is returned instead. It needs a transaction.
+    """
+    found = _read(execute, id_)
+    if found is None:
+        return None
+    now, schedule = found
+    with suppress(Exception):  # a site may not have imported the function, whose options the task gets
+        registry.resolve(schedule.function)
+    slot = SlotOf(schedule.name, utc(now), schedule.last_slot)
+    try:
+        row = row_of(schedule, slot, options)
+    except Exception:  # noqa: BLE001 - if a `per` has raised it, the run fails with it, as that of a slot would
+        row = row_of(schedule, slot, options, line="")
+    with isolation_explained():
+        for existing in find_existing(execute, by_key([row])).values():
+            return Started(existing, row.function, row.queue)
+        insert(execute, backend, None, [new_task(row)])
+        execute(_BY_HAND, {"id": id_, "slot": now, "task": row.id})
+    return Started(UUID(row.id), row.function, row.queue)
+
+
+def _read(execute: Execute, id_: int) -> tuple[datetime, Due] | None:
+    for now, *columns in execute(_READ, {"id": id_}):
+        return now, Due(*columns)
+    return None

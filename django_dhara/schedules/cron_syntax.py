@@ -1,0 +1,188 @@
+"""Reads a cron line as people write it, and says what a misleading one means.
+
+A schedule stores only what `timing.cron_line` reads, so that workers of the previous release can run it. Other
+spellings, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import groupby
+from typing import NamedTuple
+
+from cronsim import CronSim
+
+from django_dhara.schedules.times import BEGINNING, cron_line
+
+#: In characters. A line that lists every value of every field has fewer than 400.
+MAX_LINE_LENGTH = 1000
+
+
+class Field(NamedTuple):
+    """One of the five fields of a line."""
+
+    label: str
+    #: Its values, in the order in which they come round.
+    cycle: range
+    #: The attribute of cronsim that has the values that a line selects.
+    attribute: str
+    #: The argument of `every()` that counts in the same unit, if there is one.
+    unit: str = ""
+    names: tuple[str, ...] = ()
+
+
+_MONTHS = (
+    *("january", "february", "march", "april", "may", "june"),
+    *("july", "august", "september", "october", "november", "december"),
+)
+_WEEKDAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
+_FIELDS = _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = (
+    Field("minute", range(60), "minutes", "minutes"),
+    Field("hour", range(24), "hours", "hours"),
+    Field("day of month", range(1, 32), "days", "days"),
+    Field("month", range(1, 13), "months", names=_MONTHS),
+    Field("day of week", range(7), "weekdays", "days", _WEEKDAYS),
+)
+
+#: `mon #2` is not a comment. It is more likely a mistake for `mon#2`, the second Monday.
+_COMMENT = re.compile(r"(?:^|\s)#(?![1-5]\s*$).*")
+_ZONE = re.compile(r"""(?:CRON_)?TZ=(["']?)(?P<name>\S+?)\1 """, re.IGNORECASE)
+_RANGE = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9][0-9]*))?", re.ASCII)
+_STEP = re.compile(r"(?P<start>\*|[0-9]+|[A-Za-z]{3}|\w+-\w+)/(?P<step>[0-9]+)")
+_UNITS = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
+
+
+def read_line(text: str) -> tuple[str, str]:
+    """Return the line to store, and the time zone of its `CRON_TZ=`, which is empty if there is none.
+
+    Raises:
+        ValueError: says what is wrong, and what to write instead.
+    """
+    if len(text) > MAX_LINE_LENGTH:
+        raise ValueError(f"a cron line can have up to {MAX_LINE_LENGTH:,} characters, not {len(text):,}")
+    line = " ".join(_COMMENT.sub("", text).split()).replace(", ", ",")
+    zone = _ZONE.match(line)
+    line = line[zone.end() :] if zone else line
+    rewritten = _rewritten(line.split())
+    try:
+        cron_line(rewritten, shown=text)
+    except ValueError as error:
+        raise ValueError(". ".join([str(error), *_remedies(line)])) from None
+    return rewritten, zone["name"] if zone else ""
+
+
+def _rewritten(parts: list[str]) -> str:
+    return " ".join(map(_rewritten_field, _FIELDS, parts) if len(parts) == len(_FIELDS) else parts)
+
+
+def _rewritten_field(field: Field, text: str) -> str:
+    if text == "?" and field in (_DAY, _WEEKDAY):
+        return "*"
+    text = re.sub("[A-Za-z]{4,}", lambda word: _abbreviated(field, word[0]), text)
+    return ",".join(_unwrapped(field, term) for term in text.split(","))
+
+
+def _abbreviated(field: Field, word: str) -> str:
+    return word[:3] if any(name.startswith(word.lower()) for name in field.names) else word
+
+
+def _unwrapped(field: Field, term: str) -> str:
+    """Rewrite a range that passes the end of its field: `22-6` becomes `22-23,0-6`."""
+    found = _RANGE.fullmatch(term)
+    if found is None:
+        return term
+    first, last = _number(field, found["first"]), _number(field, found["last"])
+    if first is None or last is None or first <= last:
+        return term
+    values = [*range(first, field.cycle.stop), *range(field.cycle.start, last + 1)]
+    return _listed(values[:: int(found["step"] or 1)])
+
+
+def _number(field: Field, text: str) -> int | None:
+    """The value of a number or a name; None if the field has no such value."""
+    if text.isdecimal():
+        return int(text) if int(text) in field.cycle or (field is _WEEKDAY and int(text) == 7) else None
+    return {name[:3]: value for name, value in zip(field.names, field.cycle, strict=False)}.get(text.lower())
+
+
+def _listed(values: list[int]) -> str:
+    """Write values as a field, with a range for each run of consecutive ones."""
+    runs = ([value for _, value in run] for _, run in groupby(enumerate(values), lambda pair: pair[1] - pair[0]))
+    return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+
+
+def _remedies(line: str) -> Iterator[str]:
+    """Say what to write for the syntax of other schedulers."""
+    parts = line.split()
+    if line.lower().startswith("@every"):
+        amounts = re.findall(r"([0-9]+(?:\.[0-9]+)?) ?([dhms])(?!(?<=m)[so])", line.lower())
+        arguments = ", ".join(f"{_UNITS[unit]}={number}" for number, unit in amounts)
+        yield f"For an interval, use every({arguments or 'minutes=5'})"
+    elif line.lower() == "@reboot":
+        yield "A schedule cannot run at startup: enqueue the task from the script that starts or deploys your project"
+    elif len(parts) > len(_FIELDS):
+        yield from _shorter_lines(parts)
+    elif any(re.match(r"H\b", part, re.IGNORECASE) for part in parts):
+        yield "Write a number in place of H, and use jitter to spread the load, as in cron('0 * * * *', jitter=600)"
+
+
+def _shorter_lines(parts: list[str]) -> Iterator[str]:
+    """Other schedulers put seconds before the five fields, and a year or a command after them."""
+    if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
+        yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
+        return
+    readings = {"the first field is for seconds": parts[1:6]}
+    if parts[5] != "?":
+        readings["it ends with a year or a command"] = parts[:5]
+    for condition, five in readings.items():
+        with suppress(ValueError):  # then these are not the five fields that were meant
+            yield f"If {condition}, write {cron_line(_rewritten(five))!r}"
+    if "?" in parts:
+        yield "Monday is day 1 of the week here, and day 2 in Quartz and AWS"
+
+
+def warnings_of(line: str) -> list[str]:
+    """Say what a valid line means, if that is probably not what its author expects."""
+    parts = cron_line(line).split()
+    parsed = CronSim(" ".join(parts), BEGINNING)
+    found = [
+        *(_long_step(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
+        _every_minute(parts, parsed),
+        _either_day(parts, parsed),
+    ]
+    return [f"The cron line {line!r} {meaning}." for meaning in found if meaning]
+
+
+def _long_step(field: Field, text: str, parsed: CronSim) -> str:
+    """A step starts again with each cycle. The gaps of `*/7` are almost equal, but those of `*/45` are not."""
+    found = _STEP.fullmatch(text)
+    if found is None:
+        return ""
+    step, size = int(found["step"]), len(field.cycle)
+    is_uneven = size / 2 < step < size and "-" not in found["start"] and field is not _WEEKDAY
+    if not (step > size or is_uneven):
+        return ""
+    values = " or ".join(map(str, sorted(getattr(parsed, field.attribute))))
+    remedy = f". For equal intervals, use every({field.unit}={step})" if field.unit else ""
+    return f"runs when the {field.label} is {values}, not every {step} {field.unit or 'months'}{remedy}"
+
+
+def _every_minute(parts: list[str], parsed: CronSim) -> str:
+    """Every minute of a span of hours, as in `* 9-17 * * *`, is usually intended. That of single hours is not."""
+    if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
+        return ""
+    once = " ".join(["0", *parts[1:]])
+    return f"runs every minute of the hours that it selects. To run once in each of them, write {once!r}"
+
+
+def _either_day(parts: list[str], parsed: CronSim) -> str:
+    minute, hour, day, month, weekday = parts
+    if day.startswith("*") or weekday.startswith("*"):
+        return ""
+    meaning = f"runs when the day of month is {day}, and also whenever the day of week is {weekday}"
+    week = next((week for week in range(1, 5) if parsed.days == {*range(7 * week - 6, 7 * week + 1)}), None)
+    if week is None or _number(_WEEKDAY, weekday) is None:
+        return f"{meaning}. To require both, set one of them to * and check it in the function"
+    return f"{meaning}. To require both, write '{minute} {hour} * {month} {weekday}#{week}'"

@@ -1,0 +1,274 @@
+"""Writes schedules: those of the code, of the program, and of the admin. Writing one never starts a task.
+
+A schedule whose times stay the same keeps its next slot, so slots that were missed during a deploy still run. With new
+times it continues with the first slot from now.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.database.sql import Execute, array
+from django_dhara.database.times import utc
+from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding.payload import OPTIONS_KEY, check_text
+from django_dhara.errors import DharaError, PayloadError, ScheduleError
+from django_dhara.schedules import owners, renames
+from django_dhara.schedules.options import Recurrence
+from django_dhara.schedules.renames import declared_name
+from django_dhara.tasks import Call, Task, registry
+from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.rows import one_time_options
+
+if TYPE_CHECKING:
+    from django_dhara import models
+    from django_dhara.schedules.tick import Due
+
+#: In characters: the name is part of an index.
+MAX_NAME_LENGTH = 255
+MAX_METADATA_BYTES = 100_000
+
+
+class Definition(NamedTuple):
+    """The columns of a schedule that its author decides."""
+
+    name: str
+    source: str
+    function: str
+    payload: str
+    options: str
+    cron: str
+    every_seconds: float | None
+    time_zone: str
+    starts_at: datetime | None
+    ends_at: datetime | None
+    makes_up: int
+    may_overlap: bool
+    jitter_seconds: float
+
+
+def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, max_bytes: int = 1_000_000) -> Definition:
+    """The definition of a schedule that enqueues `call`.
+
+    Raises:
+        ScheduleError, ArgumentsError, PayloadError: it cannot be stored.
+    """
+    if recurrence.args or recurrence.kwargs:
+        raise ScheduleError(f"schedule {name!r}: give the arguments to bind(), not to cron() or every().")
+    try:
+        check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
+    except PayloadError as error:
+        raise ScheduleError(f"{error}.") from None
+    bind_arguments(call.task, call.args, call.kwargs)
+    interval = recurrence.interval
+    return Definition(
+        name,
+        source,
+        call.task.module_path,
+        payload.encode(call.args, call.kwargs, max_bytes=max_bytes).text,
+        json.dumps(_options(call.task), sort_keys=True),
+        recurrence.line,
+        None if interval is None else interval.total_seconds(),
+        recurrence.tz,
+        None if recurrence.start is None else utc(recurrence.start),
+        None if recurrence.end is None else utc(recurrence.end),
+        recurrence.missed,
+        recurrence.overlaps,
+        recurrence.jitter.total_seconds(),
+    )
+
+
+#: Options of a call that a schedule stores, and the field of the task that has each.
+OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rare_options.NAMES)
+
+
+def _options(task: DjangoTask) -> dict[str, Any]:
+    """The options that differ from those of the function. The others follow the code."""
+    own = registry.known(task.module_path)
+    _check_repeatable(task)
+    if getattr(task, "unique", None) is not getattr(own, "unique", None):
+        raise ScheduleError("a schedule uses the `unique` option of its function: set it on @task.")
+    given = {name: getattr(task, name, None) for name in OPTIONS}
+    if given["metadata"]:
+        given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
+    if isinstance(expires := getattr(task, "expires", None), timedelta):
+        # Workers of the previous release refuse an option that they do not know, but ignore this key of the metadata.
+        given["metadata"] = {**(given["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
+    return {name: value for name, value in given.items() if value != getattr(own, name, None)}
+
+
+def _check_repeatable(task: DjangoTask) -> None:
+    names = [*one_time_options(task), *["run_after"] * bool(getattr(task, "delay", None))]
+    if names == ["expires"]:
+        raise ScheduleError("a schedule starts a new task for each slot: give expires as a timedelta, not a datetime.")
+    if names:
+        raise ScheduleError(f"a schedule starts a new task for each slot: leave out {' and '.join(names)}.")
+
+
+def options_of(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the column `options` of a schedule to arguments for `Task.using`."""
+    options = {**stored}
+    if isinstance(metadata := options.get("metadata"), dict) and isinstance(metadata.get(OPTIONS_KEY), dict):
+        del options["metadata"]
+        rest = {key: value for key, value in metadata.items() if key != OPTIONS_KEY}
+        options |= metadata[OPTIONS_KEY] | ({"metadata": rest} if rest else {})
+    return options
+
+
+def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
+    """The recurrence of a stored schedule.
+
+    Raises:
+        ValueError: another program has written something that is none.
+    """
+    return Recurrence(
+        line=row.cron,
+        interval=None if row.every_seconds is None else timedelta(seconds=row.every_seconds),
+        tz=row.time_zone,
+        start=row.starts_at,
+        end=row.ends_at,
+        missed=row.makes_up,
+        overlaps=row.may_overlap,
+        jitter=timedelta(seconds=row.jitter_seconds),
+    )
+
+
+def declared(backend: str) -> dict[str, Definition]:
+    """The schedules that the code declares for a backend, by name. It imports nothing."""
+    return {name: declared_definition(task, each) for name, (task, each) in _in_code(backend).items()}
+
+
+def is_declared(backend: str, name: str) -> bool:
+    """Whether the code declares a schedule with this name. It imports nothing, and does not check the schedule."""
+    return name in _in_code(backend)
+
+
+def _in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
+    tasks = registry.with_schedules(backend)
+    return {declared_name(task.module_path, each): (task, each) for task in tasks for each in task.schedule}
+
+
+def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
+    """The definition of one of a task's own schedules.
+
+    Raises:
+        DharaError, InvalidTask: it cannot be stored.
+    """
+    plain = Recurrence(**{name: getattr(recurrence, name) for name in _WITHOUT_CALL})
+    call = Call(task.using(**recurrence.using) if recurrence.using else task, tuple(recurrence.args), recurrence.kwargs)
+    return definition(declared_name(task.module_path, recurrence), "CODE", plain, call)
+
+
+_WITHOUT_CALL = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
+
+_NOW = "/* dhara:now */ SELECT statement_timestamp()"
+
+
+def _row(table: str, *columns: str) -> str:
+    return f"ROW({', '.join(f'{table}.{each}' for each in columns)})"
+
+
+_TIMES = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_seconds")
+_ALL = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMES)
+_SAME_TIMES = f"{_row('old', *_TIMES)} IS NOT DISTINCT FROM {_row('excluded', *_TIMES)}"
+
+#: An unchanged schedule is neither written nor locked. One that a worker could not start is tried again at once.
+_DEFINE = f"""/* dhara:define */
+INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_ALL)}, next_slot, due_at, changed_at)
+SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _ALL)}, given.next_slot, given.due_at,
+       statement_timestamp()
+FROM unnest(%(name)s::text[], %(source)s::text[], %(function)s::text[], %(payload)s::text[]::jsonb[],
+            %(options)s::text[]::jsonb[], %(cron)s::text[], %(every_seconds)s::float8[], %(time_zone)s::text[],
+            %(starts_at)s::timestamptz[], %(ends_at)s::timestamptz[], %(makes_up)s::int[], %(may_overlap)s::bool[],
+            %(jitter_seconds)s::float8[], %(next_slot)s::timestamptz[], %(due_at)s::timestamptz[])
+     AS given(name, source, function, payload, options, cron, every_seconds, time_zone, starts_at, ends_at, makes_up,
+              may_overlap, jitter_seconds, next_slot, due_at)
+WHERE NOT EXISTS (SELECT FROM dhara_schedule AS same WHERE same.backend = %(backend)s AND same.name = given.name
+                  AND {_row("same", *_ALL)} IS NOT DISTINCT FROM {_row("given", *_ALL)})
+ORDER BY given.name
+ON CONFLICT (backend, name) DO UPDATE
+SET {", ".join(f"{each} = excluded.{each}" for each in _ALL)},
+    next_slot = CASE WHEN {_SAME_TIMES} THEN old.next_slot ELSE excluded.next_slot END,
+    due_at = CASE WHEN {_SAME_TIMES} THEN least(old.due_at, old.next_slot + old.jitter_seconds * interval '1 second')
+                  ELSE excluded.due_at END,
+    revision = old.revision + 1, changed_at = statement_timestamp()
+WHERE old.source = excluded.source
+"""
+_OTHER_SOURCE = """/* dhara:other_source */
+SELECT name, source FROM dhara_schedule WHERE backend = %(backend)s AND name = ANY (%(name)s) AND source <> %(source)s
+"""
+
+
+def define(execute: Execute, backend: str, definitions: Sequence[Definition], *, by_api: bool = False) -> None:
+    """Write schedules of one source. For the source PROGRAM it needs a transaction.
+
+    Args:
+        by_api: the HTTP API writes them, not the project's own code.
+
+    Raises:
+        ScheduleError: one of the names belongs to a schedule of another source.
+    """
+    if not definitions:
+        return
+    [[now]] = execute(_NOW, {})
+    columns = dict(zip(Definition._fields, map(array, zip(*definitions, strict=True)), strict=True))
+    slots = [_next(each, utc(now)) for each in definitions]
+    next_slot, due_at = (array(column) for column in zip(*slots, strict=True))
+    execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
+    names, source = [each.name for each in definitions], definitions[0].source
+    for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
+        raise ScheduleError(f"a schedule named {name!r} already exists (source: {other.lower()}): use another name.")
+    if source == "PROGRAM":
+        owners.record(execute, backend, names, by_api=by_api)
+
+
+def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
+    """The first slot from now, and when it starts."""
+    return place(recurrence_of(given), given.name, now)
+
+
+def place(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
+    """The first slot after `now`, and when it starts."""
+    slot = recurrence.after(now)
+    return slot, None if slot is None else slot + recurrence.delay(name, slot)
+
+
+_END = """/* dhara:end_schedules */
+WITH ended AS (
+    DELETE FROM dhara_schedule
+    WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(function)s) AND name <> ALL (%(name)s)
+    RETURNING id
+)
+DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
+"""
+
+
+def write_declared(execute: Execute, backend: str) -> None:
+    """Write the schedules that the code declares, and end those that it no longer does. The last process to start wins.
+
+    Schedules of functions that this process does not have stay: a newer or older release may have them.
+
+    Raises:
+        ScheduleError: some schedules cannot be stored. All others were written.
+    """
+    in_code, definitions, problems = _in_code(backend), [], []
+    for name, (task, recurrence) in in_code.items():
+        try:
+            definitions.append(declared_definition(task, recurrence))
+        except (DharaError, InvalidTask) as error:
+            problems.append(f"{name:.300}: {error}")
+    owners.free_names(execute, backend, [each.name for each in definitions])
+    renames.follow(execute, backend)
+    try:
+        define(execute, backend, definitions)
+    except ScheduleError as error:
+        problems.append(str(error))
+    # A refused schedule keeps its earlier row. The name itself may be what PostgreSQL cannot store.
+    kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
+    execute(_END, {"backend": backend, "function": registry.imported(backend), "name": kept})
+    if problems:
+        raise ScheduleError(" ".join(problems))

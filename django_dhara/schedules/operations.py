@@ -1,0 +1,120 @@
+"""Schedules that the program makes, such as one for each customer. Those of a function stand on its decorator.
+
+    schedules.set(f"report-{org.pk}", cron(org.report_at), report.bind(org.pk))
+    schedules.remove(f"report-{org.pk}")
+
+All of them take effect with the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django.db import transaction
+
+from django_dhara.database import sql
+from django_dhara.errors import ScheduleError
+from django_dhara.schedules.define import define, definition
+from django_dhara.schedules.options import Times, cron, every, to_recurrence
+from django_dhara.tasks import Call
+from django_dhara.tasks.backends import backend_of, our_backend, wake_at_commit
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara import models
+    from django_dhara.backend import DharaBackend
+
+__all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
+
+
+def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - read as `schedules.set`
+    """Create a schedule, or update the one with this name. This does not start a task.
+
+    A schedule whose times stay the same keeps its next slot. Otherwise it continues with the first slot from now.
+    If the cron line is one that is often misread, a warning in the log says what it means.
+
+    Args:
+        name: unique in the backend, up to 255 characters.
+        when: from `cron()` or `every()`; or a plain cron line, seconds or a timedelta.
+        call: from `task.bind(...)`.
+
+    Raises:
+        ScheduleError: the name belongs to a schedule declared in code or created in the admin, or a value is not valid.
+        ArgumentsError, PayloadError: as in `enqueue`.
+    """
+    when = to_recurrence(when)
+    if not isinstance(call, Call):
+        raise ScheduleError(f"schedule {name!r}: its call must be created with task.bind(...), not {call!r}.")
+    backend: DharaBackend = backend_of(call.task)
+    backend.validate_task(call.task)
+    wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+    with transaction.atomic(using=backend.settings.database):
+        define(sql.on(backend.settings.database), backend.alias, [wanted])
+    for warning in when.warnings():
+        # Not a Python warning: the line often comes from a customer, and a filter could turn that into an error.
+        log_lines.SCHEDULE_MISLEADING.log_throttled(warning, schedule=name, reason=warning)
+    return get(name, backend=backend.alias)
+
+
+def get(name: str, *, backend: str = "default") -> models.Schedule:
+    """The schedule with this name: `next_slot`, `last_slot`, `paused_at` and others.
+
+    Raises:
+        Schedule.DoesNotExist: there is none.
+    """
+    from django_dhara.models import Schedule
+
+    return Schedule.objects.using(_ours(backend).settings.database).get(backend=backend, name=name)
+
+
+def remove(name: str, *, backend: str = "default") -> bool:
+    """Remove a schedule. Its tasks are kept. Returns False if there is no such schedule."""
+    return _changed("remove", name, backend)
+
+
+def pause(name: str, *, backend: str = "default") -> bool:
+    """Pause a schedule until `resume()`. Returns False if it does not exist or is already paused."""
+    return _changed("pause", name, backend)
+
+
+def resume(name: str, *, backend: str = "default") -> bool:
+    """Resume a schedule with the first slot from now. Returns False if it does not exist or is not paused."""
+    return _changed("resume", name, backend)
+
+
+def run_now(name: str, *, backend: str = "default") -> str | None:
+    """Start a task of this schedule now. Its slots stay as they are.
+
+    Returns:
+        The id of the task, or None if there is no such schedule. If the function is unique and an equal task is
+        waiting, no task is added, and the id is that of the waiting one.
+    """
+    from django_dhara.schedules import change
+
+    ours = _ours(backend)
+    database = ours.settings.database
+    with transaction.atomic(using=database):
+        task = change.run_now(sql.on(database), backend, ours.settings, _id(name, ours))
+    if task is None:
+        return None
+    wake_at_commit(database, backend, task.queue)
+    return str(task.id)
+
+
+def _changed(verb: str, name: str, alias: str) -> bool:
+    from django_dhara.schedules import change
+
+    backend = _ours(alias)
+    return bool(getattr(change, verb)(sql.on(backend.settings.database), _id(name, backend)))
+
+
+def _id(name: str, backend: DharaBackend) -> int:
+    """The id of a schedule; 0, which none has, if there is no such schedule."""
+    from django_dhara.models import Schedule
+
+    rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)
+    return rows.values_list("id", flat=True).first() or 0
+
+
+def _ours(alias: str) -> DharaBackend:
+    return our_backend(alias)

@@ -1,0 +1,324 @@
+"""`cron()` and `every()`: when a task runs again and again, and what happens if a run is late or long."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta, tzinfo
+from functools import cache, lru_cache
+from hashlib import blake2b
+from itertools import islice, pairwise
+from typing import Any, Literal, TypedDict, Unpack
+from zoneinfo import ZoneInfo, available_timezones
+
+from django.conf import settings
+
+from django_dhara.conf import shown
+from django_dhara.database.times import utc
+from django_dhara.durations import to_seconds, to_timedelta
+from django_dhara.errors import ScheduleError
+from django_dhara.schedules.cron_syntax import read_line, warnings_of
+from django_dhara.schedules.times import Cron, Interval, Timing
+
+#: Words for `missed`, and how many slots run late.
+MISSED = {"none": 0, "latest": 1, "all": 1000}
+#: With `missed="none"` a slot still runs if it is at most this late, as while workers restart.
+PUNCTUAL = timedelta(seconds=60)
+SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=36_500)
+_EPOCH, _MOMENT = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recurrence:
+    """The times at which a task recurs. Create it with `cron()` or `every()`."""
+
+    #: The cron line; empty: an interval.
+    line: str = ""
+    interval: timedelta | None = None
+    #: The name of the time zone; empty: TIME_ZONE of the settings.
+    tz: str = ""
+    #: No slot is before `start` or after `end`.
+    start: datetime | None = None
+    end: datetime | None = None
+    #: How many missed slots run late, the newest of them.
+    missed: int = 1
+    #: Does it run if its last task has not ended?
+    overlaps: bool = False
+    jitter: timedelta = timedelta()
+    #: Tells several schedules of one function apart.
+    name: str = ""
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    #: Options of its tasks, as in `Task.using`.
+    using: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        _ = self._timing
+
+    @property
+    def _timing(self) -> Timing:
+        if self.interval is not None:
+            return Interval(self.interval, _aware(self.start) or _EPOCH)
+        return _cron(self.line, zone(self.tz))
+
+    def after(self, moment: datetime) -> datetime | None:
+        """The first slot after `moment`, or None if there is none."""
+        moment, start, end = utc(moment), _aware(self.start), _aware(self.end)
+        slot = self._timing.after(moment if start is None else max(moment, start - _MOMENT))
+        return None if slot is None or (end is not None and slot > end) else slot
+
+    def due(self, first: datetime, now: datetime) -> list[datetime]:
+        """The slots to run now, when `first` is the first one that has not run."""
+        second = self.after(first)
+        slots = [first]
+        if second is not None and second <= now:
+            until = min(now, _aware(self.end) or now)
+            slots = self._timing.newest(first - _MOMENT, until, max(self.missed, 1))
+        return slots if self.missed else [slot for slot in slots if now - slot <= PUNCTUAL + self.jitter]
+
+    def upcoming(self, moment: datetime) -> Iterator[datetime]:
+        """All slots after `moment`, in their order."""
+        slot = self.after(moment)
+        while slot is not None:
+            yield slot
+            slot = self.after(slot)
+
+    def warnings(self) -> list[str]:
+        """Sentences that say what the cron line means, if that is probably not what its author expects."""
+        return warnings_of(self.line) if self.line else []
+
+    def delay(self, name: str, slot: datetime) -> timedelta:
+        """The jitter of a slot of the schedule `name`: the same in all processes."""
+        digest = blake2b(f"{name} {slot.timestamp()}".encode(), digest_size=8).digest()
+        return self.jitter * (int.from_bytes(digest) / 2**64)
+
+
+#: When a schedule is due. A cron line is short for `cron(line)`, and a length of time for `every(length)`.
+Times = Recurrence | str | timedelta | float
+
+
+class Options(TypedDict, total=False):
+    """What `cron()` and `every()` have in common."""
+
+    #: Nothing runs before this time. `every()` counts from it; otherwise from midnight of 1 January 1970, UTC.
+    start: datetime | None
+    #: Nothing runs after this time.
+    end: datetime | None
+    #: Slots that no worker could run in time, because none was there. "latest": the newest of them runs late. "none":
+    #: none does if it is more than a minute late. "all", or a number: so many run late, the newest 1,000 at most.
+    missed: Literal["latest", "none", "all"] | int
+    #: "skip": a slot is left out if the last task of the schedule has not ended. "allow": it runs. Default: "skip"; if
+    #: several missed slots run, "allow".
+    overlap: Literal["skip", "allow"] | None
+    #: Each slot starts up to so many seconds late, so that not all schedules start at once.
+    jitter: float | timedelta
+    #: Required if a function has several schedules.
+    name: str
+    #: The function's arguments, for a schedule on the decorator.
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any] | None
+
+
+def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options]) -> Recurrence:
+    """Run at the times of a cron line, such as `"0 3 * * *"`: minute, hour, day of month, month, day of week.
+
+    Args:
+        line: up to 1,000 characters. It may start with `CRON_TZ=Europe/Berlin` and end with a comment.
+        tz: the time zone, such as "Europe/Berlin". Default: the TIME_ZONE setting. A fixed time runs once on the
+            days on which clocks change.
+        options: see `Options`.
+
+    Raises:
+        ScheduleError: a value is not valid.
+    """
+    if not isinstance(line, str):
+        raise ScheduleError(f"cron needs a line such as '0 3 * * *', not {line!r}.")
+    try:
+        stored, own_zone = read_line(line)
+    except ValueError as error:
+        raise ScheduleError(f"{error}.") from None
+    zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
+    if len(zones) > 1:
+        raise ScheduleError(f"{line!r} has its own time zone, which is not {tz!r}: give only one of them.")
+    return _made(line=stored, tz=next(iter(zones), ""), **_checked(**options))
+
+
+def every(
+    interval: timedelta | float | None = None,
+    /,
+    *,
+    days: float = 0,
+    hours: float = 0,
+    minutes: float = 0,
+    seconds: float = 0,
+    **options: Unpack[Options],
+) -> Recurrence:
+    """Run at a fixed interval, such as `every(minutes=5)`: at 0, 5, 10 … minutes past the hour.
+
+    Args:
+        interval: seconds or a timedelta, instead of `days`, `hours`, `minutes` and `seconds`. At least a second.
+        options: see `Options`.
+
+    Raises:
+        ScheduleError: a value is not valid.
+    """
+    parts = {"days": days, "hours": hours, "minutes": minutes, "seconds": seconds}
+    try:
+        base = timedelta() if interval is None else to_timedelta(interval)
+        length = None if base is None else base + timedelta(**parts)
+    except (TypeError, ValueError, OverflowError):
+        length = None
+    if length is None or not SHORTEST <= length <= LONGEST:
+        given = [] if interval is None else [repr(interval)]
+        given += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
+        raise ScheduleError(
+            f"every needs an interval between a second and {LONGEST.days} days, such as every(minutes=5), not "
+            f"every({', '.join(given)})."
+        )
+    return _made(interval=length, **_checked(**options))
+
+
+def to_recurrence(times: object) -> Recurrence:
+    """Return the recurrence for any form of `Times`.
+
+    Raises:
+        ScheduleError: the value is not valid.
+    """
+    if isinstance(times, Recurrence):
+        return times
+    if isinstance(times, str):
+        return cron(times)
+    if (interval := to_timedelta(times)) is not None:
+        return every(interval)
+    raise ScheduleError(
+        f"schedule must be created with cron() or every(), or be a cron line or an interval, not {times!r}."
+    )
+
+
+def _made(**named: Any) -> Recurrence:
+    made = Recurrence(**named)
+    if made.jitter and made.missed <= 1:
+        _check_jitter(made)
+    return made
+
+
+def _check_jitter(made: Recurrence) -> None:
+    """A slot that starts after the next one is due would count as missed."""
+    slots = pairwise(islice(made.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
+    shortest = min((later - slot for slot, later in slots), default=LONGEST)
+    if made.jitter >= shortest:
+        jitter, apart = made.jitter.total_seconds(), shortest.total_seconds()
+        raise ScheduleError(
+            f"jitter={jitter:g} is too long for slots that are {apart:g} seconds apart: use a smaller jitter, or "
+            "missed='all'."
+        )
+
+
+def _checked(
+    *,
+    start: datetime | None = None,
+    end: datetime | None = None,
+    missed: str | int = "latest",
+    overlap: str | None = None,
+    jitter: float | timedelta = 0,
+    name: str = "",
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+) -> dict[str, Any]:
+    if not isinstance(name, str):
+        raise ScheduleError(f"name must be a string, not {name!r}.")
+    if not isinstance(args, (list, tuple)):
+        raise ScheduleError(f"args must be a list or a tuple, such as args=[1], not {args!r}.")
+    if kwargs is not None and not isinstance(kwargs, Mapping):
+        raise ScheduleError(f"kwargs must be a dictionary, not {kwargs!r}.")
+    return {
+        **_span(start, end),
+        "missed": _missed(missed),
+        "overlaps": _overlaps(overlap, missed),
+        "jitter": _jitter(jitter),
+        "name": name,
+        "args": tuple(args),
+        "kwargs": dict(kwargs or {}),
+    }
+
+
+def _missed(missed: str | int) -> int:
+    count = MISSED.get(missed) if isinstance(missed, str) else missed
+    if not isinstance(count, int) or isinstance(count, bool) or not 0 <= count <= MISSED["all"]:
+        raise ScheduleError(
+            f"missed must be 'latest', 'none', 'all' or a number up to {MISSED['all']}, not {missed!r}."
+        )
+    return count
+
+
+def _overlaps(overlap: str | None, missed: str | int) -> bool:
+    several = _missed(missed) > 1
+    if overlap not in (None, "skip", "allow"):
+        raise ScheduleError(f"overlap must be 'skip' or 'allow', not {overlap!r}.")
+    if overlap == "skip" and several:
+        raise ScheduleError(f"missed={missed!r} runs slots side by side: use overlap='allow', or missed='latest'.")
+    return overlap == "allow" or several
+
+
+def _jitter(jitter: object) -> timedelta:
+    seconds = to_seconds(jitter)
+    if not 0 <= seconds <= 86_400:
+        raise ScheduleError(f"jitter must be a timedelta or seconds, between 0 and 86400, not {jitter!r}.")
+    return timedelta(seconds=seconds)
+
+
+def _span(start: Any, end: Any) -> dict[str, datetime | None]:
+    for label, when in (("start", start), ("end", end)):
+        if when is not None and (not isinstance(when, datetime) or not 1900 < when.year < 9000):
+            raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {when!r}.")
+    if start is not None and end is not None and utc(end) < utc(start):
+        raise ScheduleError(f"end must not be before start: {end} is before {start}.")
+    return {"start": start, "end": end}
+
+
+def _zone_name(tz: object) -> str:
+    """The name to store, spelled as in the time zone database."""
+    if not isinstance(tz, str | tzinfo | None):
+        raise ScheduleError(f"tz must be the name of a time zone, such as 'Europe/Berlin', not {tz!r}.")
+    name = getattr(tz, "key", None) or str(tz or "").strip()
+    return name and str(zone(name))
+
+
+def _aware(when: datetime | None) -> datetime | None:
+    return None if when is None else utc(when)
+
+
+def zone(name: str) -> tzinfo:
+    """The time zone with this name, in upper or lower case; empty: TIME_ZONE of the settings.
+
+    Raises:
+        ScheduleError: there is none.
+    """
+    with suppress(OSError, ValueError, LookupError):  # a folder, a path outside the database, an unknown name
+        return ZoneInfo(name or settings.TIME_ZONE)
+    if known := _zone_names().get(name.strip().lower().replace(" ", "_")):
+        return ZoneInfo(known)
+    raise ScheduleError(f"there is no time zone {shown(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}")
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
+
+
+def _offset_hint(name: str) -> str:
+    """`UTC+2` is not accepted, because POSIX reads it as two hours behind UTC, and most people as two hours ahead."""
+    offset = re.fullmatch(r"(?:UTC|GMT)? ?([+-][0-9]{1,2})(?::?00)?", name, re.IGNORECASE)
+    hours = int(offset[1]) if offset else 0
+    if not hours or not -12 <= hours <= 14:
+        return ""
+    return (
+        f" For UTC{hours:+} all year, without daylight saving time, write 'Etc/GMT{-hours:+}' (the sign is reversed)."
+    )
+
+
+@lru_cache(maxsize=10_000)
+def _cron(line: str, where: tzinfo) -> Cron:
+    return Cron(line, where)

@@ -1,0 +1,108 @@
+"""Keeps one schedule when a function with a schedule in code is renamed with `aliases=`.
+
+The name of such a schedule contains the name of its function. So its row is renamed, and keeps its next slot, its pause
+and its history. A worker of the old release that starts later writes the former row again. New workers merge the two
+before they take a slot of either, so each slot still starts one task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from django_dhara.database.sql import Execute
+from django_dhara.schedules.options import Recurrence
+from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.schedules.tick import Due
+
+_FORMER = """/* dhara:former_schedules */
+SELECT id, name, function FROM dhara_schedule
+WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(aliases)s) ORDER BY id
+"""
+
+_RENAME = """/* dhara:rename_schedule */
+UPDATE dhara_schedule
+SET name = %(name)s, function = %(function)s, revision = revision + 1, changed_at = statement_timestamp()
+WHERE id = (SELECT id FROM dhara_schedule WHERE id = %(id)s FOR UPDATE SKIP LOCKED)
+  AND NOT EXISTS (SELECT FROM dhara_schedule WHERE backend = %(backend)s AND name = %(name)s)
+RETURNING id
+"""
+
+#: - `former`: the row, unless a worker has taken a slot since the statement began. That slot would not be visible.
+#: - `current`: the row with the new name. There is none if the code no longer has this schedule, or if
+#:   a schedule of another source has its name. The former row is then only removed.
+#:
+#: The current row gets the slots of the former one, so it does not take them again. It also gets its pause, unless it
+#: has run since: the former row was then paused because it was a duplicate.
+_MERGE = """/* dhara:merge_schedules */
+WITH former AS MATERIALIZED (
+    SELECT * FROM dhara_schedule
+    WHERE id = %(id)s AND next_slot IS NOT DISTINCT FROM (SELECT next_slot FROM dhara_schedule WHERE id = %(id)s)
+    FOR UPDATE SKIP LOCKED
+),
+current AS MATERIALIZED (
+    SELECT id FROM dhara_schedule WHERE backend = %(backend)s AND name = %(name)s AND source = 'CODE'
+    FOR NO KEY UPDATE SKIP LOCKED
+),
+removed AS (
+    DELETE FROM dhara_schedule WHERE id = (SELECT id FROM former) AND (
+        %(name)s::text IS NULL OR EXISTS (TABLE current)
+        OR EXISTS (SELECT FROM dhara_schedule WHERE backend = %(backend)s AND name = %(name)s AND source <> 'CODE'))
+    RETURNING *
+),
+history AS (DELETE FROM dhara_slot WHERE schedule_id = (SELECT id FROM removed) RETURNING slot, outcome, task_id, at),
+copied AS (
+    INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at) SELECT current.id, history.* FROM current, history
+    ON CONFLICT (schedule_id, slot) DO NOTHING
+),
+merged AS (
+    UPDATE dhara_schedule AS schedule
+    SET last_task_id = CASE WHEN removed.last_slot > coalesce(schedule.last_slot, '-infinity') THEN removed.last_task_id
+                            ELSE schedule.last_task_id END,
+        last_slot = greatest(schedule.last_slot, removed.last_slot),
+        paused_at = coalesce(schedule.paused_at, CASE WHEN removed.paused_at > coalesce(schedule.last_slot, '-infinity')
+                                                      THEN removed.paused_at END),
+        revision = schedule.revision + 1
+    FROM removed WHERE schedule.id = (SELECT id FROM current)
+)
+SELECT id FROM removed
+"""
+
+
+def declared_name(function: str, recurrence: Recurrence) -> str:
+    """The name of a schedule in code."""
+    return f"{function} {recurrence.name}".strip()
+
+
+def follow(execute: Execute, backend: str) -> set[str]:
+    """Rename, merge or end the schedules that code has declared under an alias. It waits for no lock.
+
+    Returns:
+        The current names of the functions that had such a schedule.
+    """
+    aliases, found = registry.aliases(backend), set()
+    for id_, former_name, alias in execute(_FORMER, {"backend": backend, "aliases": aliases}) if aliases else ():
+        task = registry.known(alias)
+        if task is None or task.module_path == alias:  # another function has taken this name since
+            continue
+        names = {declared_name(alias, each): declared_name(task.module_path, each) for each in _schedules(task)}
+        given = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
+        if given["name"] is None or not execute(_RENAME, given):
+            execute(_MERGE, given)
+        found.add(task.module_path)
+    return found
+
+
+def _schedules(task: object) -> Sequence[Recurrence]:
+    return getattr(task, "schedule", None) or ()
+
+
+def without_former(execute: Execute, backend: str, due: list[Due]) -> list[Due]:
+    """Follow renames before slots are taken. Returns the schedules that this cannot have changed."""
+    tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
+    if not any(getattr(task, "aliases", None) for task in tasks.values()):
+        return due
+    renamed = follow(execute, backend)
+    return [schedule for schedule, task in tasks.items() if task.module_path not in renamed]

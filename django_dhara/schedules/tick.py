@@ -1,0 +1,312 @@
+"""Takes the slots that are due, and inserts their tasks.
+
+A worker reads the schedules that are due, computes their next slots, and writes slots and tasks with one statement. It
+changes only schedules that still stand where they were read. So any number of workers may tick at once, and one that
+dies before the statement has changed nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.conf import Options
+from django_dhara.database.sql import Execute, array
+from django_dhara.database.times import utc
+from django_dhara.encoding import payload
+from django_dhara.lifecycle.insert import CALLS, NewTask, columns, insert_from
+from django_dhara.results import missing_task
+from django_dhara.schedules.define import Definition, options_of, place, recurrence_of
+from django_dhara.schedules.slots import SlotOf, as_metadata
+from django_dhara.tasks import registry
+from django_dhara.tasks import rows as task_rows
+from django_dhara.tasks.rows import Row, RowBuilder, one_time_options, without_options
+from django_dhara.telemetry import log_lines
+from django_dhara.unique import keys as twins
+
+
+class Due(NamedTuple):
+    """A schedule whose next slot is due."""
+
+    id: int
+    revision: int
+    name: str
+    function: str
+    payload: str
+    options: str
+    next_slot: datetime
+    last_slot: datetime | None
+    cron: str
+    every_seconds: float | None
+    time_zone: str
+    starts_at: datetime | None
+    ends_at: datetime | None
+    makes_up: int
+    may_overlap: bool
+    jitter_seconds: float
+
+
+_HAS_TABLE = "/* dhara:has_schedules */ SELECT to_regclass('dhara_slot') IS NOT NULL"
+_IS_MINE = "backend = %(backend)s AND paused_at IS NULL AND function <> ALL (%(unknown)s::text[])"
+_NEXT = f"""/* dhara:next_slot */
+SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_MINE} AND due_at IS NOT NULL
+                               ORDER BY due_at LIMIT 1)
+"""
+#: In random order, so that several workers take different ones.
+_DUE = f"""/* dhara:due_schedules */
+SELECT {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
+FROM dhara_schedule WHERE {_IS_MINE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
+"""
+
+
+def has_table(execute: Execute) -> bool:
+    """Whether migration 0007 is applied."""
+    [[exists]] = execute(_HAS_TABLE, {})
+    return bool(exists)
+
+
+def look(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple[datetime, datetime | None]:
+    """Return the time of the database, and when the next schedule is due.
+
+    Args:
+        unknown: paths of functions that this process does not have. It leaves their slots to others.
+    """
+    [[now, due_at]] = execute(_NEXT, {"backend": backend, "unknown": list(unknown)})
+    return now, due_at
+
+
+def due(execute: Execute, backend: str, now: datetime, *, limit: int, unknown: Collection[str] = ()) -> list[Due]:
+    """Return schedules that are due at `now`."""
+    given = {"backend": backend, "unknown": list(unknown), "now": now, "limit": limit}
+    return [Due(*row) for row in execute(_DUE, given)]
+
+
+#: The longest time until a schedule that cannot start is tried again. At first the pauses are short, because another
+#: worker may be able to start it. They double with each try.
+BROKEN = timedelta(hours=1)
+
+
+class Started(NamedTuple):
+    """A task that a schedule has started."""
+
+    id: Any
+    function: str
+    queue: str
+
+
+#: The history of a schedule has all slots of so many days, and at least so many slots.
+HISTORY_DAYS, HISTORY_SLOTS = 7, 100
+
+#: Whether the task of the schedule's last slot, or one that was run by hand since, has not ended.
+_IS_BUSY = """(
+    EXISTS (SELECT FROM dhara_task WHERE id = schedule.last_task_id AND finished_at IS NULL)
+    OR EXISTS (SELECT FROM dhara_slot AS slot
+               WHERE slot.schedule_id = schedule.id AND slot.slot >= coalesce(schedule.last_slot, '-infinity')
+                 AND slot.task_id IS NOT NULL
+                 AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
+
+#: An open transaction may be inserting the same unique key. No query can see that, so the statement gives up when it
+#: has to wait for a key. The setting ends with the statement.
+_TAKE_KEYS = twins.TAKE_KEYS.format(
+    condition="task_id IN (SELECT task FROM wanted WHERE starts) AND set_config('lock_timeout', '5ms', true) <> ''"
+)
+_LOCK_TIMEOUT = "55P03"
+_INSERT_TASKS = insert_from(f"{CALLS} JOIN taken ON taken.task_id = call.id")
+
+#: - `held`: the schedules that still stand where they were read. A pause changes the revision, too. `may_start`: the
+#:   last tasks have ended, or need not.
+#: - `keyed`: the unique tasks that have got their key.
+#: - `taken`: the slots. The table has each of them once, whatever happens to the clock of the server.
+#: - `newest`: the last slot of each schedule that has a task.
+#: - `forgotten`: old slots.
+_TICK = f"""/* dhara:tick */
+WITH read AS MATERIALIZED (
+    SELECT * FROM unnest(%(schedule)s::bigint[], %(revision)s::bigint[], %(first)s::timestamptz[],
+                         %(next_slot)s::timestamptz[], %(due_at)s::timestamptz[])
+                  AS read(id, revision, first, next_slot, due_at)
+),
+held AS MATERIALIZED (
+    SELECT schedule.id, read.next_slot, read.due_at, schedule.may_overlap OR NOT {_IS_BUSY} AS may_start
+    FROM dhara_schedule AS schedule JOIN read ON schedule.id = read.id
+    WHERE schedule.revision = read.revision AND schedule.next_slot = read.first
+    ORDER BY schedule.id FOR NO KEY UPDATE OF schedule SKIP LOCKED
+),
+wanted AS MATERIALIZED (
+    SELECT held.id, slot.slot, slot.task, slot.is_unique, may_start AND NOT slot.is_duplicate AS starts
+    FROM held JOIN unnest(%(of)s::bigint[], %(slot)s::timestamptz[], %(id)s::uuid[], %(is_unique)s::bool[],
+                          %(is_duplicate)s::bool[]) AS slot(of, slot, task, is_unique, is_duplicate)
+              ON slot.of = held.id
+),
+keyed AS ({_TAKE_KEYS}),
+taken AS (
+    INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
+    SELECT id, slot, CASE WHEN task IS NULL THEN 'SKIPPED' ELSE 'STARTED' END, task, statement_timestamp()
+    FROM (SELECT id, slot,
+                 CASE WHEN starts AND (NOT is_unique OR task IN (SELECT task_id FROM keyed)) THEN task END AS task
+          FROM wanted) AS decided
+    ON CONFLICT (schedule_id, slot) DO NOTHING
+    RETURNING schedule_id, slot, task_id
+),
+newest AS (
+    SELECT DISTINCT ON (schedule_id) * FROM taken WHERE task_id IS NOT NULL ORDER BY schedule_id, slot DESC
+),
+moved AS (
+    UPDATE dhara_schedule AS schedule
+    SET next_slot = held.next_slot, due_at = held.due_at,
+        last_slot = coalesce(newest.slot, schedule.last_slot),
+        last_task_id = coalesce(newest.task_id, schedule.last_task_id),
+        skipped = CASE WHEN held.may_start THEN 0 ELSE schedule.skipped + 1 END
+    FROM held LEFT JOIN newest ON newest.schedule_id = held.id WHERE schedule.id = held.id
+),
+forgotten AS (
+    DELETE FROM dhara_slot AS old USING held
+    WHERE old.schedule_id = held.id AND old.slot < statement_timestamp() - interval '{HISTORY_DAYS} days'
+      AND old.slot < (SELECT slot FROM dhara_slot AS kept WHERE kept.schedule_id = held.id
+                      ORDER BY slot DESC OFFSET {HISTORY_SLOTS} LIMIT 1)
+),
+inserted AS ({_INSERT_TASKS} RETURNING id, function, queue)
+SELECT id, function, queue FROM inserted
+UNION ALL SELECT NULL, NULL, NULL FROM (SELECT FROM held LIMIT 1) AS moved
+"""
+
+#: How many unique schedules to try one by one, after a statement for many of them had to give up.
+MAX_SINGLE_TRIES = 10
+
+
+class Ticked(NamedTuple):
+    """The tasks that were started, and whether any schedule has moved on. None moves while it is locked."""
+
+    started: list[Started]
+    has_moved: bool
+
+
+class _Move(NamedTuple):
+    """The slots of a schedule that are due with their tasks, and where it continues."""
+
+    schedule: Due
+    rows: dict[datetime, Row]
+    next_slot: datetime | None
+    due_at: datetime | None
+    now: datetime
+
+    @property
+    def is_unique(self) -> bool:
+        return any(row.unique for row in self.rows.values())
+
+
+def tick(execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[Due]) -> list[Started]:
+    """Take the slots of these schedules that are due at `now`. Returns the tasks that were started."""
+    return take_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
+
+
+def take_slots(
+    execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[Due, str | None]
+) -> Ticked:
+    """Like `tick`. A schedule stays due while an open transaction has changed it, or is enqueueing its unique task.
+
+    Args:
+        schedules: each with the `line` for `RowBuilder.build`.
+    """
+    moves = [_move(schedule, line, options, utc(now)) for schedule, line in schedules.items()]
+    if (ticked := _try_to_write(execute, backend, moves)) is not None:
+        return ticked
+    unique = [[move] for move in moves if move.is_unique][:MAX_SINGLE_TRIES] if len(moves) > 1 else []
+    groups = [[move for move in moves if not move.is_unique], *unique]
+    done = [ticked for group in groups if (ticked := _try_to_write(execute, backend, group))]
+    return Ticked([task for each in done for task in each.started], any(each.has_moved for each in done))
+
+
+def _move(schedule: Due, line: str | None, options: Options, now: datetime) -> _Move:
+    try:
+        recurrence, previous, rows = recurrence_of(schedule), schedule.last_slot, {}
+        for slot in recurrence.due(utc(schedule.next_slot), now):
+            rows[slot] = row_of(schedule, SlotOf(schedule.name, slot, previous), options, line=line)
+            previous = slot
+        return _Move(schedule, rows, *place(recurrence, schedule.name, now), now)
+    except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
+        # Another program has written it, or the function has changed. The others in this batch must go on.
+        log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
+        overdue = (now - utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
+        pause = min(max(1.0, overdue), BROKEN.total_seconds())
+        return _Move(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
+
+
+def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> Ticked | None:
+    """None: an open transaction has the key of one of these unique tasks, and nothing was written."""
+    keys = {twins.key_of(row) for move in moves for row in move.rows.values() if row.unique}
+    known = twins.find(execute, None, list(keys), lock=False) if keys else {}
+    try:
+        return _write(execute, backend, [move for move in moves if _extend_twin(execute, move, known)], known)
+    except Exception as error:
+        if keys and getattr(error.__cause__ or error, "sqlstate", None) == _LOCK_TIMEOUT:
+            return None
+        raise
+
+
+def _extend_twin(execute: Execute, move: _Move, known: dict[bytes, twins.Twin]) -> bool:
+    """A waiting task that covers a slot must not expire before the slot's own task would. False: try again later."""
+    for row in move.rows.values():
+        twin = known.get(row.twin_key or b"")
+        if twin and twin.is_alive and twin.is_waiting and twin.expires:
+            return twins.extend(execute, twin.task, [task_rows.new_task(row)], wait=False)
+    return True
+
+
+def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes, twins.Twin]) -> Ticked:
+    if not moves:
+        return Ticked([], has_moved=False)
+    rows = [row for move in moves for row in move.rows.values()]
+    takings = [twins.Taking(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
+    given: dict[str, list[Any]] = {
+        "schedule": [move.schedule.id for move in moves],
+        "revision": [move.schedule.revision for move in moves],
+        "first": [move.schedule.next_slot for move in moves],
+        "next_slot": [move.next_slot for move in moves],
+        "due_at": [move.due_at for move in moves],
+        "of": [move.schedule.id for move in moves for _ in move.rows],
+        "slot": [slot for move in moves for slot in move.rows],
+        "is_unique": [row.twin_key is not None for row in rows],
+        "is_duplicate": [
+            _is_covered(slot, known.get(row.twin_key or b""), move.now)
+            for move in moves
+            for slot, row in move.rows.items()
+        ],
+    }
+    parameters: dict[str, Any] = {name: array(values) for name, values in given.items()}
+    parameters |= columns([*map(task_rows.new_task, rows)]) | twins.taking_parameters(takings, known)
+    answer = execute(_TICK, {**parameters, "backend": backend, "parent": None})
+    return Ticked([Started(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
+
+
+def _is_covered(slot: datetime, twin: twins.Twin | None, now: datetime) -> bool:
+    """Whether an equal task is waiting, or has started since the slot was due, as it does after a slot had to wait."""
+    if twin is None:
+        return False
+    return twin.is_alive or (twin.started_at is not None and slot <= utc(twin.started_at) <= now)
+
+
+def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: str | None = None) -> Row:
+    """The row of a slot's task. Options that the schedule does not have follow the function.
+
+    Raises:
+        InvalidTask, TypeError, ValueError: the stored options or arguments cannot be those of a task.
+    """
+    encoded = payload.Encoded(*payload.decode(schedule.payload), schedule.payload)
+    builder = RowBuilder(_task_of(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
+    return builder.build(encoded, line=line)
+
+
+def new_task(schedule: Due, slot: SlotOf, options: Options) -> NewTask:
+    """The columns of `row_of`."""
+    return task_rows.new_task(row_of(schedule, slot, options))
+
+
+def _task_of(schedule: Due | Definition) -> DjangoTask:
+    task: Any = registry.known(schedule.function) or missing_task(schedule.function)
+    if given := options_of(json.loads(schedule.options)):
+        task = task.using(**given)
+        task.get_backend().validate_task(task)
+    return without_options(task, one_time_options(task))

@@ -1,0 +1,235 @@
+"""The slots of a schedule: the times at which it is due, by a cron line or at an interval.
+
+Time zones follow cron's rules. A fixed time, such as `30 2 * * *`, that is skipped when clocks go forward has its slot
+right after the change, and one that comes twice when they go back has one slot. If minute or hour begin with `*`, slots
+follow real time: none is in the skipped hour, and the repeated hour has them twice. After a change of more than three
+hours, such as a move across the date line, the new time counts: skipped times have no slot, repeated ones have two.
+
+cronsim finds the times on a clock that never changes. What a time zone does to them is here.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple, Protocol
+
+from cronsim import CronSim, CronSimError
+
+SECOND = timedelta(seconds=1)
+#: What cron takes for a change of the clock, and not for a correction.
+LONGEST_CHANGE = timedelta(hours=3)
+#: A cron line has no slot before or after these times. Python's calendar, which cronsim searches for 50 years, ends in
+#: the year 9999.
+BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, tzinfo=UTC)
+#: On the wall. All times without a time zone are, here.
+NEVER = datetime.min  # noqa: DTZ901
+#: Shorter than the time between two changes of any clock.
+STRIDE = timedelta(days=5)
+
+NICKNAMES = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+FIELDS = "minute (0-59), hour (0-23), day of month (1-31), month (1-12 or JAN-DEC), day of week (0-7 or SUN-SAT)"
+
+
+class Timing(Protocol):
+    """When a schedule is due. All slots are in UTC."""
+
+    def after(self, moment: datetime) -> datetime | None:
+        """The first slot after `moment`, or None if there is none."""
+
+    def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
+        """The last `most` slots after `after` and not after `until`, in their order."""
+
+
+class Interval:
+    """Slots at equal distances in real time.
+
+    Args:
+        start: one of them.
+
+    Raises:
+        ValueError: there is no distance.
+    """
+
+    def __init__(self, length: timedelta, start: datetime) -> None:
+        if length <= timedelta():
+            raise ValueError(f"{length} is not a positive interval")
+        self._length, self._start = length, start
+
+    def after(self, moment: datetime) -> datetime | None:
+        if moment >= END_OF_TIME:
+            return None
+        slot = self._start + ((moment - self._start) // self._length + 1) * self._length
+        return slot if slot < END_OF_TIME else None
+
+    def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
+        last = (until - self._start) // self._length
+        first = max((after - self._start) // self._length, last - most) + 1
+        return [self._start + number * self._length for number in range(first, last + 1)]
+
+
+class Cron:
+    """The slots of a cron line in a time zone.
+
+    Raises:
+        ValueError: the line cannot be read, or no time fits it.
+    """
+
+    def __init__(self, line: str, zone: tzinfo) -> None:
+        self._line, self._zone = cron_line(line), zone
+        minute, hour, *_ = self._line.split()
+        self._is_fixed = not minute.startswith("*") and not hour.startswith("*")
+        #: Between these two is no slot, and the second is one. Schedules with the same line share it.
+        self._known = (END_OF_TIME, END_OF_TIME)
+
+    def after(self, moment: datetime) -> datetime | None:
+        since, known = self._known
+        if since <= moment < known:
+            return known
+        slot = self._after(max(moment, BEGINNING))
+        if slot is not None:
+            self._known = (moment, slot)
+        return slot
+
+    def _after(self, moment: datetime) -> datetime | None:
+        # No time fits between these two, so a line that fits once in 28 years is searched once, not in each period.
+        searched = wall = NEVER
+        for period in _periods(self._zone, moment):
+            past = period.first(self._is_fixed) - SECOND
+            if moment >= period.start:
+                past = max(past, period.wall(moment))
+            if not searched <= past < wall:
+                searched, found = past, next(CronSim(self._line, past), None)
+                if found is None:
+                    return None
+                wall = found
+            slot = period.real(wall)
+            if slot < period.end:
+                return slot
+        return None
+
+    def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
+        # Backwards, as a worker may have been away for a year.
+        found: list[datetime] = []
+        searched = wall = NEVER
+        walls: Iterator[datetime] = iter(())
+        for period in _periods_back(self._zone, until):
+            before = period.wall(min(until.replace(microsecond=0) + SECOND, period.end))
+            if not wall < before <= searched:
+                walls = CronSim(self._line, before, reverse=True)
+                searched, wall = before, next(walls, NEVER)
+            while wall >= period.first(self._is_fixed):
+                slot = period.real(wall)
+                if slot <= after:
+                    return found[::-1]
+                if slot not in found[-1:]:
+                    found.append(slot)
+                if len(found) == most:
+                    return found[::-1]
+                searched, wall = wall, next(walls, NEVER)
+        return found[::-1]
+
+
+class Period(NamedTuple):
+    """A time without a change of the clock."""
+
+    start: datetime
+    end: datetime
+    offset: timedelta
+    #: What the clock on the wall shows at the start, and from which time on fixed times have not had their slots.
+    shown: datetime
+    pending: datetime
+
+    def first(self, is_fixed: bool) -> datetime:
+        """The first time on the wall that has its slot in this period."""
+        return self.pending if is_fixed else self.shown
+
+    def wall(self, moment: datetime) -> datetime:
+        return (moment + self.offset).replace(tzinfo=None)
+
+    def real(self, wall: datetime) -> datetime:
+        """The slot of a time on the wall. One that the clock has skipped is due at the start."""
+        return max((wall - self.offset).replace(tzinfo=UTC), self.start)
+
+
+def _periods(zone: tzinfo, moment: datetime) -> Iterator[Period]:
+    """The period of this moment, and those after it."""
+    for year in range(moment.year, END_OF_TIME.year):
+        yield from (period for period in _year(zone, year) if period.end > moment)
+
+
+def _periods_back(zone: tzinfo, moment: datetime) -> Iterator[Period]:
+    """The period of this moment, and those before it."""
+    for year in range(moment.year, BEGINNING.year - 1, -1):
+        yield from (period for period in reversed(_year(zone, year)) if period.start <= moment)
+
+
+@lru_cache(maxsize=10_000)
+def _year(zone: tzinfo, year: int) -> tuple[Period, ...]:
+    """The periods of a year in UTC, which begins and ends one, too."""
+    starts, end = [datetime(year, 1, 1, tzinfo=UTC)], datetime(year + 1, 1, 1, tzinfo=UTC)
+    while (change := _change(zone, starts[-1], end)) is not None:
+        starts.append(change)
+    return tuple(_period(zone, *each) for each in pairwise([*starts, end]))
+
+
+def _period(zone: tzinfo, start: datetime, end: datetime) -> Period:
+    before, offset = _offset(zone, start - SECOND), _offset(zone, start)
+    shown, expected = ((start + each).replace(tzinfo=None) for each in (offset, before))
+    return Period(start, end, offset, shown, expected if abs(offset - before) <= LONGEST_CHANGE else shown)
+
+
+def _change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
+    """The first moment after `start`, and before `end`, at which the clock was changed."""
+    offset = _offset(zone, start)
+
+    def is_changed(seconds: int) -> bool:
+        return _offset(zone, start + seconds * SECOND) != offset
+
+    while start < end:
+        seconds = min(STRIDE, end - start) // SECOND
+        if is_changed(seconds - 1):
+            return start + bisect_left(range(seconds), True, key=is_changed) * SECOND
+        start += STRIDE
+    return None
+
+
+def _offset(zone: tzinfo, moment: datetime) -> timedelta:
+    return moment.astimezone(zone).utcoffset() or timedelta()
+
+
+def cron_line(text: str, *, shown: str = "") -> str:
+    """Return a cron line that cronsim can read.
+
+    Args:
+        shown: the line as the user wrote it, for the message.
+
+    Raises:
+        ValueError: says what is wrong with it.
+    """
+    line = NICKNAMES.get(text.strip().lower(), text)
+    if line.strip().startswith("@"):
+        raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
+    fields = line.split()
+    # cronsim takes six, the first for seconds. Elsewhere the sixth is a year.
+    if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
+        raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
+    return " ".join(fields)
+
+
+def _fault(line: str) -> str:
+    try:
+        return "" if next(CronSim(line, NEVER.replace(year=2000)), None) else "it matches no date"
+    except CronSimError as error:
+        return str(error)[:1].lower() + str(error)[1:]

@@ -1,0 +1,379 @@
+"""The current state: limited counts of tasks, waiting tasks by queue, and workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from typing import Any, Literal, NamedTuple
+from uuid import UUID
+
+from django.db.models import Count, Q
+from django.db.models.functions import Now
+
+from django_dhara.database import sql
+from django_dhara.database.schema import can_hold
+from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
+from django_dhara.operate import fleet
+from django_dhara.states import State
+from django_dhara.stats.aggregates import LIMIT_SECONDS
+
+#: Counts stop here, so that they take milliseconds at any size of the table. The pages then show "10,000+".
+COUNT_LIMIT = 10_000
+#: The largest count for one queue and priority, and the number of such pairs that are counted, the earliest due first.
+DEPTH_LIMIT, LANES = 2_000, 1_000
+#: The most pairs of queue and priority to choose from, and the most paused queues.
+KNOWN_LANES = 10_000
+#: The most workers that are read, running ones first, and for how many seconds a lost worker is shown.
+WORKERS, LOST_SECONDS = 10_000, 3600
+#: The most dead tasks that are read, for all backends together.
+DEATHS = 50_000
+#: The same for tasks that wait for others, whose index has neither backend nor queue. The oldest are read.
+AWAITERS = 20_000
+
+
+class Standing(NamedTuple):
+    """The tasks of a backend by status. Each count stops at `COUNT_LIMIT`."""
+
+    ready: int
+    scheduled: int
+    running: int
+    suspects: int
+    dead: int
+    #: HELD tasks that wait for other tasks, and those that wait under a limit or for a paused function.
+    awaiting: int = 0
+    in_line: int = 0
+
+
+def standing(alias: str, backend: str | None) -> Standing:
+    """Count the tasks by status.
+
+    Args:
+        alias: the database.
+        backend: include only this backend; None for all in the database.
+
+    Raises:
+        TooSlow: one of the counts takes longer than `LIMIT_SECONDS`.
+    """
+    tasks: TaskQuerySet = Task.objects.using(alias)
+    tasks = tasks if backend is None else tasks.filter(backend=backend)
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        has_held = can_hold(sql.on(alias))
+        return Standing(
+            ready=_capped(tasks.ready().trusted()),
+            scheduled=_capped(tasks.scheduled().trusted()),
+            running=_capped(tasks.running()),
+            suspects=_capped(tasks.pending().suspects()),
+            dead=_capped(tasks.filter(state=State.DEAD, finished_at__isnull=False)),
+            awaiting=min(sum(row[2] for row in _awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
+            in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count() if has_held else 0,
+        )
+
+
+def _capped(tasks: TaskQuerySet) -> int:
+    return tasks.order_by().values("id")[:COUNT_LIMIT].count()
+
+
+class Waiting(NamedTuple):
+    """The waiting tasks of a queue. There is none for an empty queue, unless it is paused.
+
+    Each count stops at `DEPTH_LIMIT` for each priority, and `is_capped` is then true.
+    """
+
+    backend: str
+    queue: str
+    ready: int
+    scheduled: int
+    #: Scheduled tasks that have failed before.
+    retries: int
+    is_capped: bool
+    #: Since when the oldest ready task has been ready.
+    ready_since: datetime | None
+    #: When the next retry is due.
+    next_retry: datetime | None
+    paused_at: datetime | None
+    #: HELD tasks, as in `Standing`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `AWAITERS` for all queues together.
+    awaiting: int = 0
+    in_line: int = 0
+    is_held_capped: bool = False
+
+    @property
+    def held(self) -> int:
+        return self.awaiting + self.in_line
+
+
+# It finds the pairs of queue and priority that have waiting tasks with one index lookup each, like a claim, and then
+# runs a few short queries for each. With `backend =` in the recursion, PostgreSQL would read the index from the first
+# lane on, each time. The ORM has no WITH RECURSIVE.
+_WAITING = f"""/* dhara:stats_waiting */
+WITH RECURSIVE lane AS (
+    (SELECT backend, queue, priority, run_at FROM dhara_task
+     WHERE {WAITING} AND (%(backend)s::text IS NULL OR backend = %(backend)s)
+     ORDER BY backend, queue, priority, run_at LIMIT 1)
+    UNION ALL
+    SELECT following.* FROM lane CROSS JOIN LATERAL (
+        SELECT backend, queue, priority, run_at FROM dhara_task
+        WHERE {WAITING} AND (backend, queue, priority) > (lane.backend, lane.queue, lane.priority)
+          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
+        ORDER BY backend, queue, priority, run_at LIMIT 1) AS following
+),
+first AS (
+    SELECT * FROM (SELECT * FROM lane LIMIT {KNOWN_LANES}) AS known ORDER BY run_at, backend, queue LIMIT {LANES}
+),
+looked_at AS (
+    SELECT lane.backend, lane.queue, oldest.run_at AS ready_since, ready.number AS ready, later.*
+    FROM first AS lane
+    LEFT JOIN LATERAL (
+        SELECT run_at FROM dhara_task
+        WHERE {WAITING} AND run_at <= statement_timestamp()
+          AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
+        ORDER BY backend, queue, priority, run_at LIMIT 1) AS oldest ON true
+    CROSS JOIN LATERAL (
+        SELECT count(*) AS number FROM (
+            SELECT run_at FROM dhara_task
+            WHERE {WAITING} AND run_at <= statement_timestamp()
+              AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
+            ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS ready
+    CROSS JOIN LATERAL (
+        SELECT count(*) AS scheduled, count(*) FILTER (WHERE failures > 0) AS retries,
+               min(run_at) FILTER (WHERE failures > 0) AS next_retry FROM (
+            SELECT failures, run_at FROM dhara_task
+            WHERE {WAITING} AND run_at > statement_timestamp()
+              AND (backend, queue, priority) = (lane.backend, lane.queue, lane.priority)
+            ORDER BY backend, queue, priority, run_at LIMIT {DEPTH_LIMIT}) AS few) AS later
+),
+waiting AS (
+    SELECT backend, queue AS name, sum(ready) AS ready, sum(scheduled) AS scheduled, sum(retries) AS retries,
+           max(greatest(ready, scheduled)) >= {DEPTH_LIMIT} AS is_capped, min(ready_since) AS ready_since,
+           min(next_retry) AS next_retry
+    FROM looked_at GROUP BY backend, queue
+),
+paused AS (
+    SELECT backend, name, paused_at FROM dhara_queue
+    WHERE paused_at IS NOT NULL AND (%(backend)s::text IS NULL OR backend = %(backend)s)
+    ORDER BY backend, name LIMIT {KNOWN_LANES}
+)
+SELECT backend, name, coalesce(ready, 0), coalesce(scheduled, 0), coalesce(retries, 0), coalesce(is_capped, false),
+       ready_since, next_retry, paused_at
+FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
+"""
+
+
+def waiting(alias: str, backend: str | None) -> list[Waiting]:
+    """Read the waiting tasks by queue. Of more than `LANES` pairs of queue and priority, the earliest due are included.
+
+    Raises:
+        TooSlow: it takes longer than `LIMIT_SECONDS`.
+    """
+    execute = sql.on(alias)
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        rows = execute(_WAITING, {"backend": backend})
+        held = [*_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})] if can_hold(execute) else []
+    queues = {row[:2]: Waiting(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
+    for row in held:
+        known = queues.get(row[:2]) or Waiting._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
+        awaiting, in_line, is_capped = row[2:]
+        queues[row[:2]] = known._replace(
+            awaiting=known.awaiting + awaiting,
+            in_line=known.in_line + in_line,
+            is_held_capped=known.is_held_capped or is_capped,
+        )
+    return [queues[name] for name in sorted(queues)]
+
+
+# A skip scan over the queues, as above.
+_IN_LINE = f"""/* dhara:stats_in_line */
+WITH RECURSIVE used AS (
+    (SELECT backend, queue FROM dhara_task
+     WHERE {IN_LINE} AND (%(backend)s::text IS NULL OR backend = %(backend)s) ORDER BY backend, queue LIMIT 1)
+    UNION ALL
+    SELECT following.* FROM used CROSS JOIN LATERAL (
+        SELECT backend, queue FROM dhara_task
+        WHERE {IN_LINE} AND (backend, queue) > (used.backend, used.queue)
+          AND (%(backend)s::text IS NULL OR backend <= %(backend)s)
+        ORDER BY backend, queue LIMIT 1) AS following
+)
+SELECT backend, queue, 0, number, number >= {DEPTH_LIMIT}
+FROM (SELECT * FROM used LIMIT {LANES}) AS used CROSS JOIN LATERAL (
+    SELECT count(*) AS number FROM (
+        SELECT FROM dhara_task WHERE {IN_LINE} AND (backend, queue) = (used.backend, used.queue)
+        ORDER BY function, priority LIMIT {DEPTH_LIMIT}) AS few) AS counted
+"""
+_AWAITING = f"""/* dhara:stats_awaiting */
+SELECT * FROM (
+    SELECT backend, queue, count(*), 0, sum(count(*)) OVER () >= %(most)s
+    FROM (SELECT backend, queue FROM dhara_task WHERE {AWAITING} ORDER BY id LIMIT %(most)s) AS oldest
+    GROUP BY backend, queue) AS any_backend
+WHERE %(backend)s::text IS NULL OR backend = %(backend)s
+"""
+
+
+def _awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
+    return sql.on(alias)(_AWAITING, {"backend": backend, "most": AWAITERS})
+
+
+class WorkerSeen(NamedTuple):
+    """A worker that is running, late, or was lost within `LOST_SECONDS`; see `fleet.Status`."""
+
+    id: UUID
+    backend: str
+    name: str
+    host: str
+    pid: int
+    queues: list[str]
+    exclude_queues: list[str]
+    concurrency: int
+    started_at: datetime
+    heartbeat_at: datetime
+    status: Literal["alive", "draining", "late", "lost"]
+    #: The number of tasks that it owns, including those that wait for a slot.
+    running: int
+
+    @property
+    def lives(self) -> bool:
+        """Whether it claims tasks or is draining."""
+        return self.status in ("alive", "draining")
+
+    @property
+    def busy(self) -> int:
+        """The number of slots in use."""
+        return min(self.running, self.concurrency)
+
+    def serves(self, backend: str, queue: str) -> bool:
+        """Whether it currently claims tasks from this queue."""
+        return (
+            self.status == "alive" and self.backend == backend and fleet.takes(queue, self.queues, self.exclude_queues)
+        )
+
+
+_SEEN = (
+    "id",
+    "backend",
+    "name",
+    "host",
+    "pid",
+    "queues",
+    "exclude_queues",
+    "concurrency",
+    "started_at",
+    "heartbeat_at",
+)
+
+
+def workers(alias: str, backend: str | None) -> list[WorkerSeen]:
+    """Read the running and late workers, and those lost within the last hour.
+
+    Raises:
+        TooSlow: it takes longer than `LIMIT_SECONDS`.
+    """
+    since = Now() - timedelta(seconds=LOST_SECONDS)
+    known = Q(status__in=fleet.PRESENT) | Q(status=fleet.Status.LOST, heartbeat_at__gt=since)
+    rows = fleet.workers(alias).filter(known, **({} if backend is None else {"backend": backend}))
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
+        running = dict(counts.annotate(number=Count("pk")))
+        # In alphabetical order of the status, running workers come first and lost ones last.
+        found = list(rows.order_by("status", "-heartbeat_at").values_list(*_SEEN, "status")[:WORKERS])
+    seen = [
+        WorkerSeen._make([*row[:5], *map(fleet.names, row[5:7]), *row[7:10], row[10].lower(), running.get(row[0], 0)])
+        for row in found
+    ]
+    return sorted(seen, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
+
+
+class Died(NamedTuple):
+    """Tasks of one function that recently became DEAD."""
+
+    function: str
+    number: int
+    first: datetime
+    last: datetime
+
+
+_DIED = f"""/* dhara:stats_died */
+SELECT function, count(*), min(finished_at), max(finished_at) FROM (
+    SELECT function, finished_at FROM (
+        SELECT function, finished_at, backend FROM dhara_task
+        WHERE state = 'DEAD' AND finished_at > statement_timestamp() - make_interval(secs => %(seconds)s)
+        ORDER BY finished_at DESC LIMIT {DEATHS}) AS any_backend
+    WHERE %(backend)s::text IS NULL OR backend = %(backend)s
+    ORDER BY finished_at DESC LIMIT {DEPTH_LIMIT}) AS dead
+GROUP BY function ORDER BY count(*) DESC, function
+"""
+
+
+def died(alias: str, backend: str | None, seconds: float) -> list[Died]:
+    """Count the tasks that became DEAD in the last `seconds`, by function. At most the last `DEPTH_LIMIT` are counted.
+
+    Raises:
+        TooSlow: it takes longer than `LIMIT_SECONDS`.
+    """
+    return [Died(*row) for row in _bounded(alias, _DIED, {"backend": backend, "seconds": seconds})]
+
+
+class Holder(NamedTuple):
+    """A session, prepared transaction or replication slot with an old snapshot, which keeps vacuum from removing
+    rows."""
+
+    kind: Literal["session", "prepared", "slot"]
+    #: The name of the application, of the prepared transaction or of the slot.
+    name: str
+    user: str
+    #: The process id of a session.
+    pid: int | None
+    #: The start of its transaction; None for a slot.
+    since: datetime | None
+    #: The number of transactions that have started since.
+    transactions: int
+
+
+#: A snapshot is old after this many seconds, or, if its time is not known, after this many transactions.
+HELD_SECONDS, HELD_TRANSACTIONS = 300, 200_000
+
+# Without the role pg_read_all_stats, PostgreSQL hides the transactions of other roles.
+_HOLDERS = f"""/* dhara:stats_holders */
+SELECT * FROM (
+    SELECT 'session' AS kind, coalesce(application_name, '') AS name, coalesce(usename, '')::text, pid,
+           xact_start AS since, greatest(age(backend_xmin), age(backend_xid)) AS transactions
+    FROM pg_stat_activity
+    WHERE (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND pid <> pg_backend_pid()
+      AND backend_type NOT LIKE 'autovacuum%%' AND (datname = current_database() OR datname IS NULL)
+    UNION ALL
+    SELECT 'prepared', gid, owner::text, NULL, prepared, age(transaction)
+    FROM pg_prepared_xacts WHERE database = current_database()
+    UNION ALL
+    SELECT 'slot', slot_name::text, '', active_pid, NULL, age(xmin)
+    FROM pg_replication_slots WHERE xmin IS NOT NULL) AS holder
+WHERE since < statement_timestamp() - interval '{HELD_SECONDS} seconds'
+   OR (since IS NULL AND transactions > {HELD_TRANSACTIONS})
+ORDER BY since NULLS LAST, transactions DESC LIMIT 20
+"""
+
+
+def holders(alias: str) -> list[Holder]:
+    """Find what keeps vacuum from removing rows in this database, the oldest first.
+
+    Raises:
+        TooSlow: it takes longer than `LIMIT_SECONDS`.
+    """
+    return [Holder(*row) for row in _bounded(alias, _HOLDERS, {})]
+
+
+_HIDES = f"""/* dhara:stats_hidden */
+SELECT EXISTS (SELECT FROM pg_stat_activity
+               WHERE {sql.HIDDEN_SESSION} AND datname = current_database() AND pid <> pg_backend_pid())
+"""
+
+
+def hides_sessions(alias: str) -> bool:
+    """Whether there are sessions in this database whose snapshots `holders` cannot see.
+
+    Raises:
+        TooSlow: it takes longer than `LIMIT_SECONDS`.
+    """
+    [[hides]] = _bounded(alias, _HIDES, {})
+    return bool(hides)
+
+
+def _bounded(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
+    with sql.time_limit(alias, LIMIT_SECONDS):
+        return sql.on(alias)(statement, parameters)

@@ -1,0 +1,208 @@
+"""Held tasks that need attention. Each rule stands here once, for the overview, the doctor and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from datetime import datetime
+from typing import Literal, NamedTuple
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_dhara.database.link_sql import DEAD
+from django_dhara.database.schema import can_hold
+from django_dhara.database.sql import Execute, array
+from django_dhara.humanize import grouped, isolated
+from django_dhara.limits import rules
+from django_dhara.limits.keys import key_of, keys_of
+from django_dhara.models import PAUSED
+from django_dhara.stats import limits
+from django_dhara.stats.limit_backlog import Backlog, Depth, total
+from django_dhara.stats.limits import Paused, Survey
+
+#: Seconds after which due tasks that no worker can take are reported.
+UNTAKEN_SECONDS = 60
+#: Waiting is what limits are for. So a line is behind, and a pause without an end is forgotten, only after so long.
+LONG_SECONDS = 3600
+#: The most tasks and sets with a dead upstream that are read, the newest first, and the most links below each.
+OWNERS, PARTS = 2_000, 1_000
+
+Reason = Literal[
+    "held_unserved", "limit_unknown", "line_behind", "pause_forgotten", "limit_paused", "keys_paused", "upstream_dead"
+]
+
+
+class Holdup(NamedTuple):
+    """Held tasks that need attention for one reason; see `sentence`."""
+
+    reason: Reason
+    backend: str
+    #: The tasks, and since when it has been so. For "keys_paused" it counts the keys.
+    depth: Depth
+    queue: str = ""
+    function: str = ""
+    limit: str = ""
+    #: The reason of a pause.
+    note: str = ""
+
+
+class Held(NamedTuple):
+    """The limits of a backend, and what its held tasks wait for."""
+
+    backend: str
+    survey: Survey
+    #: The lanes with a line that is due and under no pause. `depth.since` is that of the oldest such line.
+    due: list[Backlog]
+    behind_dead: list[Holdup]
+
+
+_BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SELECT backend FROM dhara_override"
+
+
+def of_database(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[Held]:
+    """Read one backend, or with None all that have limits or held tasks. Empty: the tables do not exist yet.
+
+    Raises:
+        TooSlow: a statement takes longer than `LIMIT_SECONDS`.
+    """
+    with limits.reading(alias) as execute:
+        if not can_hold(execute):
+            return []
+        backends = [backend] if backend else sorted({*with_held_tasks, *(row[0] for row in execute(_BACKENDS, {}))})
+        return [of_backend(execute, each) for each in backends]
+
+
+def of_backend(execute: Execute, backend: str) -> Held:
+    survey = limits.survey(execute, backend)
+    return Held(backend, survey, list(_due(execute, backend, survey)), _behind_dead(execute, backend))
+
+
+_PAUSED_KEYS = f"""/* dhara:stats_paused_keys */
+SELECT name, value FROM dhara_override
+WHERE backend = %(backend)s AND NOT is_function AND name = ANY (%(names)s::text[]) AND {PAUSED}
+LIMIT {limits.MOST_KEYS}
+"""
+
+
+def _due(execute: Execute, backend: str, survey: Survey) -> Iterator[Backlog]:
+    names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
+    rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
+    keys, functions = {key_of(*row) for row in rows}, {each.function for each in survey.paused_functions}
+    for each in survey.backlogs:
+        if each.is_queue_paused or each.lane.function in functions or keys & each.names:
+            continue
+        if first := next((line for line in each.lines if line.is_due and keys.isdisjoint(keys_of(line.text))), None):
+            yield each._replace(depth=each.depth._replace(since=first.run_at))
+
+
+_OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER BY owner_id DESC LIMIT 1"
+#: - `owner`: it jumps from one to the next, so a set with a million dead members is one step.
+#: - `waiting`: those of them that need a success, with their upstreams.
+#: - `cause`: a dead task in each upstream. A link stays DEAD when its task is revived, so only the task can tell.
+_BEHIND_DEAD = f"""/* dhara:stats_behind_dead */
+WITH RECURSIVE owner(id) AS (
+    ({_OWNER.format("true")})
+    UNION ALL
+    SELECT next.* FROM owner CROSS JOIN LATERAL ({_OWNER.format("owner_id < owner.id")}) AS next
+),
+newest AS MATERIALIZED (SELECT id FROM owner LIMIT {OWNERS}),
+waiting AS (
+    SELECT upstream_id, array_agg(id) AS ids FROM newest CROSS JOIN LATERAL (
+        SELECT upstream_id FROM dhara_link
+        WHERE status = {DEAD} AND owner_id = newest.id AND kind = 'AFTER' LIMIT {PARTS}) AS link
+    WHERE (SELECT state = 'HELD' AND awaits = 'succeeded' AND backend = %(backend)s
+           FROM dhara_task WHERE id = newest.id)
+    GROUP BY upstream_id
+),
+cause AS MATERIALIZED (
+    SELECT ids, dead.* FROM waiting CROSS JOIN LATERAL (
+        WITH RECURSIVE part(id) AS (
+            SELECT waiting.upstream_id
+            UNION
+            SELECT link.* FROM part CROSS JOIN LATERAL (
+                SELECT upstream_id FROM dhara_link
+                WHERE status = {DEAD} AND owner_id = part.id AND kind = 'PART' OFFSET 0) AS link
+        )
+        SELECT function, finished_at FROM (SELECT id FROM part LIMIT {PARTS}) AS few CROSS JOIN LATERAL (
+            SELECT state, function, finished_at FROM dhara_task WHERE id = few.id OFFSET 0) AS task
+        WHERE state = 'DEAD' LIMIT 1) AS dead
+)
+SELECT function, count(*), (SELECT count(*) = {OWNERS} FROM newest), min(finished_at)
+FROM (SELECT DISTINCT ON (id) function, finished_at FROM cause, unnest(ids) AS id ORDER BY id, finished_at) AS task
+GROUP BY function ORDER BY function
+"""
+
+
+def _behind_dead(execute: Execute, backend: str) -> list[Holdup]:
+    """Tasks that wait directly for a dead one, by its function. Those further down the flow are not counted."""
+    rows = execute(_BEHIND_DEAD, {"backend": backend})
+    return [Holdup("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
+
+
+def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iterator[Holdup]:
+    """What needs attention.
+
+    Args:
+        is_served: whether a worker takes tasks from this queue.
+    """
+    late = [each for each in held.due if _has_lasted(each.depth.since, now, UNTAKEN_SECONDS)]
+    for queue in sorted({each.lane.queue for each in late}):
+        lanes = [each for each in late if each.lane.queue == queue]
+        if is_served(queue):
+            yield from _of_served(held, now, queue, lanes)
+        else:
+            yield Holdup("held_unserved", held.backend, _total(lanes), queue)
+    yield from _pauses(held, now)
+    yield from held.behind_dead
+
+
+def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[Holdup]:
+    """Workers declare the limits of their code. Those of the first release declare none, and take no held tasks."""
+    unknown = rules.in_code(held.backend).keys() - {limit.name for limit in held.survey.limits if limit.is_live}
+    for function in sorted({each.lane.function for each in lanes}):
+        own = [each for each in lanes if each.lane.function == function]
+        if names := {name for each in own for name in each.names & unknown}:
+            yield Holdup("limit_unknown", held.backend, _total(own), queue, function, min(names))
+        elif _has_lasted(_total(own).since, now, LONG_SECONDS):
+            yield Holdup("line_behind", held.backend, _total(own), queue, function)
+
+
+def _pauses(held: Held, now: datetime) -> Iterator[Holdup]:
+    def of(pause: Paused, waiting: Depth, **what: str) -> Holdup:
+        is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_SECONDS)
+        reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
+        return Holdup(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **what)
+
+    for each in held.survey.paused_functions:
+        yield of(each.pause, each.waiting, function=each.function)
+    for limit in held.survey.limits:
+        if limit.whole.change.pause:
+            yield of(limit.whole.change.pause, limit.whole.waiting, limit=limit.name)
+        elif limit.paused_keys:
+            yield Holdup("keys_paused", held.backend, Depth(limit.paused_keys), limit=limit.name)
+
+
+def _total(lanes: Iterable[Backlog]) -> Depth:
+    return total(each.depth for each in lanes)
+
+
+def _has_lasted(since: datetime | None, now: datetime, seconds: float) -> bool:
+    return since is not None and (now - since).total_seconds() >= seconds
+
+
+def sentence(seen: Holdup) -> str:
+    """What is wrong, in the active language."""
+    name, number = isolated(seen.limit or seen.function or seen.queue), seen.depth.number
+    if seen.reason == "keys_paused":
+        told = ngettext("%(number)s key of %(name)s is paused.", "%(number)s keys of %(name)s are paused.", number)
+        return told % {"number": grouped(number), "name": name}
+    told = {
+        "held_unserved": _("No worker serves queue %(name)s."),
+        "limit_unknown": _("No live worker has the limit %(name)s: deploy this code to the workers."),
+        "line_behind": _("Tasks of %(name)s have waited for more than an hour: raise its limits, or add workers."),
+        "pause_forgotten": _("%(name)s is still paused%(reason)s, with no end time."),
+        "limit_paused": _("%(name)s is paused%(reason)s."),
+        "upstream_dead": _("Dead tasks of %(name)s are blocking their flows: retry or discard them."),
+    }[seen.reason] % {"name": name, "reason": f" ({isolated(seen.note)})" if seen.note else ""}
+    tasks = ngettext("%s task is held.", "%s tasks are held.", number) % seen.depth.shown
+    return f"{told} {tasks}" if number else told

@@ -1,0 +1,172 @@
+"""The tasks that wait in lines: how many, since when, and under which limits.
+
+Only the first task of each line is read, and counts stop early. So the cost does not grow with the length of the lines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import NamedTuple
+from uuid import UUID
+
+from django_dhara.database.sql import Execute, array
+from django_dhara.humanize import grouped
+from django_dhara.limits import claimer
+from django_dhara.limits.keys import Lane, keys_of, split
+from django_dhara.models import IN_LINE
+from django_dhara.stats.current import COUNT_LIMIT, LANES
+
+#: The most lines that are read for a summary, and for one limit.
+FEW_LINES, MANY_LINES = 2_000, 20_000
+#: The most tasks that one statement counts, and the most lines whose tasks it reads.
+COUNTED_TASKS, COUNTED_LINES = 100_000, 1_000
+
+
+class Line(NamedTuple):
+    """Tasks with the same keys in one lane."""
+
+    lane: Lane
+    text: str
+    #: Of its first task.
+    run_at: datetime
+    is_due: bool
+
+
+class Depth(NamedTuple):
+    """A number of held tasks, which includes those that are not due yet."""
+
+    number: int = 0
+    #: Not all were counted: there may be more.
+    is_capped: bool = False
+    #: Since when the oldest has been due, of the lines that were read. None: none is due.
+    since: datetime | None = None
+
+    @property
+    def shown(self) -> str:
+        return grouped(self.number) + "+" * self.is_capped
+
+
+def total(depths: Iterable[Depth]) -> Depth:
+    parts = list(depths)
+    since = min((each.since for each in parts if each.since), default=None)
+    return Depth(sum(each.number for each in parts), any(each.is_capped for each in parts), since)
+
+
+class Backlog(NamedTuple):
+    """What waits in one lane."""
+
+    lane: Lane
+    is_queue_paused: bool
+    depth: Depth
+    #: The names of the limits in its lines.
+    names: frozenset[str]
+    #: The oldest first.
+    lines: list[Line]
+    has_more_lines: bool
+
+
+_GIVEN = """unnest(%(queue)s::text[], %(function)s::text[], %(priority)s::smallint[], %(detail)s::{}[])
+    WITH ORDINALITY AS given(queue, function, priority, {}, place)"""
+_LANES, _LINES = _GIVEN.format("int", "most"), _GIVEN.format("text", "line")
+_IN_LANE = f"""FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s
+    AND queue = given.queue AND function = given.function AND priority = given.priority"""
+
+_COUNT_LANES = f"""/* dhara:stats_held_lanes */
+SELECT (SELECT count(*) FROM (SELECT {_IN_LANE} ORDER BY line, run_at LIMIT %(most)s) AS few) FROM {_LANES}
+ORDER BY place
+"""
+_HEADS = f"""/* dhara:stats_lines */
+SELECT place, line, run_at, run_at <= statement_timestamp() AS is_due FROM {_LANES} CROSS JOIN LATERAL (
+    WITH RECURSIVE head AS (
+        (SELECT line, run_at {_IN_LANE} AND line >= '' ORDER BY line, run_at LIMIT 1)
+        UNION ALL
+        SELECT next.* FROM head CROSS JOIN LATERAL (
+            SELECT line, run_at {_IN_LANE} AND line > head.line ORDER BY line, run_at LIMIT 1) AS next
+    )
+    SELECT * FROM head LIMIT given.most) AS found
+ORDER BY run_at
+"""
+
+
+def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Backlog]:
+    """The lanes in which tasks wait. With `name` only those under this limit, and more of their lines."""
+    found = _read(execute, backend, dict(list(claimer.lanes(execute, backend).items())[:LANES]), FEW_LINES)
+    if name is None:
+        return found
+    found = [each for each in found if name in each.names]
+    if any(each.has_more_lines for each in found):
+        return _read(execute, backend, {each.lane: each.is_queue_paused for each in found}, MANY_LINES)
+    return found
+
+
+def _read(execute: Execute, backend: str, paused: Mapping[Lane, bool], most_lines: int) -> list[Backlog]:
+    if not (lanes := list(paused)):
+        return []
+    most = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
+    counts = [count for (count,) in execute(_COUNT_LANES, {**_given(backend, lanes), "most": most})]
+    shares = _share_out(most_lines, [most_lines if count == most else count + 1 for count in counts])
+    heads: list[list[Line]] = [[] for _ in lanes]
+    for place, *line in execute(_HEADS, _given(backend, lanes, shares)):
+        heads[place - 1].append(Line(lanes[place - 1], *line))
+    return [
+        _backlog(lines, Depth(count, count == most), is_paused=paused[lines[0].lane], has_more=len(lines) == share)
+        for lines, count, share in zip(heads, counts, shares, strict=True)
+        if lines
+    ]
+
+
+def _backlog(lines: list[Line], depth: Depth, *, is_paused: bool, has_more: bool) -> Backlog:
+    names = frozenset(split(key)[0] for line in lines for key in keys_of(line.text))
+    return Backlog(lines[0].lane, is_paused, depth._replace(since=_due_since(lines[0])), names, lines, has_more)
+
+
+def _due_since(line: Line) -> datetime | None:
+    return line.run_at if line.is_due else None
+
+
+def _share_out(budget: int, wanted: Sequence[int]) -> list[int]:
+    """Those that want little get it, and the others get equal parts of the rest."""
+    shares = list(wanted)
+    for served, place in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
+        shares[place] = min(wanted[place], budget // (len(wanted) - served))
+        budget -= shares[place]
+    return shares
+
+
+def _given(backend: str, lanes: Sequence[Lane], detail: Sequence[object] = ()) -> dict[str, str]:
+    columns = {name: array([getattr(lane, name) for lane in lanes]) for name in Lane._fields}
+    return {**columns, "backend": backend, "detail": array(detail)}
+
+
+def _given_lines(backend: str, lines: Sequence[Line], most: int) -> dict[str, object]:
+    return {**_given(backend, [line.lane for line in lines], [line.text for line in lines]), "most": most}
+
+
+_FIRST_IN_LINE = f"{_IN_LANE} AND line = given.line ORDER BY run_at, id LIMIT %(most)s"
+_COUNT_LINES = f"""/* dhara:stats_line_depths */
+SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORDER BY place
+"""
+
+
+def depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
+    """Count the tasks of these lines. Those after the first `COUNTED_LINES` have "one or more"."""
+    found = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
+    if counted := lines[:COUNTED_LINES]:
+        most = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
+        for line, (count,) in zip(counted, execute(_COUNT_LINES, _given_lines(backend, counted, most)), strict=True):
+            found[line] = Depth(count, count == most, _due_since(line))
+    return found
+
+
+_OLDEST = f"""/* dhara:stats_first_in_lines */
+SELECT place, id, run_at FROM {_LINES} CROSS JOIN LATERAL (SELECT id, run_at {_FIRST_IN_LINE}) AS task
+ORDER BY run_at, id LIMIT %(most)s
+"""
+
+
+def oldest(execute: Execute, backend: str, lines: Iterable[Line], most: int) -> list[tuple[Line, UUID, datetime]]:
+    """Line, id and `run_at` of the tasks in these lines that were due first."""
+    first = sorted(lines, key=lambda line: line.run_at)[:most]
+    rows = execute(_OLDEST, _given_lines(backend, first, most)) if first else ()
+    return [(first[place - 1], id_, run_at) for place, id_, run_at in rows]

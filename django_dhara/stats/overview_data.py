@@ -1,0 +1,90 @@
+"""All data of the overview page, read at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import TypeVar
+
+from django_dhara.database import sql
+from django_dhara.database.sql import TooSlow
+from django_dhara.stats import aggregates, current, problems
+from django_dhara.stats.aggregates import RANGES, History, Range
+from django_dhara.stats.current import Standing, Waiting, WorkerSeen
+from django_dhara.stats.held_problems import Held, of_database
+from django_dhara.stats.problems import Facts, Item
+from django_dhara.stats.schedules import Agenda, agenda
+
+_Part = TypeVar("_Part")
+
+
+@dataclass(slots=True)
+class Overview:
+    """What happened in a period, the current state, and what needs attention. None means that reading took too long."""
+
+    now: datetime
+    range: Range
+    past: History | None = None
+    standing: Standing | None = None
+    waiting: list[Waiting] | None = None
+    workers: list[WorkerSeen] | None = None
+    agenda: Agenda | None = None
+    attention: list[Item] = field(default_factory=list)
+    #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
+    hides_sessions: bool = False
+    #: Names of the parts that took too long.
+    slow: list[str] = field(default_factory=list)
+    held: list[Held] | None = None
+
+    @property
+    def alive(self) -> list[WorkerSeen]:
+        """Workers that claim tasks, or are draining."""
+        return [worker for worker in self.workers or () if worker.lives]
+
+    @property
+    def slots(self) -> tuple[int, int]:
+        """The slots in use, and all slots, of running workers."""
+        return sum(worker.busy for worker in self.alive), sum(worker.concurrency for worker in self.alive)
+
+    @property
+    def ready_since(self) -> datetime | None:
+        """Since when the oldest ready task has been ready. Paused queues do not count."""
+        return min((q.ready_since for q in self.waiting or () if q.ready_since and not q.paused_at), default=None)
+
+
+def overview(alias: str, backend: str | None, range_: Range) -> Overview:
+    """Read all parts. Those that take longer than `LIMIT_SECONDS` are left out and named in `slow`.
+
+    Args:
+        alias: the database.
+        backend: include only this backend; None for all in the database.
+    """
+    [[now]] = sql.on(alias)("/* dhara:stats_time */ SELECT statement_timestamp()", {})
+    found = Overview(now, range_)
+    found.past = _part(found, "past", lambda: aggregates.history(alias, backend, range_))
+    found.standing = _part(found, "standing", lambda: current.standing(alias, backend))
+    found.waiting = _part(found, "waiting", lambda: current.waiting(alias, backend))
+    found.workers = _part(found, "workers", lambda: current.workers(alias, backend))
+    found.agenda = _part(found, "schedules", lambda: agenda(alias, backend))
+    holding = {queue.backend for queue in found.waiting or () if queue.held}
+    found.held = _part(found, "limits", lambda: of_database(alias, backend, holding))
+    died = _part(found, "died", lambda: current.died(alias, backend, range_.seconds))
+    holders = _part(found, "holders", lambda: current.holders(alias))
+    found.hides_sessions = bool(_part(found, "holders", lambda: current.hides_sessions(alias)))
+    shortest = range_ == RANGES["5m"]
+    lately = (
+        found.past if shortest else _part(found, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
+    )
+    now_seen = (found.standing, found.waiting, found.workers)
+    facts = Facts(now, range_, found.past, *now_seen, died, holders, lately, found.agenda, found.held)
+    found.attention = problems.attention(facts)
+    return found
+
+
+def _part(found: Overview, name: str, read: Callable[[], _Part]) -> _Part | None:
+    try:
+        return read()
+    except TooSlow:
+        found.slow.append(name)
+        return None

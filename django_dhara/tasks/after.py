@@ -1,0 +1,92 @@
+"""What a task waits for: the value of `using(after=..., when=...)`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Literal
+from uuid import UUID
+
+from django_dhara.compat import InvalidTask, TaskResult
+
+When = Literal["succeeded", "dead", "ended"]
+WHEN = ("succeeded", "dead", "ended")
+
+#: More upstreams than these become a set.
+MOST_DIRECT = 10
+
+
+@dataclass(slots=True, eq=False)
+class TaskSet:
+    """Many tasks under one id, which they get when the first task waits for them."""
+
+    members: tuple[str, ...] = field(repr=False)
+    id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class After:
+    """The ids of single tasks, and sets."""
+
+    tasks: tuple[str, ...] = ()
+    sets: tuple[TaskSet, ...] = ()
+
+    def ids(self) -> Iterator[str]:
+        """The ids of all tasks."""
+        yield from self.tasks
+        for each in self.sets:
+            yield from each.members
+
+
+#: For tasks that are inserted HELD, and whose links the caller adds in the same transaction: a set without members.
+LINKED_LATER = After(sets=(TaskSet(()),))
+
+
+class EmptyStage(list[Any]):
+    """The results of no calls. Who waits for them waits for what those calls would have waited for."""
+
+    def __init__(self, upstreams: After) -> None:
+        super().__init__()
+        self.upstreams = upstreams
+
+
+def after_of(given: object) -> After:
+    """Read results, ids, what `enqueue_many` has returned, and lists of these.
+
+    Raises:
+        InvalidTask: (Django's) it is something else.
+    """
+    if isinstance(given, After):
+        return given
+    found = dict.fromkeys(_flattened(given))
+    single = of_ids(each for each in found if isinstance(each, str))
+    return After(single.tasks, (*single.sets, *(each for each in found if isinstance(each, TaskSet))))
+
+
+def of_ids(ids: Iterable[str]) -> After:
+    tasks = tuple(dict.fromkeys(ids))
+    return After(tasks) if len(tasks) <= MOST_DIRECT else After(sets=(TaskSet(tasks),))
+
+
+def _flattened(given: Any) -> Iterator[str | TaskSet]:
+    if isinstance(given, (TaskResult, str, UUID)):  # type: ignore[misc]  # a plain class at run time
+        yield _id_of(getattr(given, "id", given))
+    elif isinstance(known := getattr(given, "upstreams", given), After):
+        yield from known.tasks
+        yield from known.sets
+    elif isinstance(given, Iterable):
+        for each in given:
+            yield from _flattened(each)
+    else:
+        hint = " Enqueue it first, and pass the result." if type(given).__name__ in ("Task", "Call") else ""
+        raise InvalidTask(f"after takes results of enqueue(), their ids or lists, not {type(given).__name__}.{hint}")
+
+
+def _id_of(given: object) -> str:
+    try:
+        return str(UUID(str(given)))
+    except ValueError:
+        raise InvalidTask(f"after: {given!r} is not the id of a task of django_dhara.") from None
+
+
+MARK = "result of"

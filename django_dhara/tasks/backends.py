@@ -1,0 +1,87 @@
+"""Finds the backends in TASKS and their databases, and wakes their workers. Database routers are not used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.utils.module_loading import import_string
+
+from django_dhara import conf
+from django_dhara.compat import DjangoTask, task_backends
+from django_dhara.database import notify
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+
+
+def aliases() -> list[str]:
+    """The aliases in DATABASES of all DharaBackends in TASKS, without duplicates, in the order of TASKS."""
+    found = dict.fromkeys(alias for alias in _configured() if alias in connections)
+    return list(found) or [DEFAULT_DB_ALIAS]
+
+
+def _configured() -> Iterator[str]:
+    for alias, parameters in getattr(settings, "TASKS", {}).items():
+        try:
+            if issubclass(import_string(parameters["BACKEND"]), backend_class()):
+                yield conf.read(alias, parameters.get("OPTIONS", {})).database
+        except (ImportError, ImproperlyConfigured, KeyError, TypeError):
+            # The system checks report mistakes in the settings. The other backends stay usable.
+            continue
+
+
+def backend_of(task: DjangoTask) -> Any:
+    """The backend of a task.
+
+    Raises:
+        ImproperlyConfigured: the backend is not a DharaBackend.
+    """
+    backend = task.get_backend()
+    if not hasattr(backend, "enqueue_many"):
+        raise ImproperlyConfigured(
+            f"TASKS[{task.backend!r}] is {type(backend).__name__}: use django_dhara.backend.DharaBackend."
+        )
+    return backend
+
+
+def wake_at_commit(database: str, alias: str, queue: str) -> None:
+    """Wake the workers that serve a queue of the backend `alias` when the current transaction commits."""
+    transaction.on_commit(partial(wake, database, alias, queue), using=database, robust=True)
+
+
+def our_backends() -> Iterator[DharaBackend]:
+    """All DharaBackends in TASKS."""
+    for backend in task_backends.all():
+        if isinstance(backend, backend_class()):
+            yield backend
+
+
+def our_backend(alias: str) -> DharaBackend:
+    """The backend with this alias in TASKS.
+
+    Raises:
+        TypeError: it is not a DharaBackend.
+    """
+    backend = task_backends[alias]
+    if not isinstance(backend, backend_class()):
+        raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, not DharaBackend.")
+    return backend
+
+
+def backend_class() -> type[DharaBackend]:
+    """`DharaBackend`, for `isinstance` and as the sender of signals. Its module imports this one."""
+    from django_dhara.backend import DharaBackend
+
+    return DharaBackend
+
+
+def wake(database: str, alias: str, queue: str) -> None:
+    """Wake the workers of a queue, if this project has the backend `alias`."""
+    backend = next((each for each in task_backends.all() if each.alias == alias), None)
+    if isinstance(backend, backend_class()) and backend.settings.notify:
+        notify.send(database, alias, [queue])

@@ -1,0 +1,81 @@
+"""Many calls at once: `enqueue_many`, and the checks of what callers pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django_dhara.compat import TaskResultDoesNotExist
+from django_dhara.tasks.after import After, EmptyStage, When, after_of
+from django_dhara.tasks.backends import backend_of
+from django_dhara.tasks.definition import Call, Task
+
+if TYPE_CHECKING:
+    from django_dhara.backend import DharaBackend
+    from django_dhara.results import TaskResult
+
+
+def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult]:
+    """Enqueue many calls, of one or several functions, with one statement for each thousand.
+
+    Either all of them are enqueued or none: they share a transaction, the caller's if one is open.
+
+    Args:
+        calls: from `task.bind(...)` or `Call(task, args, kwargs)`, all for the same backend.
+        after, when: as in `Task.using`, for all calls. If `calls` is empty, a task that waits for the results waits for
+            `after` instead.
+
+    Returns:
+        The results, in the order of `calls`.
+
+    Raises:
+        ArgumentsError, PayloadError, IdempotencyConflict: as in `enqueue`, for the first invalid call.
+        ValueError: the calls belong to several backends.
+    """
+    calls = checked_calls(calls, "enqueue_many")
+    if after is not None or when is not None:
+        upstreams = None if after is None else after_of(after)
+        calls = with_upstreams(calls, upstreams, when)
+        if upstreams and not calls:
+            return EmptyStage(upstreams)
+    if not calls:
+        return []
+    aliases = {call.task.backend for call in calls}
+    if len(aliases) > 1:
+        raise ValueError(f"enqueue_many takes calls of one backend, not of {', '.join(sorted(aliases))}.")
+    backend: DharaBackend = backend_of(calls[0].task)
+    return backend.enqueue_many(calls)
+
+
+def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
+    """The calls as a list. Raises TypeError, which names `place`, if one is something else."""
+    given: object = calls
+    found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
+    for call in found:
+        if not isinstance(call, Call):
+            raise TypeError(f"{place} takes calls created with task.bind(...), not {type(call).__name__}.")
+    return found
+
+
+def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
+    """The calls with further upstreams. Most of them have the same task, which is copied once."""
+    copies: dict[int, Task] = {}
+    for key, task in {id(call.task): call.task for call in calls}.items():
+        if not isinstance(task, Task):
+            raise TypeError(f"{task.module_path} cannot wait for others: decorate it with django_dhara.task.")
+        copies[key] = task.using(after=[task.after, upstreams] if task.after and upstreams else upstreams, when=when)
+    return [Call(copies[id(call.task)], call.args, call.kwargs) for call in calls]
+
+
+def id_of(task: object) -> UUID:
+    """The id of a result, or the id that was given, as a UUID."""
+    task_id = getattr(task, "id", task)
+    if isinstance(task_id, UUID):
+        return task_id
+    if not isinstance(task_id, str):
+        raise TypeError(f"pass the task's id, or the result of enqueue(), not {type(task_id).__name__}.")
+    try:
+        return UUID(task_id)
+    except ValueError:
+        raise TaskResultDoesNotExist(task_id) from None

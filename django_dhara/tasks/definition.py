@@ -1,0 +1,353 @@
+"""`@task`, which makes a function a task, and `Task`, Django's task with further options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime, timedelta
+from inspect import isfunction
+from typing import TYPE_CHECKING, Any, Self, overload
+from uuid import UUID
+
+from django.utils.module_loading import import_string
+
+from django_dhara.compat import DjangoTask, InvalidTask, task_backends
+from django_dhara.durations import to_seconds
+from django_dhara.encoding import payload
+from django_dhara.errors import ScheduleError
+from django_dhara.retry import Backoff
+from django_dhara.tasks import celery_hints, registry
+from django_dhara.tasks.after import After, When, after_of
+from django_dhara.tasks.arguments import bind_arguments
+from django_dhara.tasks.options import (
+    Delay,
+    LimitOption,
+    NoDelay,
+    TaskLimits,
+    check_options,
+    convert_options,
+    time_or_delay,
+)
+
+if TYPE_CHECKING:
+    from django_dhara.limits.options import AnyLimit
+    from django_dhara.schedules.options import Recurrence, Times
+    from django_dhara.unique import Unique
+
+#: For the arguments of a schedule in code, as JSON.
+MAX_SCHEDULED_BYTES = 1_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Task(DjangoTask):
+    """A function that can be enqueued. Create it with `@task`; `using()` returns a copy with other options.
+
+    It has the fields of Django's Task (func, priority, backend, queue_name, run_after, takes_context) and those below.
+    None means the value in the backend's OPTIONS.
+    """
+
+    #: Number of failed runs after which the task is DEAD. If it is 1, `max_lost` also defaults to 1.
+    max_attempts: int | None = field(default=None, compare=False)
+    #: `backoff(exception, task_result)` returns the time until the next attempt, or None for no retry. See `retry`.
+    backoff: Backoff | None = field(default=None, compare=False)
+    #: How long one run may take, in seconds.
+    timeout: float | None = field(default=None, compare=False)
+    #: Seconds after which `SoftTimeout` is raised in the function. None: never.
+    soft_timeout: float | None = field(default=None, compare=False)
+    #: Number of lost runs after which the task is DEAD. With 1, an interrupted run is not repeated either.
+    max_lost: int | None = field(default=None, compare=False)
+    #: Run the function and settle the task in one transaction on the queue's database.
+    atomic: bool = field(default=False, compare=False)
+    #: A JSON object for your own use. The context and the admin show it.
+    metadata: Mapping[str, Any] | None = field(default=None, compare=False)
+    #: While a task of this function with this key exists, even a finished one, `enqueue` returns it and adds no task.
+    idempotency_key: str | None = field(default=None, compare=False)
+    #: `run_after` as a timedelta. It counts from the enqueue, by the database's clock. Zero if there is none.
+    delay: timedelta | None = field(default=None, compare=False)
+    #: Recurring schedules, from `cron()` or `every()`. If there are several, each needs a name.
+    schedule: Sequence[Recurrence] = field(default=(), compare=False)
+    #: If set, no new task is added while an equal one is waiting. See `Unique`.
+    unique: Unique | None = field(default=None, compare=False)
+    #: How many of its tasks run at once, and how often they start; see `Limit` and `Rate`.
+    limits: Sequence[AnyLimit] = field(default=(), compare=False)
+    #: The tasks that it waits for.
+    after: After | None = field(default=None, compare=False)
+    #: How the tasks in `after` must end: "succeeded" (the same as None), "dead" or "ended".
+    when: When | None = field(default=None, compare=False)
+    #: The task is CANCELED if it has not started by this time. A timedelta counts from the enqueue.
+    expires: datetime | timedelta | None = field(default=None, compare=False)
+    #: The `name` given to `@task`, which is stored in rows instead of the function's path.
+    stored_name: str | None = field(default=None, compare=False)
+    #: Earlier names or paths. Rows that have one of them run this function.
+    aliases: Sequence[str] = field(default=(), compare=False)
+    # Set in copies, in which `ROUTES` must not undo what `using()` has changed.
+    _is_routed: bool = field(default=False, compare=False, repr=False)
+
+    if not TYPE_CHECKING:  # type checkers must report unknown names
+
+        def __new__(cls, **options: Any) -> Self:
+            """Refuse Celery's options here, because Django 6.1's own `@task` passes on any option."""
+            celery_hints.refuse_options("@task", options, cls.__dataclass_fields__)
+            return object.__new__(cls)
+
+        __getattr__ = celery_hints.missing_attribute
+
+    def __post_init__(self) -> None:
+        convert_options(self)
+        check_options(self)
+        object.__setattr__(self, "delay", _callable(self.delay))
+        if not self._is_routed:
+            _route(self)
+        # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
+        DjangoTask.__post_init__(self)
+        if self.schedule:
+            object.__setattr__(self, "schedule", _schedules(self))
+        if self.limits and not isinstance(self.limits, TaskLimits):
+            object.__setattr__(self, "limits", _limits(self))
+        registry.register(self)
+
+    @property
+    def module_path(self) -> str:
+        """The function's name in rows, logs and the admin: its dotted path, unless `@task` has given it a name."""
+        return self.stored_name or f"{self.func.__module__}.{self.func.__qualname__}"
+
+    def get_backend(self) -> Any:
+        return task_backends[self.backend]  # Django imports it at each call
+
+    @celery_hints.explained
+    def using(
+        self,
+        *,
+        priority: int | None = None,
+        queue_name: str | None = None,
+        run_after: datetime | timedelta | float | None = None,
+        backend: str | None = None,
+        idempotency_key: str | UUID | int | None = None,
+        max_attempts: int | None = None,
+        timeout: float | timedelta | None = None,
+        soft_timeout: float | timedelta | None = None,
+        max_lost: int | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        unique: Unique | None = None,
+        after: Any = None,
+        when: When | None = None,
+        expires: datetime | timedelta | float | None = None,
+    ) -> Task:
+        """Return a copy with other options. None leaves an option unchanged.
+
+        Args:
+            run_after: the earliest time to run, as an aware datetime, or as seconds or a timedelta from the enqueue.
+            idempotency_key: up to 255 characters, unique for the function. While a task with this key exists, the same
+                call returns that task instead of adding a new one. A finished task exists for at least
+                RETAIN_KEYED_SECONDS. Arguments are compared as they are written: `enqueue(7)` and `enqueue(order_id=7)`
+                differ. A UUID or an integer is stored as text.
+            timeout, soft_timeout: seconds or a timedelta.
+            unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
+            after: the tasks to wait for: a result, its id, the return value of `enqueue_many`, or a list of these.
+            when: the condition on the tasks in `after`. "succeeded" (the default): all have succeeded. "ended": all
+                have ended, in any state. "dead": at least one is DEAD.
+            expires: the task is CANCELED if it has not started by then: an aware datetime, or seconds or a
+                timedelta from the enqueue.
+
+        Raises:
+            InvalidTask: (Django's) the backend cannot accept a value; the message names it.
+        """
+        given = {
+            "priority": priority,
+            "queue_name": queue_name,
+            "backend": backend,
+            "idempotency_key": idempotency_key,
+            "max_attempts": max_attempts,
+            "timeout": timeout,
+            "soft_timeout": soft_timeout,
+            "max_lost": max_lost,
+            "metadata": metadata,
+            "unique": unique,
+            "after": None if after is None else after_of(after),
+            "when": when,
+            "expires": expires,
+        }
+        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        if soft_timeout is None and self.soft_timeout and to_seconds(timeout) < self.soft_timeout:
+            changes["soft_timeout"] = timeout
+        if run_after is not None:
+            start = time_or_delay(run_after, "run_after")
+            changes["delay"], changes["run_after"] = (start, None) if isinstance(start, timedelta) else (None, start)
+        return replace(self, **changes)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the function's path, as Django 6.1 does. `backoff` and `limits` may have lambdas, and are left."""
+        options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
+        return _unpickled, (registry.path_of(self), options)
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> Call:
+        """Combine this task with arguments for `enqueue_many`, which checks them.
+
+        Args:
+            args, kwargs: the function's arguments, without the context.
+        """
+        return Call(self, args, kwargs)
+
+
+def _route(task: Task) -> None:
+    route = getattr(task.get_backend(), "route", None)
+    options = route(task.module_path) if route and isfunction(task.func) else {}
+    for name, value in {**options, "_is_routed": True}.items():
+        object.__setattr__(task, name, value)
+
+
+def _callable(delay: timedelta | None) -> Delay:
+    if delay is None:
+        return NoDelay()
+    return delay if isinstance(delay, Delay) else Delay(delay.days, delay.seconds, delay.microseconds)
+
+
+def _unpickled(path: str, options: dict[str, Any]) -> Task:
+    try:
+        decorated = import_string(path)
+    except ImportError as error:
+        raise ValueError(f"Expected {path!r} to point to a Task instance.") from error
+    if not isinstance(decorated, Task):
+        raise ValueError(f"Expected {path!r} to point to a Task instance.")
+    return replace(decorated, **options)
+
+
+# Pickles name it by this path, which every release can import.
+_unpickled.__module__ = "django_dhara.tasks"
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A task with the arguments of one call."""
+
+    task: DjangoTask
+    args: tuple[Any, ...] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+
+
+@overload
+def task(function: Callable[..., Any], /) -> Task: ...
+
+
+@overload
+def task(
+    *,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: bool = False,
+    max_attempts: int | None = None,
+    backoff: Backoff | float | timedelta | None = None,
+    timeout: float | timedelta | None = None,
+    soft_timeout: float | timedelta | None = None,
+    max_lost: int | None = None,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
+    atomic: bool = False,
+    schedule: Times | Sequence[Times] = (),
+    unique: Unique | None = None,
+    limits: AnyLimit | Sequence[AnyLimit] = (),
+) -> Callable[[Callable[..., Any]], Task]: ...
+
+
+@celery_hints.explained
+def task(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    priority: int = 0,
+    queue_name: str = "default",
+    backend: str = "default",
+    takes_context: bool = False,
+    max_attempts: int | None = None,
+    backoff: Backoff | float | timedelta | None = None,
+    timeout: float | timedelta | None = None,
+    soft_timeout: float | timedelta | None = None,
+    max_lost: int | None = None,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
+    atomic: bool = False,
+    schedule: Times | Sequence[Times] = (),
+    unique: Unique | None = None,
+    limits: AnyLimit | Sequence[AnyLimit] = (),
+) -> Task | Callable[[Callable[..., Any]], Task]:
+    """Make a module-level function a task, for any supported Django and any tasks backend.
+
+    Args:
+        priority: -100 to 100; larger runs sooner.
+        backend: an alias in TASKS.
+        takes_context: pass a `Context` as the function's first parameter, which must be called `context`.
+        name: the name to store in rows instead of the dotted path, so that the function can be moved or renamed.
+        aliases: earlier names or paths, which waiting tasks may still have.
+        max_attempts, max_lost, atomic: see `Task`.
+        backoff: the wait before each retry, as seconds or a timedelta, or a policy from `retry`.
+        timeout, soft_timeout: seconds or a timedelta; see `Task`.
+        schedule: a recurring schedule: `cron("0 3 * * *")`, `every(minutes=5)`, or a list of them. A plain
+            cron line, seconds or a timedelta also work.
+        unique: such as `Unique("product_id")`. If an equal task is already waiting, no new one is added.
+        limits: `Limit(5)`, `Rate(10, seconds=1, per="account_id")`, or a list of them.
+
+    Raises:
+        InvalidTask: (Django's) an option or the function is not valid.
+    """
+
+    # `Task` converts these to the types of its fields, as it does for Django's own `@task`.
+    converted: dict[str, Any] = {
+        "backoff": backoff,
+        "timeout": timeout,
+        "soft_timeout": soft_timeout,
+        "schedule": schedule,
+    }
+
+    def decorate(func: Callable[..., Any]) -> Task:
+        return Task(
+            func=func,
+            priority=priority,
+            backend=backend,
+            queue_name=queue_name,
+            run_after=None,
+            takes_context=takes_context,
+            max_attempts=max_attempts,
+            max_lost=max_lost,
+            stored_name=name,
+            aliases=(aliases,) if isinstance(aliases, str) else aliases,
+            atomic=atomic,
+            unique=unique,
+            limits=(limits,) if isinstance(limits, LimitOption) else limits,
+            **converted,
+        )
+
+    return decorate if function is None else decorate(function)
+
+
+def _schedules(task: Task) -> tuple[Recurrence, ...]:
+    """The schedules of a task, checked: each has a name if there are several, and arguments that fit the function."""
+    from django_dhara.schedules.options import to_recurrence  # a plain cron line has no class that could parse it
+
+    given: Any = task.schedule  # Django's own `@task` takes any value
+    is_several = isinstance(given, Iterable) and not isinstance(given, str | bytes | Mapping)
+    try:
+        schedules = tuple(map(to_recurrence, given if is_several else [given]))
+    except ScheduleError as error:
+        raise InvalidTask(f"{task.module_path}: {error}") from None
+    for each in schedules:
+        bind_arguments(task, tuple(each.args), each.kwargs)
+        payload.encode(each.args, each.kwargs, max_bytes=MAX_SCHEDULED_BYTES)
+    names = [each.name for each in schedules]
+    if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
+        raise InvalidTask(
+            f"{task.module_path} has several schedules: give each a name of its own, cron(..., name=...)."
+        )
+    return schedules
+
+
+def _limits(task: Task) -> TaskLimits:
+    given: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
+    for each in given:
+        if not isinstance(each, LimitOption):
+            raise InvalidTask(f"{task.module_path}: limits must be created with Limit(...) or Rate(...), not {each!r}.")
+    first: AnyLimit = given[0]
+    try:
+        return first.of_task(task, given)
+    except ValueError as error:
+        raise InvalidTask(f"{task.module_path}: {error}") from None

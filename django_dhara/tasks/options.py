@@ -1,0 +1,226 @@
+"""Converts and checks a task's options. A mistake is reported where the option is given, not when the task runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Never
+from uuid import UUID
+
+from django.conf import settings
+
+from django_dhara import retry
+from django_dhara.compat import InvalidTask
+from django_dhara.durations import SMALLEST_TIMESTAMP, to_seconds, to_timedelta
+from django_dhara.encoding import payload
+from django_dhara.encoding.payload import check_text
+from django_dhara.errors import PayloadError
+from django_dhara.tasks.after import WHEN
+
+if TYPE_CHECKING:
+    from django_dhara.limits.options import AnyLimit
+    from django_dhara.tasks.definition import Task
+
+#: A key is part of an index entry, which PostgreSQL limits to about 2,700 bytes.
+MAX_KEY_LENGTH = 255
+#: A later date is probably a mistake, and code that reads dates near the year 9999 fails.
+MAX_DELAY = timedelta(days=36_500)
+
+
+class LimitOption:
+    """The base class of `Limit` and `Rate`. A task recognizes them by it, without importing `limits/`."""
+
+
+class UniqueOption:
+    """The base class of `Unique`. A task recognizes it by this, without importing `unique/`."""
+
+    __slots__ = ()
+
+
+class Delay(timedelta):
+    """The type of `Task.delay`. In Celery `delay` is a method, so a call of it raises an error that names `enqueue`."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Never:
+        raise TypeError(
+            "delay is the time until the run and cannot be called. Use enqueue(...) with the same arguments, and "
+            "using(run_after=timedelta(seconds=10)).enqueue(...) to run it later."
+        )
+
+
+class NoDelay(Delay):
+    """The delay of a task whose `run_after` is not a timedelta."""
+
+
+def convert_options(task: Task) -> None:
+    """Give each option the one type that the rest of the code reads, such as seconds for a timeout.
+
+    Raises:
+        InvalidTask: (Django's) a value cannot be converted.
+    """
+    for option, convert in _CONVERSIONS.items():
+        if (value := getattr(task, option)) is not None:
+            object.__setattr__(task, option, convert(value, option))
+
+
+def time_or_delay(value: object, option: str) -> datetime | timedelta:
+    """Return a datetime as it is, and seconds or a timedelta as a timedelta.
+
+    Raises:
+        InvalidTask: (Django's) the value is none of these.
+    """
+    converted = value if isinstance(value, datetime) else to_timedelta(value)
+    if converted is None:
+        is_timestamp = SMALLEST_TIMESTAMP <= to_seconds(value) < math.inf
+        hint = " For a Unix timestamp, use datetime.fromtimestamp(value, UTC)." if is_timestamp else ""
+        raise InvalidTask(f"{option} must be a datetime or a timedelta, or seconds from now, not {value!r}.{hint}")
+    return converted
+
+
+def _timeout(value: object, option: str) -> float:
+    seconds = to_seconds(value)
+    if not 0 < seconds < math.inf:
+        raise InvalidTask(f"{option} must be a positive number of seconds or a timedelta, not {value!r}.")
+    return value if isinstance(value, int) else seconds
+
+
+def _backoff(value: object, option: str) -> object:
+    if callable(value):
+        return value
+    seconds = to_seconds(value)
+    if not 0 <= seconds <= retry.MAX_DELAY:
+        raise InvalidTask(
+            f"{option} must be callable as backoff(exception, task_result), or seconds or a timedelta of up to 31 "
+            f"days, not {value!r}."
+        )
+    return retry.constant(seconds)
+
+
+def _key(value: object, option: str) -> object:
+    """A primary key is a natural idempotency key, whichever type it has."""
+    return str(value) if isinstance(value, UUID) or _whole(value) else value
+
+
+_CONVERSIONS: dict[str, Callable[[object, str], object]] = {
+    "timeout": _timeout,
+    "soft_timeout": _timeout,
+    "backoff": _backoff,
+    "expires": time_or_delay,
+    "idempotency_key": _key,
+}
+
+
+def check_options(task: Task) -> None:
+    """Raises InvalidTask (Django's), which names the value."""
+    _check_priority(task.priority)
+    _check_budgets(task)
+    _check_names(task)
+    if task.atomic and iscoroutinefunction(task.func):
+        raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
+    if task.metadata is not None and not isinstance(task.metadata, Mapping):
+        raise InvalidTask(f"metadata must be a mapping, not {type(task.metadata).__name__}.")
+    if task.idempotency_key is not None:
+        _check_text(task.idempotency_key, "idempotency_key")
+    if task.unique is not None:
+        _check_unique(task)
+    _check_time(task)
+    _check_waiting(task)
+
+
+def _check_budgets(task: Task) -> None:
+    for option, count in (("max_attempts", task.max_attempts), ("max_lost", task.max_lost)):
+        if count is not None and not (_whole(count) and 1 <= count <= 10_000):
+            raise InvalidTask(f"{option} must be a whole number between 1 and 10000, not {count!r}.")
+    if task.soft_timeout and task.timeout and task.soft_timeout > task.timeout:
+        raise InvalidTask(f"soft_timeout ({task.soft_timeout:g} s) must not exceed timeout ({task.timeout:g} s).")
+
+
+def _check_names(task: Task) -> None:
+    if task.stored_name is not None:
+        _check_text(task.stored_name, "name")
+    given: object = task.aliases
+    if not isinstance(given, (list, tuple, set)):
+        raise InvalidTask(f"aliases must be a list of names, not {given!r}.")
+    for alias in given:
+        _check_text(alias, "each of aliases")
+
+
+def _check_waiting(task: Task) -> None:
+    if task.when is not None and task.when not in WHEN:
+        raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
+    if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
+        raise InvalidTask(f"after needs a backend of django_dhara, but TASKS[{task.backend!r}] is not one.")
+    given: object = task.expires
+    is_time = isinstance(given, datetime) and 1900 <= given.year <= datetime.now(UTC).year + 100
+    if not (given is None or is_time or (isinstance(given, timedelta) and timedelta(0) < given <= MAX_DELAY)):
+        raise InvalidTask(f"expires must be a positive timedelta or a datetime within a hundred years, not {given!r}.")
+    if isinstance(given, datetime) and settings.USE_TZ and given.utcoffset() is None:
+        raise InvalidTask(f"expires must be an aware datetime, not {given!r}.")
+    if isinstance(given, timedelta) and task.delay and given <= task.delay:
+        raise InvalidTask(f"expires ({given}) counts from the enqueue: make it longer than run_after ({task.delay}).")
+
+
+def _check_priority(priority: object) -> None:
+    """Refuse what Django's check cannot compare. Django checks the range."""
+    if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
+        raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
+
+
+def _check_unique(task: Task) -> None:
+    if not isinstance(task.unique, UniqueOption):
+        raise InvalidTask(f"unique must be created with Unique(...), not {task.unique!r}.")
+    if task.idempotency_key is not None:
+        raise InvalidTask(
+            "use idempotency_key or unique, not both: an idempotency key still applies after the task has ended."
+        )
+    try:
+        task.unique.check(task.func)
+    except ValueError as error:
+        raise InvalidTask(str(error)) from None
+
+
+def _check_text(text: str, option: str) -> None:
+    try:
+        check_text(text, option, max_length=MAX_KEY_LENGTH)
+    except ValueError as error:
+        raise InvalidTask(str(error)) from None
+
+
+def _check_time(task: Task) -> None:
+    if task.delay is not None and not timedelta(0) <= task.delay <= MAX_DELAY:
+        raise InvalidTask(f"run_after must be between 0 and {MAX_DELAY.days} days from now, not {task.delay!r}.")
+    if task.run_after is not None and not isinstance(task.run_after, datetime):
+        raise InvalidTask(f"run_after must be a datetime or a timedelta, not {task.run_after!r}.")
+    if task.run_after is not None and not 1900 <= task.run_after.year <= datetime.now(UTC).year + 100:
+        raise InvalidTask(f"run_after must be within the next hundred years, not {task.run_after!r}.")
+    if not isinstance(task.delay, NoDelay | None) and not task.get_backend().supports_defer:
+        raise InvalidTask("Backend does not support run_after.")
+
+
+def _whole(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)
+
+
+#: In characters. The index that a claim scans contains the name, and PostgreSQL limits the size of an index entry.
+MAX_QUEUE_NAME_LENGTH = 255
+
+
+def check_queue(name: object, label: str) -> None:
+    """Check that a queue can have this name.
+
+    Args:
+        label: what the error message calls the name.
+
+    Raises:
+        PayloadError: it cannot.
+    """
+    text = payload.check_text(name, label, max_length=MAX_QUEUE_NAME_LENGTH)
+    if "," in text or text != text.strip():  # the worker's --queues is a list with commas
+        raise PayloadError(f"{label} {text!r} must not contain a comma, or start or end with a space")
+
+
+class TaskLimits(tuple["AnyLimit", ...]):
+    """The checked limits of a task. Each has a name, and one with `fifo` is the first."""
+
+    __slots__ = ()

@@ -1,0 +1,196 @@
+"""The registry of tasks. A worker calls only functions that are in it, whatever path a row holds."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from importlib import import_module
+from inspect import iscoroutinefunction
+from threading import Lock
+from typing import TYPE_CHECKING, Any
+
+from django.utils.module_loading import autodiscover_modules
+
+from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.errors import UnknownFunction
+
+if TYPE_CHECKING:
+    from django_dhara.tasks.definition import Task
+
+_tasks: dict[str, DjangoTask] = {}
+#: The paths of known tasks: `async def` functions and plain functions.
+async_paths: set[str] = set()
+plain_paths: set[str] = set()
+#: The tasks that follow when a task of a function ends in a state; see `topics.on`.
+followers: dict[tuple[str, str], dict[str, Task]] = {}
+#: The tasks that have limits, by path.
+limited: dict[str, Task] = {}
+#: The current name for each alias.
+_aliases: dict[str, str] = {}
+#: They create tasks that no decorator could create at its import. Each search calls them, so they must be idempotent.
+loaders: list[Callable[[], None]] = []
+_discovery = Lock()
+_discovered = False
+#: Why a module could not be imported.
+_problem = ""
+
+
+def register(task: Task) -> None:
+    """Add a decorated task. A copy made by `using()` does not replace it.
+
+    Raises:
+        InvalidTask: (Django's) another function has its name or one of its aliases.
+    """
+    path = task.module_path
+    known = _tasks.get(path)
+    if known is None or known.func is not task.func:
+        _check_names_are_free(task)
+        _remember(path, task)
+        _aliases.update(dict.fromkeys(task.aliases, path))
+        limited.pop(path, None)
+        if task.limits:
+            limited[path] = task
+
+
+def path_of(task: DjangoTask) -> str:
+    """Where the function of a task is, whatever its name."""
+    return f"{task.func.__module__}.{task.func.__qualname__}"
+
+
+def names_of(task: DjangoTask) -> list[str]:
+    """All names that rows of this task may have."""
+    return [task.module_path, *getattr(task, "aliases", ())]
+
+
+def _check_names_are_free(task: Task) -> None:
+    for name in names_of(task):
+        other = known(name)
+        if other is not None and name in names_of(other) and path_of(other) != path_of(task):
+            raise InvalidTask(f"{path_of(other)} and {path_of(task)} both have the name {name!r}: change one of them.")
+
+
+def _remember(path: str, task: DjangoTask) -> None:
+    _tasks[path] = task
+    kind, other = (async_paths, plain_paths) if iscoroutinefunction(task.func) else (plain_paths, async_paths)
+    kind.update([path, *names_of(task)])
+    other.difference_update([path, *names_of(task)])
+
+
+def paths() -> Iterator[str]:
+    """The paths of all tasks in this project, sorted."""
+    discover()
+    yield from sorted(_tasks)
+
+
+def known(path: str) -> DjangoTask | None:
+    """The task at `path` if its module is already imported, else None. It imports nothing."""
+    task = _tasks.get(path) or _tasks.get(_aliases.get(path, ""))
+    return task and _as_bound(task)
+
+
+def _as_bound(task: DjangoTask) -> DjangoTask:
+    """The task that the module's name refers to. After `report = report.using(priority=5)` that is the copy."""
+    found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
+    return found if isinstance(found, DjangoTask) and found.func is task.func else task  # type: ignore[misc]
+
+
+def queues(backend: str) -> set[str]:
+    """The default queues of this backend's tasks.
+
+    If a module cannot be imported, its queues are missing and no error is raised: an operator must be able to pause a
+    queue while the code is broken.
+    """
+    with suppress(Exception):
+        discover()
+    return {task.queue_name for task in map(_as_bound, list(_tasks.values())) if task.backend == backend}
+
+
+def loaded() -> set[tuple[str, str, str]]:
+    """Backend, default queue and path of each task whose module is already imported. It imports nothing."""
+    return {(task.backend, task.queue_name, path) for path, task in list(_tasks.items())}
+
+
+def with_schedules(backend: str) -> list[Any]:
+    """The tasks of this backend that have schedules. It imports nothing."""
+    return [task for task in list(_tasks.values()) if task.backend == backend and getattr(task, "schedule", None)]
+
+
+def imported(backend: str) -> list[str]:
+    """The paths of this backend's tasks whose module is already imported."""
+    return [path for path, task in list(_tasks.items()) if task.backend == backend]
+
+
+def aliases(backend: str) -> list[str]:
+    """The aliases of these tasks."""
+    return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
+
+
+def discover() -> None:
+    """Import the `tasks` module of every installed app, once per process."""
+    global _discovered, _problem
+    with _discovery:
+        if not _discovered:
+            _discovered = True
+            try:
+                autodiscover_modules("tasks")
+            except Exception as error:
+                _problem = f"{type(error).__name__}: {error}"
+                raise
+    _load()
+
+
+def _load() -> None:
+    for loader in loaders:
+        loader()
+
+
+def discover_all() -> None:
+    """Like `discover`, for callers that need every module.
+
+    Raises:
+        ImportError: one of them could not be imported, now or earlier.
+    """
+    discover()
+    if _problem:
+        raise ImportError(f"The `tasks` module of an app could not be imported, so some tasks are missing: {_problem}")
+
+
+def resolve(path: str) -> DjangoTask:
+    """The task at `path`, such as "shop.tasks.send_receipt".
+
+    Raises:
+        UnknownFunction: the module or the name does not exist in this release, or is not a task.
+        Exception: any other exception from the import of the module.
+    """
+    task = known(path)
+    if task is None:
+        discover()
+        task = known(path) or _imported(path)
+    return task
+
+
+def is_reachable(path: str) -> bool:
+    """Whether another process can import this path. It cannot for functions in `__main__`, and for lambdas."""
+    module_name, _, _ = path.rpartition(".")
+    return module_name not in ("", "__main__") and all(part.isidentifier() for part in path.split("."))
+
+
+def _imported(path: str) -> DjangoTask:
+    module_name, _, name = path.rpartition(".")
+    if not is_reachable(path):
+        raise UnknownFunction(f"{path!r} is not the dotted path of a function.")
+    try:
+        module = import_module(module_name)
+    except ModuleNotFoundError as error:
+        if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
+            raise  # the module exists, but something that it imports does not
+        raise UnknownFunction(f"{path}: there is no module {error.name!r} in this process.") from None
+    _load()
+    if (task := known(path)) is not None:
+        return task
+    found = getattr(module, name, None)
+    if not isinstance(found, DjangoTask):  # type: ignore[misc]  # a plain class at run time
+        raise UnknownFunction(f"{path}: {module_name} has no task {name!r} in this process.")
+    _remember(path, found)
+    return found

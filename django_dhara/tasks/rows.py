@@ -1,0 +1,229 @@
+"""Builds the row of a new task from its options. Every origin of a task uses `RowBuilder`.
+
+The origins are calls (`enqueue/rows.py`), the slots of schedules (`schedules/tick.py`) and followers
+(`lifecycle/followers.py`). Two shortcuts give the same rows: `enqueue/plain.py` inserts calls that have none of the
+rarer options, and a copy repeats the columns of a row that was built here. `tests/enqueue/test_origins.py` compares
+them all.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django_dhara import hooks
+from django_dhara.compat import DjangoTask, InvalidTask
+from django_dhara.conf import Options
+from django_dhara.encoding import payload, rare_options
+from django_dhara.encoding.ids import new_id_as_text
+from django_dhara.states import State
+from django_dhara.tasks.after import MARK, After
+from django_dhara.tasks.definition import Task
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+    from django_dhara.unique import Unique
+
+
+@dataclass(slots=True)
+class Row:
+    """A new task, with the values of its columns."""
+
+    task: DjangoTask
+    encoded: payload.Encoded
+    id: str
+    function: str
+    key: str | None
+    hash: bytes | None
+    metadata: str | None
+    max_attempts: int
+    timeout: float | None
+    delay_seconds: float | None
+    unique: Unique | None = None
+    #: Calls with the same key are duplicates.
+    twin_key: bytes | None = None
+    #: The tasks that it waits for: those of `after`, and those whose results are among its arguments.
+    after: After | None = None
+    inputs: tuple[str, ...] = ()
+    awaits: str | None = None
+    line: str | None = None
+    expires: datetime | timedelta | None = None
+    #: When the row was inserted. None before that, and if another task has its key.
+    enqueued_at: datetime | None = None
+    committed: bool = False
+    result: TaskResult | None = None
+
+    @property
+    def queue(self) -> str:
+        return self.task.queue_name
+
+    @property
+    def state(self) -> State:
+        return State.PENDING if self.line is None and self.awaits is None else State.HELD
+
+    @property
+    def replaces(self) -> bool:
+        """Whether this call takes the place of earlier ones with the same unique key."""
+        return self.unique is not None and self.unique.replace
+
+
+class RowBuilder:
+    """Builds rows for one task. The work that does not depend on the arguments is done once.
+
+    Args:
+        has_caller: False for tasks that no code enqueues directly. Hooks then add no metadata.
+        own_metadata: entries under the reserved keys, such as the slot of a schedule.
+
+    Raises:
+        PayloadError: the metadata cannot be stored.
+    """
+
+    __slots__ = ("_fields", "_has_conditions", "_task")
+
+    def __init__(
+        self, task: DjangoTask, options: Options, *, has_caller: bool = True, own_metadata: dict[str, Any] | None = None
+    ) -> None:
+        metadata = _metadata(task, options, options.hooks if has_caller else ())
+        if own_metadata:
+            metadata = rare_options.merged(metadata, own_metadata)
+        key, attempts, timeout, delay = None, None, None, None
+        self._task, self._has_conditions = task, False
+        if isinstance(task, Task):
+            key, attempts, timeout = task.idempotency_key, task.max_attempts, task.timeout
+            delay = task.delay.total_seconds() if task.delay else None
+            self._has_conditions = bool(key or task.unique or task.after or task.when or task.limits or task.expires)
+        #: The fields of `Row` from `function` to `delay_seconds`.
+        self._fields = task.module_path, key, None, metadata, attempts or options.max_attempts, timeout, delay
+
+    def build(self, encoded: payload.Encoded, input_ids: tuple[str, ...] = (), *, line: str | None = None) -> Row:
+        """Return the row for these arguments.
+
+        Args:
+            input_ids: the tasks whose results are among the arguments.
+            line: the keys of its limits, if they were computed elsewhere. With an empty string, the task gets them
+                when it is first claimed.
+
+        Raises:
+            InvalidTask: (Django's) the options do not fit each other, or these arguments.
+        """
+        task = self._task
+        row = Row(task, encoded, new_id_as_text(), *self._fields)
+        if self._has_conditions and isinstance(task, Task):
+            _add_conditions(row, task, input_ids)
+            if task.limits:
+                row.line = _line(task, row) if line is None else line or None
+        elif input_ids:
+            _add_upstreams(row, input_ids)
+        return row
+
+
+def _metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
+    given = hooks.metadata_of(task, paths) if paths else getattr(task, "metadata", None)
+    text = None if given is None else payload.encode_metadata(given, max_bytes=options.max_payload_bytes)
+    return rare_options.added(text, task)
+
+
+def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
+    """Add what decides whether the task is inserted, and when it may start."""
+    if task.unique and (input_ids or task.after):
+        raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
+    row.expires = task.expires
+    if row.key is not None:
+        row.hash = payload.canonical_hash(row.encoded)
+    if task.unique:
+        _add_unique_key(row, task.unique)
+    if input_ids or task.after or task.when:
+        _add_upstreams(row, input_ids)
+
+
+def _add_unique_key(row: Row, unique: Unique) -> None:
+    args = (None, *row.encoded.args) if row.task.takes_context else row.encoded.args
+    row.unique, row.twin_key = unique, unique.key(row.function, row.task.func, args, row.encoded.kwargs)
+    if unique.replace:
+        row.metadata = rare_options.with_options(row.metadata, {rare_options.REPLACE_KEY: row.twin_key.hex()})
+
+
+def _add_upstreams(row: Row, input_ids: tuple[str, ...]) -> None:
+    row.after, row.inputs, when = getattr(row.task, "after", None), input_ids, getattr(row.task, "when", None)
+    if row.after is None and not input_ids:
+        raise InvalidTask(f"{row.function}: when={when!r} needs tasks to wait for: add after=...")
+    if input_ids or row.after != After() or when == "dead":
+        row.awaits = when or "succeeded"
+
+
+def _line(task: Task, row: Row) -> str:
+    try:
+        line = task.limits[0].line_of(task, row.encoded.args, row.encoded.kwargs)
+    except Exception as error:
+        error.add_note(f"This exception was raised by the per=... of a limit on {row.function}. Nothing was enqueued.")
+        raise
+    if row.inputs and f'"{MARK}"' in line:
+        raise InvalidTask(
+            f"{row.function}: the key of a limit cannot be the result of another task, which is not known yet."
+        )
+    return line
+
+
+def one_time_options(task: DjangoTask) -> list[str]:
+    """The names of the task's options that make sense for a single call only, not for every slot or every end."""
+    names = [name for name in ("idempotency_key", "run_after", "after", "when") if getattr(task, name, None)]
+    return [*names, "expires"] if isinstance(getattr(task, "expires", None), datetime) else names
+
+
+def without_options(task: DjangoTask, names: list[str]) -> DjangoTask:
+    unset: dict[str, Any] = dict.fromkeys(names)
+    return replace(task, **unset) if names else task
+
+
+class NewTask(NamedTuple):
+    """The values of a task's columns, as PostgreSQL reads them."""
+
+    id: str
+    function: str
+    queue: str
+    priority: int
+    #: The time before which it does not start, or the seconds from now. Both None: now.
+    run_at: datetime | None
+    delay: float | None
+    payload: str
+    hash: bytes | None
+    key: str | None
+    max_attempts: int
+    timeout: float | None
+    metadata: str | None
+    #: With one of these two it is HELD.
+    line: str | None = None
+    awaits: str | None = None
+    #: Like `run_at` and `delay`, for the time at which it expires.
+    expires_at: datetime | None = None
+    expires_in: float | None = None
+
+
+def new_task(row: Row) -> NewTask:
+    return NewTask(
+        row.id,
+        row.function,
+        row.task.queue_name,
+        int(row.task.priority),
+        _in_utc(row.task.run_after),
+        row.delay_seconds,
+        row.encoded.text,
+        row.hash,
+        row.key,
+        row.max_attempts,
+        row.timeout,
+        row.metadata,
+        row.line,
+        row.awaits,
+        _in_utc(row.expires) if isinstance(row.expires, datetime) else None,
+        row.expires.total_seconds() if isinstance(row.expires, timedelta) else None,
+    )
+
+
+def _in_utc(when: datetime | None) -> datetime | None:
+    """Convert a time to UTC.
+
+    Python allows offsets of 16 hours and more. PostgreSQL rejects them, which would abort the caller's transaction.
+    """
+    return when.astimezone(UTC) if when is not None and when.tzinfo is not None else when

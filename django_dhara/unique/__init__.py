@@ -1,0 +1,16 @@
+"""Unique tasks: if an equal task is already waiting, no new one is added.
+
+options.py      `Unique`, and the key of a call
+deduplicate.py  decides which calls of an enqueue are duplicates
+keys.py         the statements on the table of keys
+"""
+
+from typing import TYPE_CHECKING
+
+from django_dhara import _moved
+from django_dhara.unique.options import Unique
+
+__all__ = ["Unique"]
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

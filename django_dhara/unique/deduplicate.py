@@ -1,0 +1,102 @@
+"""Leaves out unique calls for which an equal task is already waiting; see `Unique`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from copy import copy
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_dhara.database import sql
+from django_dhara.models import Task
+from django_dhara.results import read_results
+from django_dhara.signals import current_task
+from django_dhara.tasks.rows import NewTask, Row, new_task
+from django_dhara.unique import keys
+
+if TYPE_CHECKING:
+    from django_dhara.results import TaskResult
+
+
+def new_ones(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
+    """Return the rows to insert. The others get the result of the task that waits.
+
+    It needs a transaction, which holds the keys and the existing tasks.
+
+    Args:
+        new_task: the values of a row's columns.
+    """
+    calls = by_key(rows)
+    existing = find_existing(sql.on(database), calls, new_task)
+    _give_results(database, [row for row in rows if row.twin_key in existing], existing)
+    chosen = {_chosen(equal).id for key, equal in calls.items() if key not in existing}
+    return [row for row in rows if row.twin_key is None or row.id in chosen]
+
+
+def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
+    """The unique calls among these rows, grouped by their key."""
+    calls = defaultdict(list)
+    for row in rows:
+        if row.twin_key is not None:
+            calls[row.twin_key].append(row)
+    return calls
+
+
+def _chosen(equal: list[Row]) -> Row:
+    """Of equal calls, the one whose arguments the task gets."""
+    return next((row for row in reversed(equal) if row.replaces), equal[0])
+
+
+def find_existing(
+    execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
+) -> dict[bytes, UUID]:
+    """Return the existing tasks that cover these calls, by key. The keys of all other calls are taken for new tasks."""
+    undecided, existing = {key: _chosen(calls[key]) for key in sorted(calls)}, {}
+    while undecided:
+        found = keys.find(execute, current_task.get(), [keys.key_of(row) for row in undecided.values()])
+        for key, twin in sorted(found.items()):  # every bulk locks in this order
+            if twin.is_alive and _covers(execute, twin, calls[key], new_task):
+                existing[key] = twin.task
+                del undecided[key]
+        takings = [keys.Taking(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
+        for key in keys.take(execute, takings, found) if takings else ():
+            del undecided[key]
+    return existing
+
+
+def _covers(execute: sql.Execute, twin: keys.Twin, equal: list[Row], new_task: Callable[[Row], NewTask]) -> bool:
+    """Give a waiting task what the calls change. False: it no longer waits. A task that has started stays as it is."""
+    if not twin.is_waiting:
+        return True
+    if twin.expires and not keys.extend(execute, twin.task, [*map(new_task, equal)]):
+        return False
+    row = _chosen(equal)
+    if row.unique is None or not row.unique.replace:
+        return True
+    return keys.replace(execute, twin.task, new_task(row), row.unique.max_wait)
+
+
+def extend_new(execute: sql.Execute, rows: Sequence[Row]) -> None:
+    """Give each unique task that a bulk has just inserted the latest expiry of the calls that it covers."""
+    for equal in by_key(rows).values():
+        row = _chosen(equal)
+        if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):
+            keys.extend(execute, UUID(row.id), [*map(new_task, equal)])
+
+
+def _give_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:
+    if rows:
+        found = Task.objects.using(database).filter(id__in=set(existing.values()))
+        results = {task.id: result for task, result in read_results(found)}
+        for row in rows:
+            assert row.twin_key is not None
+            row.result = duplicate(results[existing[row.twin_key]])
+
+
+def duplicate(result: TaskResult) -> TaskResult:
+    """A copy of the result, for a further call that its task covers."""
+    result = copy(result)
+    object.__setattr__(result, "duplicate", True)
+    object.__setattr__(result, "committed", False)
+    return result

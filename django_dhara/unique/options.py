@@ -1,0 +1,86 @@
+"""`Unique`: a call that finds its like waiting adds no task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from hashlib import blake2b
+from inspect import Parameter, signature
+from typing import Any, Literal
+
+from django_dhara.durations import to_seconds
+from django_dhara.encoding import payload
+from django_dhara.tasks.options import UniqueOption
+
+#: Chosen arguments may be as long as all arguments.
+MAX_BYTES = 50_000_000
+
+
+class Unique(UniqueOption):
+    """Allow at most one waiting task per function, or per value of the named arguments.
+
+        @task(unique=Unique("product_id"))
+        def reindex(product_id): ...
+
+    If an equal task is already waiting, `enqueue()` returns that task, with `duplicate=True`.
+
+    Args:
+        arguments: names of the function's parameters. Without any, all calls of the function count as equal.
+        until: how long a task prevents duplicates: until it has "started", or until it has "ended".
+        replace: the waiting task gets the arguments and the time of the new call. With `run_after` this is a
+            debounce: the task runs once there has been no call for that long.
+        max_wait: with `replace`, the longest delay since the first call, in seconds or as a timedelta.
+
+    Raises:
+        ValueError: a value is not valid.
+    """
+
+    __slots__ = ("arguments", "max_wait", "replace", "until")
+
+    def __init__(
+        self,
+        *arguments: str,
+        until: Literal["started", "ended"] = "started",
+        replace: bool = False,
+        max_wait: float | timedelta | None = None,
+    ) -> None:
+        if until not in ("started", "ended"):
+            raise ValueError(f"until must be 'started' or 'ended', not {until!r}.")
+        if max_wait is not None and not replace:
+            raise ValueError("max_wait limits how often a call is replaced: use it with replace=True.")
+        seconds = None if max_wait is None else to_seconds(max_wait)
+        if seconds is not None and not 0 < seconds <= 36_500 * 86_400:
+            raise ValueError(f"max_wait must be a positive number of seconds or a timedelta, not {max_wait!r}.")
+        self.arguments, self.until, self.replace, self.max_wait = arguments, until, replace, seconds
+
+    def __repr__(self) -> str:
+        given = [*map(repr, self.arguments), f"until={self.until!r}", f"replace={self.replace}"]
+        return f"Unique({', '.join(given)}, max_wait={self.max_wait})"
+
+    def check(self, function: Callable[..., Any]) -> None:
+        """Check that the function has these parameters.
+
+        Raises:
+            ValueError: names the one that it lacks, and those that it has.
+        """
+        names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIABLE]
+        for name in self.arguments:
+            if name not in names:
+                raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
+
+    def key(self, path: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """The key of a call: equal for calls that are alike.
+
+        Args:
+            path: of the function.
+            args: with a place for the context, if the function takes it.
+        """
+        if not self.arguments:
+            return blake2b(path.encode(), digest_size=16).digest()
+        bound = signature(function).bind(*args, **kwargs)
+        bound.apply_defaults()
+        chosen = payload.encode([bound.arguments[name] for name in self.arguments], {}, max_bytes=MAX_BYTES)
+        return blake2b(path.encode() + b"\0" + payload.canonical_hash(chosen), digest_size=16).digest()
+
+
+_VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

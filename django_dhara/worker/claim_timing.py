@@ -1,0 +1,251 @@
+"""When a worker claims, and how it shares its room between pending tasks and those that wait under limits.
+
+Another claim follows at once while claims find tasks; polling is for an empty queue. The higher priority comes first,
+whichever kind has it. With equal priorities the two kinds take turns.
+
+A worker that has caught up, and then hears of a single task, claims it by its id, which is faster. Tasks may have
+become ready without a notification, so it does that only if a slot stays free for the claim that follows.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.schema import can_hold
+from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
+from django_dhara.database.sql import NOT_MIGRATED, Execute
+from django_dhara.lifecycle import Claim, Wanted
+from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.limits.claimer import SEARCH_SECONDS, Taker
+from django_dhara.models import MIN_PRIORITY
+from django_dhara.telemetry import counters
+from django_dhara.worker.claim_scope import ClaimScope
+from django_dhara.worker.safe_claim import Claiming
+
+if TYPE_CHECKING:
+    from django_dhara.worker.claimed_runs import ClaimedRuns
+    from django_dhara.worker.commands import Commands
+    from django_dhara.worker.listening import ListeningSession
+
+#: Pause after a claim that the database refused.
+BROKEN_SECONDS = 1.0
+#: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
+COMMAND_SECONDS = 0.8
+#: After a wake-up and a claim that left room, the next claim waits this long. It would delay the functions' start.
+START_SECONDS = 0.001
+
+
+class Intake:
+    """The claims of one worker. All times are those of the monotonic clock."""
+
+    def __init__(
+        self,
+        worker: UUID,
+        wanted: Wanted,
+        options: Options,
+        runs: ClaimedRuns,
+        listening: ListeningSession,
+        commands: Commands,
+    ) -> None:
+        self.wanted, self._options = wanted, options
+        self._runs, self._listening, self._commands = runs, listening, commands
+        self.scope, self.taker = ClaimScope(), Taker(wanted, options.poll_seconds)
+        self._claiming = Claiming(worker, wanted, options)
+        #: How many more tasks the worker may claim; None: any number.
+        self.tasks_left: int | None = None
+        self.is_draining = False
+        #: Has a run been settled; may tasks have been taken that could not be read? Whoever acts on it resets it.
+        self.has_settled = self.may_have_strays = False
+        #: How many more claims follow a wake-up.
+        self.rechecks_left = 0
+        #: None while the tables cannot hold tasks.
+        self.notes: ClaimNotes | None = None
+        #: Tasks that have ended here, for the releaser. A claim that finds no links empties the list.
+        self.ended: list[UUID] = []
+        self._claim_at = self._paused_until = self._lines_paused_until = self._check_tables_at = 0.0
+        #: Which kind had tasks last, and whether the last search of the lines was in vain.
+        self._was_pending = self._was_in_vain = False
+        #: Until then, senders of the last notification may commit more tasks without another.
+        self._unannounced_until = 0.0
+        #: Has a claim after that time found nothing, and has nothing woken the worker since?
+        self._has_caught_up = False
+
+    @property
+    def due_at(self) -> float:
+        """When to call `claim` next."""
+        return 0.0 if self._may_claim_more() else min(self._claim_at, self._take_at())
+
+    def wake(self) -> None:
+        """There may be new tasks."""
+        self._claim_at, self.scope.found_none_of, self._has_caught_up = 0.0, frozenset(), False
+        self.taker.wake()
+
+    def expect_lines(self) -> None:
+        """A task waits under a limit or a pause."""
+        self.taker.has_lines = True
+        self.taker.wake()
+
+    def rest(self, seconds: float) -> None:
+        """Claim next in so many seconds."""
+        self._claim_at = self._paused_until = monotonic() + seconds
+        self._has_caught_up = False
+
+    def forget(self) -> None:
+        """It may be another server now."""
+        self.scope.forget()
+        self.taker.keep_rules(self._options.lease_seconds)
+        self._paused_until = 0.0
+        self.wake()
+
+    def check_tables(self, execute: Execute) -> None:
+        """Find out whether the tables can hold tasks, again and again until they can."""
+        if self.notes is None and monotonic() >= self._check_tables_at:
+            self._check_tables_at = monotonic() + self._options.poll_seconds
+            self.notes = ClaimNotes() if can_hold(execute) else None
+
+    def claim(self, session: Session) -> None:
+        """Claim as many tasks as fit, if that is due."""
+        only_task = self._listen(session)
+        # A pooler may hide the crash after which claims have to be repeated.
+        self._claiming.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
+        priority = None
+        if monotonic() >= self._take_at():
+            with self._resting_after_error(self._rest_from_lines):
+                priority = self._look_at_lines(session.execute)
+        if only_task and priority is None and self.notes:
+            with self._resting_after_error(self.rest):
+                self._claim_one(session.execute, only_task)
+        elif monotonic() >= self._claim_at or self._may_claim_more():
+            with self._resting_after_error(self.rest):
+                self._claim_pending(session.execute, priority)
+        if priority is not None:
+            with self._resting_after_error(self._rest_from_lines):
+                self._take_held(session.execute)
+
+    @contextmanager
+    def _resting_after_error(self, rest: Callable[[float], None]) -> Iterator[None]:
+        """Each kind rests by itself, so that a lasting error of one does not stop the other."""
+        try:
+            yield
+        except Exception as error:
+            if getattr(error, "sqlstate", None) in NOT_MIGRATED:  # migrations were reversed
+                self.notes = None
+            rest(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else BROKEN_SECONDS)
+            raise
+
+    def _listen(self, session: Session) -> UUID | None:
+        """Take in the notifications. Returns a task if it is the only one announced since the worker caught up."""
+        only_task = None
+        if self._listening.open(session):
+            self.wake()  # notifications sent before LISTEN are lost
+        if any(self.wanted.takes(queue) for queue in self._listening.heard()):
+            if self._has_caught_up and monotonic() < self._claim_at:
+                only_task = self._listening.only_task
+            self.wake()
+            self._unannounced_until = monotonic() + notify.QUIET_SECONDS
+            self.rechecks_left = len(notify.LOOK_AGAIN_SECONDS) + 1
+        if self.rechecks_left and monotonic() >= self._claim_at:
+            self.taker.wake()
+        return only_task
+
+    @property
+    def _most(self) -> int | None:
+        return 0 if self.is_draining else self.tasks_left
+
+    def _start(self, claims: list[Claim], sent_at: float) -> None:
+        if self.tasks_left is not None:
+            self.tasks_left -= len(claims)
+        self._runs.take(claims, sent_at + self._options.lease_seconds)
+
+    # ---------------------------------------------------------------------------------------------------- pending tasks
+
+    def _may_claim_more(self) -> bool:
+        if monotonic() < self._paused_until:
+            return False
+        demand = self._runs.demand(self._most)
+        return demand.limit > 0 and self.scope.may_bring(demand)
+
+    def _claim_one(self, execute: Execute, task: UUID) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_bring(demand):
+            return  # the usual claim is due
+        claims = self._claiming.claim_one(execute, task, demand)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        counters.CLAIM_TASKS.observe(len(claims))
+        self._start(claims, sent_at)
+        self._claim_at = self._next_poll(None)
+
+    def _claim_pending(self, execute: Execute, held_priority: int | None) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if rests := self.scope.rests(demand):
+            demand = demand._replace(limit=0)
+        if self.notes:
+            self.notes.lowest_priority = self._lowest_priority(held_priority)
+        claimed = self._claiming.claim(execute, demand, self.scope.look(), self.notes)
+        counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
+        if demand.limit:
+            counters.CLAIM_TASKS.observe(len(claimed.claims))
+            self.scope.learn(demand, claimed, has_left_some=bool(self.notes and self.notes.has_lower))
+        if not (self.notes and self.notes.has_links):
+            self.ended.clear()
+        self._start(claimed.claims, sent_at)
+        self._was_pending |= bool(claimed.claims)
+        self._was_in_vain = False
+        self._has_caught_up = bool(demand.limit and not claimed.claims) and sent_at > self._unannounced_until
+        has_all = self.rechecks_left and 0 < len(claimed.claims) < demand.limit
+        self._paused_until = monotonic() + START_SECONDS if has_all else 0.0
+        again_at = self.scope.rests_until if rests else self.scope.look_again_at
+        self._claim_at = min(self._next_poll(claimed.due_in), again_at, self._paused_until or inf)
+        self._commands.obey(execute, claimed.orders)
+
+    def _lowest_priority(self, held_priority: int | None) -> int:
+        """Pending tasks below it give way to held ones, but not to a long search among lines that are all full."""
+        if held_priority is None or self._was_in_vain:
+            return MIN_PRIORITY
+        return held_priority + 1 if self._was_pending else held_priority
+
+    def _next_poll(self, due_in: float | None) -> float:
+        """When to claim next: soon after a wake-up, when the next task is due, or after the poll interval."""
+        pause = self._options.poll_seconds * random.uniform(0.9, 1.1)
+        if self._runs.is_busy and not self._listening.hears:
+            pause = min(pause, COMMAND_SECONDS)
+        if due_in is not None:
+            pause = min(pause, due_in + 0.001)
+        self.rechecks_left = max(self.rechecks_left - 1, 0)
+        if self.rechecks_left:
+            pause = min(pause, notify.LOOK_AGAIN_SECONDS[-self.rechecks_left])
+        return monotonic() + pause
+
+    # ------------------------------------------------------------------------------------------------------- held tasks
+
+    def _rest_from_lines(self, seconds: float) -> None:
+        self._lines_paused_until, self.may_have_strays = monotonic() + seconds, True
+        self.taker.wake()  # the lines that it was trying are forgotten
+
+    def _take_at(self) -> float:
+        if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._most)).limit):
+            return inf
+        return max(self._lines_paused_until, min(self.taker.look_at, self.taker.due_at(demand.left_out)))
+
+    def _look_at_lines(self, execute: Execute) -> int | None:
+        """Return the highest priority at which a held task may be able to start."""
+        if monotonic() >= self.taker.look_at:
+            self.taker.look(execute)
+        lane = self.taker.next_lane(self._runs.demand(self._most).left_out)
+        return None if lane is None else lane.priority
+
+    def _take_held(self, execute: Execute) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        if demand.limit:
+            claims = self._claiming.take(execute, self.taker, demand)
+            self._start(claims, sent_at)
+            self._was_pending &= not claims
+            self._was_in_vain = not claims and monotonic() - sent_at > SEARCH_SECONDS

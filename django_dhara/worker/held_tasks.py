@@ -1,0 +1,174 @@
+"""Looks after held tasks between a worker's claims: at once for the tasks that ended here, and by a sweep for all."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django_dhara import stats
+from django_dhara.conf import Options
+from django_dhara.database import notify
+from django_dhara.database.session import BUSY_SECONDS
+from django_dhara.database.sql import Execute
+from django_dhara.flows import sweep
+from django_dhara.flows.advance import BATCH, Advance
+from django_dhara.flows.follow_up import announce_decided
+from django_dhara.lifecycle import Claim
+from django_dhara.lifecycle.expire import OVERDUE, Decided, expire
+from django_dhara.limits import rules
+from django_dhara.limits.claim import STRAYS, hold_again
+from django_dhara.limits.claimer import FIRST_LANE
+from django_dhara.states import State
+from django_dhara.tasks import registry
+
+if TYPE_CHECKING:
+    from django_dhara.worker.claim_timing import Intake
+
+#: The worker's other duties come first again after so many seconds: on the control loop, and on the settle thread.
+STEP_SECONDS, ASIDE_SECONDS = 0.02, 0.2
+#: The pause after a slice of the sweep, as a multiple of its duration.
+PAUSE_RATIO = 20.0
+#: How often a worker declares its limits again, so that their rows are kept.
+DECLARE_SECONDS = 60.0
+
+#: The only statement that a project without limits and flows pays for, once in SWEEP_SECONDS.
+_SURVEY = f"""/* dhara:has_held */
+SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({STRAYS}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
+"""
+
+
+class Releaser:
+    """Releases tasks whose upstreams have ended, cancels expired ones, and declares the limits of the worker's code.
+
+    Args:
+        run_aside: runs calls of the project's code on another thread.
+    """
+
+    def __init__(
+        self, worker: UUID, options: Options, intake: Intake, recorder: stats.Recorder, run_aside: Callable[..., None]
+    ) -> None:
+        self._worker, self._options, self._intake = worker, options, intake
+        self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
+        self._advance = Advance()
+        #: From the settle thread: the tasks that it has followed up, and what came of that.
+        self._done_aside: deque[tuple[list[UUID], Advance]] = deque()
+        #: Backends and queues that have new tasks: released ones, or those that follow an end.
+        self._to_wake: set[tuple[str, str]] = set()
+        self._sweep_at = self._declare_at = 0.0
+        #: How many functions had limits when they were declared. A worker imports some only when it gets their tasks.
+        self._declared = 0
+        #: Is this worker in the middle of a sweep, which is its first?
+        self._is_starting = True
+
+    @property
+    def due_at(self) -> float:
+        """When to call `tick` next, by the monotonic clock."""
+        if self._intake.notes is None:
+            return inf
+        return 0.0 if self._advance or (self._intake.ended and self._intake.notes.has_links) else self._sweep_at
+
+    @property
+    def is_waiting(self) -> bool:
+        """Is there work that a burst has to wait for?"""
+        return self._intake.notes is not None and (self._is_starting or not self.due_at)
+
+    def settled(self, claim: Claim, state: State) -> None:
+        """The outcome of a run was written."""
+        self._intake.has_settled = True
+        if claim.line:
+            self._intake.taker.free(claim.line)
+        if state is State.HELD:
+            self._intake.expect_lines()
+        elif state is not State.PENDING:
+            self._intake.ended.append(claim.id)
+            if registry.followers and (followers := registry.followers.get((claim.function, state))):
+                self._to_wake |= {(each.backend, each.queue_name) for each in followers.values()}
+
+    def tick(self, execute: Execute) -> None:
+        """Do what is due, for a moment."""
+        self._wake_workers(execute)
+        if self._intake.notes is None:
+            return
+        if registry.limited and (len(registry.limited) != self._declared or monotonic() >= self._declare_at):
+            self._declared, self._declare_at = len(registry.limited), monotonic() + BUSY_SECONDS
+            rules.declare(execute, self._backend, rules.in_code(self._backend), [self._worker])
+            self._declare_at = monotonic() + DECLARE_SECONDS
+        self.follow_up(execute)
+        if monotonic() >= self._sweep_at:
+            self._sweep_at = monotonic() + self._options.sweep_seconds
+            self._sweep(execute)
+
+    def follow_up(self, execute: Execute) -> None:
+        """Release or cancel what waits for the tasks that have ended here."""
+        if self._intake.notes and self._intake.notes.has_links:
+            self._advance.ended.update(self._intake.ended)
+            self._intake.ended.clear()
+        while self._done_aside:
+            ended, left = self._done_aside.popleft()
+            self._advance.ended = self._advance.ended.difference(ended) | left.ended
+            self._advance.progressed |= left.progressed
+            self._advance.waiters |= left.waiters
+            self._advance.decided += left.decided
+        if self._advance:
+            self._tell(execute, self._advance.run(execute, STEP_SECONDS))
+
+    def follow_up_aside(self, execute: Execute, ended: list[UUID]) -> None:
+        """The same on the settle thread, so that the control loop claims meanwhile."""
+        if (notes := self._intake.notes) and notes.has_links:
+            advance = Advance(ended)
+            try:
+                advance.decided = advance.run(execute, ASIDE_SECONDS)
+            finally:
+                self._done_aside.append((ended, advance))
+
+    def _sweep(self, execute: Execute) -> None:
+        is_starting, self._is_starting = self._is_starting, False
+        [[has_lines, has_strays, has_overdue, has_waiting]] = execute(_SURVEY, {"backend": self._backend})
+        strays = hold_again(execute, self._backend, limit=BATCH) if has_strays else 0
+        if strays or (has_lines and not self._intake.taker.has_lines):
+            self._intake.expect_lines()
+        expired = expire(execute, self._backend, limit=BATCH) if has_overdue else []
+        self._advance.ended.update(task.id for task in expired)
+        self._tell(execute, expired)
+        has_more = has_waiting and self._sweep_links(execute)
+        if BATCH in (strays, len(expired)):
+            self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
+        self._is_starting = is_starting and has_more
+
+    def _sweep_links(self, execute: Execute) -> bool:
+        """Sweep one slice, if it is this worker's turn. Returns whether another one follows."""
+        began, longest = monotonic(), self._options.sweep_seconds
+        place = sweep.begin_turn(execute, longest)
+        if place is None:
+            return False
+        place = sweep.sweep_slice(execute, place, self._advance)
+        self.follow_up(execute)
+        pause = min((monotonic() - began) * PAUSE_RATIO, longest) if place else longest
+        sweep.end_turn(execute, place, pause)
+        self._sweep_at = monotonic() + pause
+        return place is not None
+
+    def _tell(self, execute: Execute, decided: list[Decided]) -> None:
+        """Count and announce the canceled tasks, and wake the workers of the released ones."""
+        if canceled := [task for task in decided if task.reason]:
+            self._run_aside(partial(announce_decided, self._options.database, canceled))
+        for task in canceled:
+            self._recorder.add(stats.Event(task.backend, task.queue, task.function, "canceled"))
+        if any(task.state == State.HELD for task in decided):
+            self._intake.expect_lines()
+        if decided:
+            self._intake.wake()
+        self._to_wake |= {(task.backend, task.queue) for task in decided if not task.reason}
+        self._wake_workers(execute)
+
+    def _wake_workers(self, execute: Execute) -> None:
+        while self._to_wake:
+            backend, queue = self._to_wake.pop()
+            self._intake.wake()
+            if self._options.notify:
+                notify.send_on(execute, backend, [queue])

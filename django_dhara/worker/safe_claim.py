@@ -1,0 +1,125 @@
+"""Claims that survive a row that cannot be read, or not in time, so that it does not block the other tasks.
+
+The claiming statement returns whole rows. If the contents of a row make it fail, tasks are claimed one by one, and each
+is read after its claim, until the row is found.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+import psycopg
+
+from django_dhara import lifecycle
+from django_dhara.conf import Options
+from django_dhara.database.session import Busy, Disconnected
+from django_dhara.database.sql import Execute
+from django_dhara.lifecycle import Claim, Claimed, ClaimView, Ending, Wanted
+from django_dhara.lifecycle.claim_one import Terms, claim_one
+from django_dhara.lifecycle.held import ClaimNotes
+from django_dhara.limits.claimer import Taker
+from django_dhara.states import HandedBack
+from django_dhara.telemetry import log_lines
+
+if TYPE_CHECKING:
+    from django_dhara.worker.prefetch import Demand
+
+#: Errors of a row that the server cannot return, such as one with more than 1 GB of text.
+UNREADABLE = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
+#: A task that could not be read in time is available again after this many seconds: the server may have been slow.
+PUT_OFF_SECONDS = 300.0
+
+
+class Claiming:
+    """The claims of one worker."""
+
+    def __init__(self, worker: UUID, wanted: Wanted, options: Options) -> None:
+        self._worker, self._wanted, self._options = worker, wanted, options
+        #: Does a claim wait for the disk?
+        self.is_durable = True
+        #: How many more tasks to claim one by one.
+        self._one_by_one = 0
+        #: The task that is being read. It is still set here if the session was lost while reading it.
+        self._reading: UUID | None = None
+
+    def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> Claimed:
+        """Like `lifecycle.claim`, but a task that cannot be read is claimed alone and has no arguments, so that its run
+        ends as DEAD."""
+        claim = partial(
+            lifecycle.claim,
+            execute,
+            self._options.database,
+            self._wanted,
+            self._worker,
+            suspects=demand.suspects,
+            suspicion=demand.suspicion,
+            lease_seconds=self._options.lease_seconds,
+            unknown=demand.left_out,
+            view=view,
+            max_lost=self._options.max_lost,
+            notes=notes,
+            durable=self.is_durable,
+        )
+        if not (self._one_by_one and demand.limit):
+            try:
+                return claim(limit=demand.limit)
+            except UNREADABLE:
+                self._one_by_one = demand.limit
+            except (Busy, Disconnected) as error:
+                self._one_by_one = demand.limit if error.is_overdue else 0
+                raise
+        found = claim(limit=1, with_contents=False)
+        self._one_by_one -= len(found.claims)  # no claim: the row may still be locked by the claim that failed
+        return found._replace(claims=[claimed for claimed in found.claims if self._read(execute, claimed)])
+
+    def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
+        """Claim the task that a notification has named. One that cannot be read is left to the next `claim`."""
+        terms = self._terms(demand)
+        with suppress(*UNREADABLE):
+            return claim_one(execute, task, self._wanted, terms, unknown=demand.left_out, durable=self.is_durable)
+        return []
+
+    def _terms(self, demand: Demand) -> Terms:
+        options = self._options
+        return Terms(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
+
+    def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
+        """Claim tasks that wait under limits, with the same care."""
+        claims = taker.take(execute, self._terms(demand), 1 if self._one_by_one else demand.limit, demand.left_out)
+        if len(claims) > 1:
+            self._one_by_one = len(claims)  # it stays if this takes too long; the loop hands the tasks back
+            with suppress(*UNREADABLE):
+                lifecycle.read_contents(execute, *claims)
+                self._one_by_one = 0
+                return claims
+        self._one_by_one = max(self._one_by_one - len(claims), 0)
+        return [claimed for claimed in claims if self._read(execute, claimed)]
+
+    def _read(self, execute: Execute, claimed: Claim) -> bool:
+        """Read the task's contents into the claim; False if the task was postponed instead."""
+        is_read = False
+        if self._reading != claimed.id:
+            self._reading = claimed.id
+            try:
+                lifecycle.read_contents(execute, claimed)
+                is_read = True
+            except UNREADABLE as error:
+                self._report_unreadable(claimed, error)
+                claimed.payload, is_read = "", True
+            except Busy:
+                pass
+        if not is_read:
+            self._report_unreadable(claimed, "reading it takes too long")
+            ending = Ending(claimed.id, claimed.lease, HandedBack(PUT_OFF_SECONDS), None)
+            lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
+        self._reading = None
+        return is_read
+
+    def _report_unreadable(self, claimed: Claim, reason: object) -> None:
+        self._one_by_one = 0
+        log_lines.TASK_UNREADABLE.log_throttled(
+            claimed.id, task_id=claimed.id, function=claimed.function, reason=reason
+        )

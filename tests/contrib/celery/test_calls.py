@@ -1,0 +1,229 @@
+"""What a call of a task becomes, and what its function gets."""
+
+import asyncio
+import pickle
+import re
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from django.db import transaction
+
+from django_dhara import Unique
+from django_dhara.contrib.celery import Celery, Task, current_task, group, shared_task, signals
+from django_dhara.contrib.celery.exceptions import EncodeError, NotSupported
+from django_dhara.contrib.celery.result import AsyncResult
+from django_dhara.models import Task as Row
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all
+
+pytestmark = pytest.mark.django_db
+
+
+def row(result):
+    return Row.objects.get(id=result.native.id)
+
+
+def test_a_plain_task_is_a_plain_row_that_runs_at_most_once(add):
+    stored = row(add.delay(1, y=2))
+    assert (stored.function, stored.queue, stored.max_attempts) == ("add", "default", 1)
+    assert (stored.payload["args"], stored.payload["kwargs"], add.native.max_lost) == ([1], {"y": 2}, 1)
+
+
+def test_a_call_vanishes_with_its_transaction(add):
+    with transaction.atomic():
+        result = add.delay(1, 2)
+        transaction.set_rollback(True)
+    assert (result.state, Row.objects.count()) == ("PENDING", 0)
+
+
+def test_values_arrive_and_return_as_they_were(app):
+    values = [
+        datetime(2030, 1, 2, 3, tzinfo=UTC),
+        date(2030, 1, 2),
+        time(3, 4),
+        Decimal("1.10"),
+        UUID(int=7),
+        b"\0\xff",
+    ]
+    values += [{"__type__": kind, "__value__": "1"} for kind in ("decimal", "dict", "replaced", ["x"])]
+    task = app.task(lambda first, context: (repr(first), context))
+    result = task.delay(values, context={"nested": values})
+    run_all()
+    assert result.get() == [repr(values), {"nested": values}]
+    assert (result.args, result.kwargs) == ([values], {"context": {"nested": values}})
+
+
+def test_wrong_arguments_are_refused_with_their_place(add):
+    loop = []
+    loop.append(loop)
+    with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a set.*Pass the id"):
+        add.delay(1, {"a": {2}})
+    with pytest.raises(EncodeError, match="contains itself"):
+        add.delay(1, loop)
+    with pytest.raises(TypeError, match="'y'"):
+        add.delay(1)
+    with pytest.raises(TypeError, match="args must be a list"):
+        add.apply_async("12")
+    with pytest.raises(TypeError, match="countdown must be a number"):
+        add.apply_async((1, 2), countdown="soon")
+
+
+def test_options_become_columns(echo):
+    stored = row(echo.apply_async(countdown=10, expires=20, queue="mail", priority=3, time_limit=7))
+    assert (stored.queue, stored.priority, stored.timeout) == ("mail", 3, 7)
+    assert [(each - stored.enqueued_at).seconds for each in (stored.run_at, stored.expires_at)] == [10, 20]
+
+
+def test_a_naive_eta_is_in_utc(echo, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    assert row(echo.apply_async(eta=datetime(2040, 1, 1))).run_at == datetime(2040, 1, 1, tzinfo=UTC)
+
+
+def test_times_in_the_past_are_no_error(echo):
+    results = [echo.apply_async(countdown=-1), echo.apply_async(expires=-1)]
+    run_all()
+    assert [each.state for each in results] == ["SUCCESS", "REVOKED"]
+
+
+def test_low_numbers_stay_urgent_for_who_comes_from_redis(echo, settings):
+    settings.CELERY_BROKER_URL = "redis://"
+    assert row(echo.apply_async(priority=9)).priority == -9
+    settings.CELERY_DHARA_LOW_PRIORITY_FIRST = False
+    assert row(echo.apply_async(priority=9)).priority == 9
+
+
+@pytest.mark.parametrize(
+    "routes",
+    [
+        {"*": "other", "echo": {"queue": "routed"}},
+        ([("x*", "other"), (re.compile(r"ec"), "routed")],),
+        [lambda name, args, kwargs, options, task: None, {"ec*": "routed"}],
+        lambda name, args, kwargs, options, task: {"queue": args[0]},
+    ],
+)
+def test_a_route_yields_to_the_task_and_that_to_the_call(app, echo, routes):
+    app.conf.task_routes = routes
+    assert row(echo.delay("routed")).queue == "routed"
+    echo.queue = "own"
+    assert row(echo.delay("routed")).queue == "own"
+    assert row(echo.apply_async(["routed"], queue="celery")).queue == "default"
+
+
+def test_limits_come_from_the_settings_even_for_the_tasks_of_a_second_app(app, settings):
+    task = Celery().task(lambda: None)
+    settings.CELERY_TASK_SOFT_TIME_LIMIT, settings.CELERY_TASK_ACKS_LATE = 7200, True
+    assert (task.native.soft_timeout, task.native.timeout, task.native.max_lost) == (7200, 7260, 20)
+    task.time_limit = 5
+    assert (task.native.soft_timeout, task.native.timeout) == (5, 5)
+
+
+def test_a_short_limit_of_a_call_beats_the_soft_limit_of_its_task(echo):
+    echo.soft_time_limit = 60
+    assert row(echo.apply_async(time_limit=5)).timeout == 5
+
+
+def test_the_request_has_the_callers_id_and_headers(app, either_backend):
+    @signals.before_task_publish.connect(sender="look")
+    def add_tenant(headers, **named):
+        headers["tenant"] = headers["id"].upper()
+
+    @shared_task(bind=True, name="look")
+    def look(self):
+        return current_task.request.id, self.request.headers, self.request.tenant
+
+    look.apply_async(task_id="mine", headers={"user": UUID(int=1)})
+    run_all()
+    assert AsyncResult("mine").get() == ["mine", {"user": UUID(int=1), "tenant": "MINE"}, "MINE"]
+    assert not current_task
+
+
+def test_an_id_can_be_used_again(echo, either_backend):
+    for value in (1, 1, 2):
+        echo.apply_async([value], task_id="sync")
+        assert len(run_all()) == 1
+    assert AsyncResult("sync").get() == 2
+
+
+def test_a_task_can_be_patched_and_pickled(add):
+    with mock.patch.object(add, "apply_async") as patched:
+        add.delay(1, y=2)
+        group(add.s(3, 4)).delay()
+    assert patched.mock_calls == [mock.call((1,), {"y": 2}), mock.call((3, 4), {})]
+    with mock.patch.object(Task, "request"):
+        assert add(1, 2) == 3
+    assert not current_task
+    assert pickle.loads(pickle.dumps(add)) is add
+
+
+def test_options_of_django_dhara_pass_through(app):
+    task = app.task(dhara={"unique": Unique("product")})(lambda product: None)
+    assert task.delay(1) == task.delay(1) != task.delay(2)
+
+
+def test_a_name_that_this_project_lacks_waits_for_a_worker_that_has_it(app, add):
+    result = app.send_task("sum up", (1, 2), queue="far", countdown=5)
+    assert (row(result).queue, registry.known("sum up")) == ("far", None)
+    app.tasks["sum up"] = add
+    assert run_all() == []
+    run_all(at=timedelta(seconds=6))
+    assert result.get() == 3
+
+
+@pytest.mark.parametrize(
+    ("use", "remedy"),
+    [
+        (lambda task: task.app.control.broadcast("x"), "a queue of its own"),
+        (lambda task: task.app.control.rate_limit("echo", "1/s"), "Rate"),
+        (lambda task: task.update_state(state="FAILURE"), "raise an exception"),
+        (lambda task: task.app.worker_main(), "dhara_worker"),
+    ],
+)
+def test_what_is_not_mapped_says_what_to_write(echo, use, remedy):
+    with pytest.raises((NotSupported, AttributeError), match=remedy):
+        use(echo)
+    assert not Row.objects.exists()
+
+
+def test_an_unknown_option_of_a_call_warns_at_the_call(echo):
+    with pytest.warns(UserWarning, match="'count_down' of a call of echo has no effect") as caught:
+        echo.apply_async(count_down=1)
+    assert caught[0].filename == __file__
+
+
+@pytest.mark.django_db(transaction=True)
+def test_calls_work_in_async_functions(app, echo):
+    async def view():
+        single, steps = echo.delay(), (echo.s(1) | echo.s()).delay()
+        single.revoke()
+        assert (single.state, app.control.ping()) == ("REVOKED", [])
+        return steps
+
+    steps = asyncio.run(view())
+    run_all()
+    assert steps.get() == 1
+
+
+def test_every_call_passes_through_send_task_of_the_app():
+    class Tenants(Celery):
+        def send_task(self, name, args=None, kwargs=None, **options):
+            return super().send_task(name, args, kwargs, **options | {"headers": {"tenant": "acme"}})
+
+    tenant = Tenants().task(bind=True)(lambda self: self.request.tenant)
+    results = [tenant.delay(), (tenant.si() | tenant.si()).delay()]
+    run_all()
+    assert [each.get() for each in results] == ["acme", "acme"]
+
+
+def test_a_task_class_knows_its_app(app, echo):
+    Celery("other")
+    assert type(echo).app is echo.app is type(echo)._get_app() is app
+
+
+def test_a_function_that_expects_a_model_of_pydantic_is_told_why_it_got_a_dict(app):
+    result = app.task(pydantic=True)(lambda order: order.total).delay({"total": 1})
+    run_all()
+    with pytest.raises(AttributeError, match=r"no attribute 'total'.*pydantic=True is not supported.*validate it"):
+        result.get()

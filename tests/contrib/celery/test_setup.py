@@ -1,0 +1,147 @@
+"""Settings, discovery and system checks."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from django_dhara import Rate
+from django_dhara.contrib.celery import Celery, Task, bootsteps, signals, stand_in_for_celery
+from django_dhara.contrib.celery._checks import check_celery
+from django_dhara.contrib.celery.schedules import crontab, running_entries
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all
+
+EARLY = """
+import sys
+from django.conf import settings
+import django_dhara.contrib.celery as ours
+assert "celery" not in sys.modules
+ours.stand_in_for_celery()
+from celery import Celery, shared_task
+from celery.app.task import Task
+from celery.schedules import crontab
+from celery.utils.log import get_task_logger
+
+shared_task(name="first")(lambda: 1)
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks(lambda: settings.INSTALLED_APPS)
+app.conf.beat_schedule = {"nightly": {"task": "first", "schedule": crontab(0, 3)}}
+app.task(bind=True)(lambda self: 2)
+assert Task is ours.Task and get_task_logger("shop").parent.name == "celery.task"
+assert not settings.configured and "django_dhara.models" not in sys.modules
+"""
+
+
+@pytest.mark.thorough
+def test_an_app_and_its_tasks_can_be_made_before_the_settings_under_either_name():
+    subprocess.run([sys.executable, "-c", EARLY], check=True)
+
+
+def test_tasks_that_stay_with_celery_are_named(app, monkeypatch):
+    theirs = SimpleNamespace(main="default", tasks=["celery.chord", "library.send"])
+    monkeypatch.setitem(sys.modules, "celery", SimpleNamespace(current_app=theirs))
+    [message] = check_celery()
+    assert (message.id, message.msg.split(": ")[1]) == ("dhara.W109", "library.send.")
+    assert "adopt_shared_tasks()" in message.hint
+    with pytest.raises(ImproperlyConfigured, match="imported already"):
+        stand_in_for_celery()
+
+
+def test_old_names_of_settings_count_unless_there_is_a_new_one(app, settings):
+    settings.CELERY_ALWAYS_EAGER = True
+    assert app.conf.task_always_eager
+    assert Celery(config_source="django.conf:settings").conf.task_always_eager
+    assert [each.id for each in check_celery()] == ["dhara.W110"]
+    settings.CELERY_TASK_ALWAYS_EAGER = False
+    assert not app.conf.task_always_eager
+
+
+def test_a_setting_can_be_patched(app):
+    with mock.patch.object(app.conf, "task_always_eager", True):
+        assert app.conf["CELERY_TASK_ALWAYS_EAGER"]
+    assert not app.conf.task_always_eager
+
+
+def test_discovery_passes_over_missing_packages_but_not_over_broken_ones(app, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "broken_jobs.py").write_text("import missing_library")
+    app.autodiscover_tasks(["no.such.package", "json"])
+    assert check_celery() == []
+    app.autodiscover_tasks(["broken_jobs"], related_name=None)
+    assert [(each.id, "missing_library" in each.msg) for each in check_celery()] == [("dhara.E101", True)]
+
+
+def test_an_unknown_option_is_an_attribute_and_no_mistake(app):
+    assert app.task(verbose_name="Report", ignore_result=True)(lambda: None).verbose_name == "Report"
+    assert check_celery() == []
+
+
+def test_a_base_that_is_not_ours_is_refused(app):
+    with pytest.raises(TypeError, match="Change its import"):
+        app.task(base=dict)(lambda: None)
+
+
+def test_a_wrong_entry_costs_no_other(app, add):
+    app.add_periodic_task(60, add.s(1), name="wrong")
+    app.add_periodic_task(60, add.s(1, 2), name="right")
+    assert (running_entries(), registry.known("add")) == ({"right"}, add.native)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "id_", "text"),
+    [
+        (lambda app: app.conf.update(dhara_backend="nowhere"), "E101", "nowhere"),
+        (lambda app: app.task(time_limit=-1)(lambda: 1), "E102", "timeout must be"),
+        (lambda app: app.add_periodic_task(0.1, app.signature("echo")), "E102", "between a second"),
+        (lambda app: app.task(max_retry=1)(lambda: 1), "W101", "Did you mean 'max_retries'"),
+        (lambda app: app.task(rate_limit="1/d")(lambda: 1), "W102", "like '10/s', '10/m' or '10/h', not '1/d'"),
+        (lambda app: app.task(rate_limit=5, dhara={"limits": Rate(1)})(lambda: 1), "W102", "has a Rate"),
+        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W130", "all workers together"),
+        (lambda app: app.conf.update(task_default_rate_limit="9/m"), "W130", "echo (9/m)"),
+        (lambda app: app.task(soft_time_limit=2, time_limit=1)(lambda: 1), "W131", "Lower soft_time_limit"),
+        (lambda app: app.task(time_limit=1, on_failure=print)(lambda: 1), "W132", "link_error"),
+        (lambda app: app.add_periodic_task(5, app.signature("echo"), qeue="a"), "W102", "'queue'"),
+        (lambda app: app.conf.update(task_serializer="pickle"), "W103", "Pass the id"),
+        (lambda app: app.conf.update(always_eager=True), "W103", "task_always_eager"),
+        (lambda app: app.conf.update(result_backend="django-db"), "W104", "result_backend"),
+        (lambda app: app.add_periodic_task(5, app.signature("eccho")), "W105", "Did you mean 'echo'"),
+        (lambda app: app.add_periodic_task(crontab(hour=4), app.signature("echo")), "W106", "minute=0"),
+        (lambda app: signals.setup_logging.connect(print), "W107", "LOGGING"),
+        (lambda app: app.steps["worker"].add(bootsteps.Step), "W107", "--heartbeat-file"),
+        (lambda app: app.task(name="echo")(lambda: 1), "W108", "another function"),
+    ],
+)
+def test_a_check_names_the_mistake_and_the_remedy(app, echo, mistake, id_, text):
+    mistake(app)
+    [message] = check_celery()
+    assert message.id == f"dhara.{id_}"
+    assert text in str(message)
+
+
+def test_a_class_can_be_a_task(app, db):
+    class Double(Task):
+        def run(self, number):
+            return 2 * number
+
+    app.register_task(Double)
+    result = app.signature(f"{__name__}.Double", [4]).delay()
+    run_all()
+    assert result.get() == 8
+
+
+def test_the_examples_of_the_guide_run(db):
+    page, names = Path(__file__).parents[3] / "docs/moving/celery.md", {"__name__": "guide"}
+    for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
+        if "stand_in" not in example:  # it would change this process
+            exec(example, names)
+    assert (check_celery(), running_entries()) == ([], {"nightly"})
+    assert names["sync"].delay(7).native.state == "HELD"
+    with mock.patch.object(names["sync"], "run", side_effect=OSError):
+        assert [each.task.name for each in run_all()] == ["sync", "tell_support"]

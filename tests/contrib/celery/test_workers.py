@@ -1,0 +1,64 @@
+"""Celery's tasks in real workers."""
+
+import re
+from decimal import Decimal
+from runpy import run_module
+from types import SimpleNamespace
+
+import pytest
+
+from django_dhara.contrib.celery.exceptions import TaskRevokedError, WorkerLostError
+from django_dhara.errors import ChildDied
+from django_dhara.models import Task as Row
+from tests.support.processes import until
+from tests.support.servers import crew, database  # noqa: F401
+
+SHOP = "tests.contrib.celery.shop"
+
+
+@pytest.fixture
+def shop():
+    return SimpleNamespace(**run_module(SHOP))
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])
+def test_a_worker_does_the_work_of_celerys_worker_and_of_beat(crew, shop, flags):
+    control = shop.app.control
+    worker = crew.start("--name", "one", *flags, settings=SHOP)
+    assert shop.spread.delay([Decimal("0.1"), 2]).get(timeout=60) == Decimal("4.2")
+    assert shop.linger.apply_async(soft_time_limit=0.5).get(timeout=60) == "saved"
+    until(Row.objects.filter(queue="beat", result=42).exists)
+
+    running, later = shop.linger.apply_async(task_id="mine"), shop.linger.apply_async(countdown=999)
+    until(lambda: (running.state, running.info) == ("WAITING", {"for": "you"}))
+    assert control.ping() == [{"one": {"ok": "pong"}}]
+    assert "mine" in [each["id"] for each in control.inspect().active()["one"]]
+    assert later.id in [each["request"]["id"] for each in control.inspect().scheduled()["one"]]
+    assert control.inspect(["one"]).stats()["one"]["pid"] == worker.pid
+    control.revoke("mine", terminate=True, signal="SIGKILL")
+    with pytest.raises(TaskRevokedError):
+        running.get(timeout=60)
+
+    worker.stop()
+    assert control.inspect().ping() is None
+    assert ("Start the worker with --processes" in worker.log) == (not flags)
+    heard = sorted(re.findall(r"heard worker_(\w+)\.", worker.log))
+    assert heard == ["process_init", "process_shutdown", "ready", "shutdown", "shutting_down"]
+
+
+def test_only_a_task_that_asks_for_it_runs_again_when_its_child_dies(crew, shop):
+    crew.start("--processes", "1", settings=SHOP)
+    stubborn, late = shop.stubborn.delay(), shop.late.delay()
+    assert stubborn.get(timeout=60) == "again"
+    assert isinstance(late.get(timeout=60, propagate=False), ChildDied)
+
+
+@pytest.mark.slow
+def test_only_a_task_with_acks_late_runs_again_when_its_worker_dies(crew, shop):
+    results = []
+    for task in (shop.early, shop.late):
+        results.append(task.apply_async(queue=task.name))
+        crew.run("dhara_worker", "--queues", task.name, settings=SHOP).ends(60)
+    crew.start(settings=SHOP)
+    early, late = (each.get(timeout=60, propagate=False) for each in results)
+    assert (type(early), late) == (WorkerLostError, "again")

@@ -1,0 +1,444 @@
+"""Every origin of a task, crossed with every option: the option takes effect, or the user is told that it does not.
+
+The options are read from `@task`, `using()`, `ROUTES` and `HOOKS`, and the origins from the source code. A new one
+fails a test here until it is added to `OPTIONS` or `ORIGINS`. Each option is then expected to work with each origin,
+unless `EXCEPTIONS` says otherwise.
+"""
+
+import json
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from inspect import signature
+from pathlib import Path
+from types import FunctionType, SimpleNamespace
+from uuid import UUID, uuid4
+
+import pytest
+from django.contrib.auth.models import User
+from django.test import Client
+from django.urls import reverse
+
+import django_dhara
+from django_dhara import Limit, Topic, Unique, cancel, chain, enqueue_many, every, on, publish, schedules, task
+from django_dhara.checks import declarations
+from django_dhara.conf.routes import Route
+from django_dhara.database import sql
+from django_dhara.encoding import rare_options
+from django_dhara.errors import Discard, ScheduleError
+from django_dhara.events import topics
+from django_dhara.hooks import Hook
+from django_dhara.management.importers.move import Move
+from django_dhara.management.importers.report import Report
+from django_dhara.management.importers.translation import Translation
+from django_dhara.models import Task as Row
+from django_dhara.operate.tasks import change
+from django_dhara.schedules import tick
+from django_dhara.tasks import Task, registry
+from django_dhara.testing import run_one
+from django_dhara.testing.slots import standing
+from tests.app.tasks import add
+from tests.support.api import Api, a_secret
+
+PACKAGE = Path(django_dhara.__file__).parent
+HOUR = timedelta(hours=1)
+LATER = datetime.now(UTC) + timedelta(days=30)
+REAL, MANUAL = "django_dhara.backend.DharaBackend", "django_dhara.testing.ManualBackend"
+THOROUGH = pytest.mark.thorough
+
+
+class Tenant(Hook):
+    def metadata(self, task):
+        return {"tenant": 7}
+
+
+def backoff(error, result):
+    return 1
+
+
+# ------------------------------------------------------------------------------------------------------------- options
+
+
+@dataclass
+class Option:
+    """How to set an option, and how to tell from the new tasks that it has taken effect."""
+
+    holds: Callable
+    task: dict = field(default_factory=dict)
+    #: A function, since some values are other tasks.
+    using: Callable = dict
+    settings: dict = field(default_factory=dict)
+    #: How often the origin is asked for a task.
+    calls: int = 1
+
+
+def newest(check):
+    return lambda rows: check(rows[-1])
+
+
+def of_function(check):
+    """For options that are not stored, but read from the function that the row names."""
+    return newest(lambda row: check(registry.resolve(row.function)))
+
+
+def rare(name, value):
+    return newest(lambda row: rare_options.read(json.dumps(row.metadata), name) == value)
+
+
+def upstream():
+    return add.using(run_after=HOUR).enqueue(1)
+
+
+#: Those that both `@task` and `using()` take.
+SHARED = {
+    "priority": (7, newest(lambda row: row.priority == 7)),
+    "queue_name": ("mail", newest(lambda row: row.queue == "mail")),
+    "backend": ("other", newest(lambda row: row.backend == "other")),
+    "max_attempts": (9, newest(lambda row: row.max_attempts == 9)),
+    "timeout": (30, newest(lambda row: row.timeout == 30)),
+    "soft_timeout": (20, rare("soft_timeout", 20)),
+    "max_lost": (3, rare("max_lost", 3)),
+}
+OPTIONS = {
+    **{f"@task {name}": Option(holds, task={name: value}) for name, (value, holds) in SHARED.items()},
+    **{f"using {name}": Option(holds, using={name: value}.copy) for name, (value, holds) in SHARED.items()},
+    "@task unique": Option(lambda rows: len(rows) == 1, task={"unique": Unique()}, calls=2),
+    "@task limits": Option(
+        newest(lambda row: (row.state, row.line) == ("HELD", "pdf\n")), task={"limits": Limit(1, name="pdf")}
+    ),
+    "@task name": Option(newest(lambda row: row.function == "shop.subject"), task={"name": "shop.subject"}),
+    "@task aliases": Option(
+        of_function(lambda f: registry.known("shop.old").func is f.func), task={"aliases": ["shop.old"]}
+    ),
+    "@task atomic": Option(of_function(lambda f: f.atomic), task={"atomic": True}),
+    "@task backoff": Option(of_function(lambda f: f.backoff is backoff), task={"backoff": backoff}),
+    "@task takes_context": Option(of_function(lambda f: f.takes_context), task={"takes_context": True}),
+    "@task schedule": Option(of_function(lambda f: f.schedule), task={"schedule": every(hours=1, overlap="allow")}),
+    "using unique": Option(lambda rows: len(rows) == 1, using={"unique": Unique()}.copy, calls=2),
+    "using idempotency_key": Option(lambda rows: len(rows) == 1, using={"idempotency_key": "k"}.copy, calls=2),
+    "using metadata": Option(newest(lambda row: (row.metadata or {}).get("a") == 1), using={"metadata": {"a": 1}}.copy),
+    "using run_after": Option(newest(lambda row: row.run_at - row.enqueued_at == HOUR), using={"run_after": HOUR}.copy),
+    "using run_after, a time": Option(newest(lambda row: row.run_at == LATER), using={"run_after": LATER}.copy),
+    "using expires": Option(newest(lambda row: row.expires_at == row.enqueued_at + HOUR), using={"expires": HOUR}.copy),
+    "using expires, a time": Option(newest(lambda row: row.expires_at == LATER), using={"expires": LATER}.copy),
+    "using after": Option(newest(lambda row: row.awaits == "succeeded"), using=lambda: {"after": upstream()}),
+    "using when": Option(newest(lambda row: row.awaits == "dead"), using=lambda: {"after": upstream(), "when": "dead"}),
+    "ROUTES queue_name": Option(SHARED["queue_name"][1], settings={"ROUTES": {"*.subject": "mail"}}),
+    "ROUTES priority": Option(SHARED["priority"][1], settings={"ROUTES": {"*.subject": {"priority": 7}}}),
+    "HOOKS metadata": Option(
+        newest(lambda row: (row.metadata or {}).get("tenant") == 7), settings={"HOOKS": [f"{__name__}.Tenant"]}
+    ),
+}
+
+
+def test_every_option_is_listed():
+    found = {f"@task {name}" for name in signature(task).parameters if name != "function"}
+    found |= {f"using {name}" for name in signature(Task.using).parameters if name != "self"}
+    found |= {f"ROUTES {name}" for name in Route._fields if name != "pattern"}
+    found |= {f"HOOKS {name}" for name in vars(Hook) if not name.startswith(("_", "around_"))}
+    assert found == {name.partition(",")[0] for name in OPTIONS}
+
+
+# ------------------------------------------------------------------------------------------------------------- origins
+
+#: What the tasks below hand to the test.
+RUN = {}
+
+
+@task(takes_context=True, queue_name="own")
+def adds_a_part(context):
+    try:
+        context.add(RUN["call"])
+    except Exception as error:
+        RUN["error"] = error
+
+
+@task(queue_name="own")
+def dies():
+    raise Discard("to be followed")
+
+
+def by_part(subject, given):
+    RUN.clear()
+    RUN["call"] = subject.bind()
+    adds_a_part.using(backend=subject.backend).enqueue()
+    run_one(queues=["own"], backend=subject.backend)
+    if "error" in RUN:
+        raise RUN["error"]
+
+
+def a_schedule(subject):
+    return schedules.set("hourly", every(hours=1, overlap="allow"), subject.bind())
+
+
+def by_slot(subject, given):
+    at, execute = a_schedule(subject).next_slot, sql.on("default")
+    due = tick.due(execute, subject.backend, at, limit=10)
+    tick.tick(execute, subject.backend, subject.get_backend().settings, at, due)
+
+
+def by_run_now(subject, given):
+    schedules.run_now(a_schedule(subject).name, backend=subject.backend)
+
+
+def by_admin(subject, given):
+    client = Client()
+    client.force_login(User.objects.create_superuser(uuid4().hex))
+    data = {"action": "run_now", "confirmed": "1", "_selected_action": [a_schedule(subject).pk]}
+    assert client.post(reverse("admin:dhara_schedule_changelist"), data).status_code == 302
+
+
+def by_event(subject, given):
+    on("origins")(subject)
+    publish("origins")
+
+
+def by_replay(subject, given):
+    topic = Topic(f"origins {uuid4()}", keep=HOUR)
+    publish(topic)
+    with pytest.MonkeyPatch.context() as patch:  # a replay refuses the transaction of the test, and waits for others
+        patch.setattr(topics, "connections", {"default": SimpleNamespace(in_atomic_block=False)})
+        patch.setattr(topics, "_wait_for_others", lambda *args: None)
+        assert topics.replay(topic, subject, since=HOUR) == 1
+
+
+def by_follower(subject, given):
+    on(dies, "dead")(subject)
+    dies.enqueue()
+    assert run_one(queues=["own"]).state == "DEAD"
+
+
+def by_copy(subject, given):
+    original = subject.enqueue()
+    cancel(original, backend=subject.backend)
+    change("copy", [UUID(original.id)], database="default")
+    Row.objects.filter(id=original.id).delete()
+
+
+def by_import(subject, given):
+    report = Report(RUN.setdefault("report", []).append, names_all=True)
+    table = SimpleNamespace(name="theirs", translate=lambda row: Translation(subject, (), {}))
+    Move(subject.get_backend(), report, applies=True, owner="PROGRAM")._batch(table, [SimpleNamespace(id=1)])
+    report.flush()
+
+
+class Refused(Exception):
+    """The API has answered 400."""
+
+
+def by_api(subject, given):
+    names = {"queue_name": "queue", "run_after": "run_at"}
+    body = {names.get(name, name): as_json(name, value) for name, value in given.items()}
+    response = Api(a_secret()).post("/tasks", {"type": subject.module_path, **body})
+    if response.status_code == 400:
+        raise Refused(response.content)
+    assert response.status_code < 300, response.content
+
+
+def as_json(name, value):
+    if isinstance(value, datetime | timedelta):
+        return value.isoformat() if isinstance(value, datetime) else value.total_seconds()
+    return {"after": lambda: [value.id], "unique": lambda: True}.get(name, lambda: value)()
+
+
+def by_slot_in_memory(subject, given):
+    registry.known(subject.module_path).schedule[0].using.update(given)
+    [schedule] = [each for each in standing(subject.backend) if each.function == subject.module_path]
+    schedule.take([schedule.next_slot()])
+
+
+@dataclass
+class Origin:
+    make: Callable
+    #: The modules of the package in which it makes a row, or hands calls on.
+    modules: tuple = ()
+    backend: str = REAL
+
+
+def by_enqueue(subject, given):
+    subject.enqueue()
+
+
+ORIGINS = {
+    "enqueue": Origin(by_enqueue, ("backend", "enqueue/plain", "enqueue/general", "enqueue/rows", "lifecycle/insert")),
+    "bulk": Origin(
+        lambda subject, given: enqueue_many([subject.bind(), add.using(backend=subject.backend).bind(1)]),
+        ("tasks/calls",),
+    ),
+    "chain": Origin(
+        lambda subject, given: chain(subject.bind(), add.using(backend=subject.backend).bind(1)), ("flows/operations",)
+    ),
+    "part": Origin(by_part, ("run/context",)),
+    "slot": Origin(by_slot, ("schedules/tick",)),
+    "run_now": Origin(by_run_now, ("schedules/change",)),
+    "admin": Origin(by_admin),
+    "event": Origin(by_event, ("events/topics",)),
+    "replay": Origin(by_replay),
+    "follower": Origin(by_follower, ("lifecycle/followers",)),
+    "copy": Origin(by_copy, ("lifecycle/change",)),
+    "import": Origin(by_import, ("management/importers/move",)),
+    "API": Origin(by_api, ("api/enqueue", "api/tasks")),
+    "enqueue in memory": Origin(by_enqueue, ("testing/backends",), MANUAL),
+    "part in memory": Origin(by_part, (), MANUAL),
+    "event in memory": Origin(by_event, (), MANUAL),
+    "follower in memory": Origin(by_follower, (), MANUAL),
+    "slot in memory": Origin(by_slot_in_memory, ("testing/slots",), MANUAL),
+}
+
+MAKES_A_TASK = re.compile(
+    r"INSERT INTO dhara_task\b|lifecycle\.insert import|\b(RowBuilder|row_of|follower_row|enqueue_many|add_parts)\(|"
+    r"\benqueue\.rows import|\benqueue_rows\b[ .]"
+)
+#: They only mention these names, or translate into the origins above.
+NO_ORIGINS = (
+    "contrib/",
+    "flows/link_tasks",
+    "tasks/rows",
+    "tasks/celery_hints",
+    "tasks/after",
+    "tasks/__init__",
+    "lifecycle/__init__",
+    "api/serializers",
+)
+
+
+def test_every_origin_is_listed():
+    modules = {path.relative_to(PACKAGE).with_suffix("").as_posix(): path.read_text() for path in PACKAGE.rglob("*.py")}
+    found = {name for name, text in modules.items() if MAKES_A_TASK.search(text) and not name.startswith(NO_ORIGINS)}
+    assert found == {module for origin in ORIGINS.values() for module in origin.modules}
+
+
+# ----------------------------------------------------------------------------------------------------------- decisions
+
+
+def refused(error):
+    def check(make, option):
+        with pytest.raises(error):
+            make()
+
+    return check
+
+
+def ignored(is_told):
+    def check(make, option):
+        assert not option.holds(make())
+        assert is_told()
+
+    return check
+
+
+def manual_says(page, words):
+    text = (Path(__file__).parents[2] / "docs" / page).read_text
+    return ignored(lambda: words in " ".join(text(encoding="utf-8").split()))
+
+
+def takes_effect(make, option):
+    assert option.holds(make())
+
+
+warned = ignored(lambda: "dhara.W018" in [message.id for message in declarations._check_follower_options()])
+no_caller = manual_says("hooks.md", "Tasks from schedules, imported tasks and followers have no caller")
+ONE_CALL = ("idempotency_key", "unique", "run_after, a time", "expires, a time", "after", "when")
+
+OF_SCHEDULES = {f"using {name}": refused(ScheduleError) for name in (*ONE_CALL, "run_after")}
+OF_SCHEDULES |= {"HOOKS metadata": no_caller}
+OF_FOLLOWERS = {f"using {name}": warned for name in ONE_CALL} | {"@task unique": warned, "HOOKS metadata": no_caller}
+NOT_IN_THE_API = ("backend", "timeout", "soft_timeout", "max_lost", "unique", "metadata", "run_after")
+
+EXCEPTIONS = {
+    "slot": OF_SCHEDULES,
+    "run_now": OF_SCHEDULES,
+    "admin": OF_SCHEDULES,
+    "slot in memory": OF_SCHEDULES | {"using backend": None},  # a schedule in code has its function's backend
+    "follower": OF_FOLLOWERS,
+    "follower in memory": OF_FOLLOWERS,
+    "copy": {
+        **dict.fromkeys(("@task unique", "using unique"), manual_says("tasks.md", "or copied, may wait beside")),
+        **dict.fromkeys(("using expires", "using expires, a time"), manual_says("tasks.md", "copies do not expire")),
+        **dict.fromkeys(
+            ("using run_after", "using run_after, a time", "using idempotency_key"),
+            manual_says("retries.md", "A copy is due immediately, and has its own idempotency key"),
+        ),
+    },
+    "import": {
+        **dict.fromkeys(("@task unique", "using unique"), ignored(lambda: "not merged" in " ".join(RUN["report"]))),
+        "HOOKS metadata": no_caller,
+        **dict.fromkeys(("using after", "using when"), None),  # no other queue's rows are translated to these
+    },
+    "API": {f"using {name}": refused(Refused) for name in NOT_IN_THE_API},
+}
+
+
+def test_the_exceptions_name_what_exists():
+    assert set(EXCEPTIONS) <= set(ORIGINS)
+    assert {name for each in EXCEPTIONS.values() for name in each} <= set(OPTIONS)
+
+
+def template(context=None, result=None):
+    """Each case has a copy of it as its task."""
+
+
+@pytest.fixture
+def declare(monkeypatch):
+    """Makes a task called `subject`, which is forgotten after the test."""
+    for name in ("_tasks", "_aliases", "limited", "followers", "plain_paths"):
+        monkeypatch.setattr(registry, name, getattr(registry, name).copy())
+    monkeypatch.setattr(topics, "_subscribers", {})
+    monkeypatch.setattr(topics, "_kept", {})
+    RUN.clear()
+
+    def make(**options):
+        function = FunctionType(template.__code__, globals(), "subject", template.__defaults__)
+        function.__qualname__ = "subject"
+        monkeypatch.setattr(sys.modules[__name__], "subject", task(**options)(function), raising=False)
+        return sys.modules[__name__].subject
+
+    return make
+
+
+def rows_of(subject):
+    backend = subject.get_backend()
+    if not hasattr(backend, "memory"):
+        return list(Row.objects.defer(None).filter(function=subject.module_path).order_by("id"))
+    return [as_row(entry) for entry in backend.memory.entries if entry.claim.function == subject.module_path]
+
+
+def as_row(entry):
+    claim = {name: getattr(entry.claim, name) for name in entry.claim.__slots__}
+    own = {name: getattr(entry, name) for name in ("backend", "state", "awaits", "expires_at", "run_at")}
+    return SimpleNamespace(**claim | own | {"metadata": json.loads(entry.claim.metadata or "null")})
+
+
+#: `pytest` tries every option with a plain enqueue, and every origin with one option. CI tries all pairs.
+CASES = [
+    pytest.param(origin, option, marks=() if origin == "enqueue" or option == "using priority" else THOROUGH)
+    for origin in ORIGINS
+    for option in OPTIONS
+    if EXCEPTIONS.get(origin, {}).get(option, takes_effect) is not None
+]
+
+
+@pytest.mark.parametrize(("origin_name", "option_name"), CASES)
+def test_an_option_takes_effect_or_the_user_is_told(db, settings, declare, origin_name, option_name):
+    origin, option = ORIGINS[origin_name], OPTIONS[option_name]
+    configured = {"BACKEND": origin.backend, "QUEUES": [], "OPTIONS": option.settings}
+    settings.TASKS = {"default": configured, "other": configured}
+    in_code = {"schedule": every(hours=1)} if origin.make is by_slot_in_memory else {}
+    function, given = declare(**in_code | option.task), option.using()
+    subject = function.using(**given) if given else function
+
+    def make():
+        for _ in range(option.calls):
+            origin.make(subject, given)
+        return rows_of(subject)
+
+    EXCEPTIONS.get(origin_name, {}).get(option_name, takes_effect)(make, option)
+
+
+def test_invalid_metadata_of_a_follower_does_not_fail_the_end_that_it_follows(db, declare):
+    subject = declare().using(metadata={"not JSON": object()})
+    by_follower(subject, {})
+    assert [row.metadata for row in rows_of(subject)] == [None]
+    assert [message.id for message in declarations._check_follower_options()] == ["dhara.W018"]

@@ -1,0 +1,332 @@
+"""Events: each subscriber gets each event once, with the transaction that publishes it."""
+
+from datetime import UTC, datetime, timedelta
+from threading import Thread
+from types import FunctionType
+from uuid import uuid4
+
+import pytest
+from django.db import connection, transaction
+from django.db.transaction import TransactionManagementError
+
+from django_dhara import cancel, on, publish, task
+from django_dhara.compat import InvalidTask
+from django_dhara.database import sql
+from django_dhara.errors import ArgumentsError
+from django_dhara.events import topics
+from django_dhara.events.topics import Topic, replay
+from django_dhara.models import Event, Task
+from django_dhara.states import State
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all
+from django_dhara.worker.maintenance import prune_events
+from tests.app.tasks import add, fail
+from tests.support.rows import a_task, ago
+from tests.support.verbs import rescue, settle
+
+KEPT = Topic("test.kept", keep=timedelta(days=7))
+SEEN = []
+
+
+@on("test.placed")
+def reserve(order_id):
+    return order_id
+
+
+@on("test.placed")
+@task(queue_name="mail", priority=5)
+def thank(order_id):
+    return order_id
+
+
+@task
+def newcomer(order_id):
+    return order_id
+
+
+@task(max_attempts=3)
+def tell(result):
+    SEEN.append((result.id, result.state, [error.exception_class_path for error in result.errors], result.args))
+
+
+@task(takes_context=True)
+async def atell(context, result):
+    SEEN.append((result.id, result.state))
+
+
+@pytest.fixture
+def execute(db):
+    """Inside the test's transaction, which is faster: nobody else looks on."""
+    return sql.on("default")
+
+
+@pytest.fixture
+def follows(monkeypatch):
+    """Subscribes a task to the end of another, for one test."""
+    monkeypatch.setattr(registry, "followers", {})
+    SEEN.clear()
+    return lambda what, when, who=tell: on(what, when)(who)
+
+
+def rows():
+    return {row.function.rpartition(".")[2]: row for row in Task.objects.all()}
+
+
+def test_each_subscriber_gets_a_task(db):
+    results = publish("test.placed", order_id=7)
+    assert {*rows()} == {"reserve", "thank"}
+    assert (rows()["thank"].queue, rows()["thank"].priority) == ("mail", 5)
+    assert all(row.payload == {"args": [], "kwargs": {"order_id": 7}} for row in rows().values())
+    [event] = Event.objects.all()
+    assert event.tasks == {row.function: str(row.id) for row in rows().values()}
+    assert {result.id for result in results} == {*event.tasks.values()}
+    assert event.payload is None
+
+
+def test_a_topic_that_keeps_its_events_keeps_them_for_whoever_publishes(db):
+    publish(KEPT.name, order_id=1)
+    assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
+
+
+def test_a_follower_of_another_backend_does_not_stop_the_settle(execute, follows, monkeypatch):
+    """A system check reports it."""
+    follows(add, "ended")
+    monkeypatch.setattr(type(tell), "get_backend", lambda task: object())
+    row = a_task(State.RUNNING)
+    assert settle("complete", execute, row).state is State.COMPLETED
+
+
+@pytest.mark.promise
+def test_an_event_vanishes_with_its_transaction(db):
+    with transaction.atomic():
+        publish("test.placed", order_id=7)
+        transaction.set_rollback(True)
+    assert not rows()
+    assert not Event.objects.exists()
+
+
+def test_a_topic_without_subscribers_is_no_error_and_is_seen(db):
+    assert list(publish("test.nobody", a=1)) == []
+    assert Event.objects.get().tasks == {}
+
+
+def test_arguments_that_a_subscriber_does_not_take_publish_nothing(db):
+    with pytest.raises(ArgumentsError, match="reserve"):
+        publish("test.placed", order=7)
+    assert not rows()
+    assert not Event.objects.exists()
+
+
+def test_a_module_that_cannot_be_imported_is_not_passed_over(db, monkeypatch):
+    """Its subscribers would miss the event, and nobody would notice."""
+    monkeypatch.setattr(registry, "_problem", "SyntaxError: shop/tasks.py")
+    with pytest.raises(ImportError, match="SyntaxError"):
+        publish("test.placed", order_id=7)
+
+
+# ------------------------------------------------------------------------------------------------------------- replay
+
+
+def test_a_new_subscriber_gets_kept_events_once(commits):
+    for number in range(3):
+        publish(KEPT, order_id=number)
+    Event.objects.filter(payload__kwargs__order_id=0).update(published_at=ago(7200))
+    assert replay(KEPT, newcomer, since=3600, patience=timedelta(minutes=10)) == 2
+    assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 0
+    assert sorted(row.payload["kwargs"]["order_id"] for row in Task.objects.filter(function=newcomer.module_path)) == [
+        1,
+        2,
+    ]
+    assert replay(KEPT, newcomer, since=datetime(2020, 1, 1, tzinfo=UTC)) == 1
+
+
+@pytest.mark.promise
+def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, monkeypatch):
+    publish(KEPT, order_id=1)
+    looks = []
+    with other_session.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute(
+            "INSERT INTO dhara_event "
+            "SELECT gen_random_uuid(), backend, topic, payload, published_at, kept_until, NULL, '{}' FROM dhara_event"
+        )
+
+        def commit_at_the_second_look(seconds):
+            looks.append(seconds)
+            if len(looks) == 2:
+                cursor.execute("COMMIT")
+
+        monkeypatch.setattr(topics, "sleep", commit_at_the_second_look)
+        assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 2
+    assert len(looks) == 2
+
+
+@pytest.mark.slow
+def test_a_replay_beside_a_publisher_that_takes_a_minute(callers):
+    [caller] = callers(1)
+    publish(KEPT, order_id=1)
+    with transaction.atomic():
+        publish(KEPT, order_id=2)
+        replayed = caller.start(replay, KEPT, newcomer, since=timedelta(hours=1))
+        with pytest.raises(TimeoutError):
+            replayed.result(60)
+    assert (replayed.result(), replay(KEPT, newcomer, since=timedelta(hours=1))) == (2, 0)
+    assert sorted(result.return_value for result in run_all()) == [1, 2]
+
+
+def test_a_thousand_subscribers_take_as_many_statements_as_two(db, monkeypatch, django_assert_num_queries):
+    monkeypatch.setattr(registry, "register", lambda task: None)
+    monkeypatch.setattr(topics, "_subscribers", {})
+    for number in range(1000):
+        function = FunctionType(newcomer.func.__code__, globals())
+        function.__qualname__ = f"subscriber_{number}"
+        on("test.crowded")(function)
+    with django_assert_num_queries(4):  # a savepoint around the tasks and the event
+        publish("test.crowded", order_id=1)
+    assert len(Event.objects.get().tasks) == Task.objects.values("function").distinct().count() == 1000
+
+
+def test_a_replay_gives_up_when_a_transaction_does_not_end(other_session):
+    publish(KEPT, order_id=1)
+    with other_session.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("SELECT pg_current_xact_id()")
+        with pytest.raises(TimeoutError):
+            replay(KEPT, newcomer, since=timedelta(hours=1), patience=0)
+        cursor.execute("ROLLBACK")
+    assert not rows()
+
+
+def test_a_replay_inside_a_transaction_is_refused(db):
+    with pytest.raises(TransactionManagementError):
+        replay(KEPT, newcomer, since=timedelta(hours=1))
+
+
+@pytest.mark.promise
+def test_two_replays_at_once_send_each_event_once(commits):
+    for number in range(20):
+        publish(KEPT, order_id=number)
+    sent = []
+
+    def run():
+        sent.append(replay(KEPT, newcomer, since=timedelta(hours=1)))
+        connection.close()
+
+    threads = [Thread(target=run) for _ in range(2)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert sum(sent) == Task.objects.count() == 20
+
+
+def test_a_replay_goes_on_after_a_batch_that_another_one_has_sent(commits, monkeypatch):
+    """It has waited for the lock, and then found nothing left in this batch."""
+    publish(KEPT, order_id=1)
+    batches, real = [0], topics._replay_batch
+    monkeypatch.setattr(topics, "_replay_batch", lambda *given: batches.pop() if batches else real(*given))
+    assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 1
+
+
+def test_events_are_deleted_when_they_need_not_be_kept(execute):
+    publish(KEPT, order_id=1)
+    publish("test.nobody")
+    Event.objects.filter(topic="test.nobody").update(kept_until=ago(1))
+    assert prune_events(execute) == 1
+    assert Event.objects.get().topic == KEPT.name
+
+
+# ----------------------------------------------------------------------------------------------------- ends of a task
+
+
+def test_who_follows_a_dead_task_gets_its_result(db, follows):
+    follows(fail, "dead")
+    dead, fine = fail.using(max_attempts=1).enqueue(), add.enqueue(1)
+    run_all()
+    assert [(id_, state, errors) for id_, state, errors, _ in SEEN] == [(dead.id, State.DEAD, ["builtins.ValueError"])]
+    row = Task.objects.get(function=tell.module_path)
+    assert (str(row.parent_id), row.max_attempts, row.id.version) == (dead.id, 3, 7)
+    assert fine.id not in {str(id_) for id_ in Task.objects.values_list("parent_id", flat=True)}
+
+
+def test_an_async_function_follows_too(db, follows):
+    follows(add, "succeeded", atell)
+    done = add.enqueue(1)
+    run_all()
+    assert [(done.id, State.COMPLETED)] == SEEN
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize(
+    ("end", "state"),
+    [
+        (lambda execute, row: settle("complete", execute, row), "succeeded"),
+        (lambda execute, row: settle("discard", execute, row), "dead"),
+        (rescue, "dead"),
+        (lambda execute, row: cancel(str(row.id)), "canceled"),
+    ],
+    ids=["complete", "discard", "rescue", "cancel"],
+)
+@pytest.mark.parametrize("when", ["succeeded", "dead", "canceled", "ended"])
+def test_each_way_to_end_is_followed_by_its_subscribers(execute, follows, end, state, when):
+    follows(add, when)
+    is_waiting = state == "canceled"
+    row = a_task(State.PENDING if is_waiting else State.RUNNING, max_attempts=1)
+    if end is rescue:
+        Task.objects.update(lease_until=ago(1))
+    end(execute, row)
+    followers = Task.objects.filter(function=tell.module_path)
+    assert followers.count() == (when in (state, "ended"))
+    assert all(follower.payload["ended"] == str(row.id) for follower in followers)
+
+
+def test_who_ends_a_task_need_not_have_imported_its_followers(db, follows, monkeypatch):
+    monkeypatch.setattr(registry, "_discovered", False)
+    monkeypatch.setattr(registry, "autodiscover_modules", lambda name: follows(add, "canceled"))
+    cancel(add.enqueue(1))
+    assert Task.objects.filter(function=tell.module_path).exists()
+
+
+def test_what_does_not_end_a_task_starts_nobody(execute, follows):
+    follows(add, "ended")
+    settle("fail", execute, a_task(State.RUNNING))
+    settle("snooze", execute, a_task(State.RUNNING))
+    cancel(str(a_task(State.RUNNING).id))
+    assert Task.objects.count() == 3
+
+
+def test_an_end_that_is_written_twice_is_followed_once(execute, follows):
+    """The answer of the first statement was lost."""
+    follows(add, "ended")
+    row = a_task(State.RUNNING)
+    settle("complete", execute, row)
+    settle("complete", execute, row)
+    assert Task.objects.filter(function=tell.module_path).count() == 1
+
+
+@pytest.mark.parametrize(
+    ("what", "when", "words"),
+    [(add, "died", "one of succeeded"), (7, "dead", "a topic or a task"), (tell, "dead", "its own end")],
+)
+def test_mistakes_of_subscribers(what, when, words):
+    with pytest.raises(InvalidTask, match=words):
+        on(what, when)(tell)
+
+
+def test_a_topic_needs_a_name():
+    for name in ("", "a\0b", "a" * 256):
+        with pytest.raises(ValueError, match="topic"):
+            Topic(name)
+
+
+@task(name="stock.reserve", aliases=["stock.hold"])
+def renamed_subscriber(**arguments): ...
+
+
+def test_a_replay_does_not_repeat_what_a_subscriber_had_under_an_earlier_name(commits):
+    topic = Topic("renamed", keep=timedelta(days=1))
+    publish(topic, order_id=1)
+    Event.objects.update(tasks={"stock.hold": str(uuid4())})
+    publish(topic, order_id=2)
+    assert topics.replay(topic, renamed_subscriber, since=timedelta(days=1)) == 1
+    assert Task.objects.get().payload["kwargs"] == {"order_id": 2}

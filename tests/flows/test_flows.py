@@ -1,0 +1,329 @@
+"""Tasks after other tasks, statement by statement. `processes/test_flows.py` has real workers."""
+
+from datetime import datetime, timedelta
+from uuid import uuid4
+
+import pytest
+from django.db import IntegrityError, transaction
+
+from django_dhara import Flow, Unique, batch, cancel, chain, enqueue_many, lifecycle, revive
+from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends
+from django_dhara.errors import LeaseLost, NotCommitted, TaskCanceled, TaskFailed
+from django_dhara.flows import advance, links, sweep
+from django_dhara.flows.advance import Advance
+from django_dhara.flows.release import release
+from django_dhara.models import Link, Task
+from django_dhara.states import EXPIRED, NOT_NEEDED
+from django_dhara.testing import run_all, run_one
+from tests.app.limited import sync
+from tests.app.models import Note
+from tests.app.steps import charge, echo, find_nothing, grow, report, total, wait_for_itself
+from tests.support.flows import claim, do, end, here, now, prune, settle, states
+from tests.support.rows import ago
+from tests.support.sessions import wait
+
+pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+
+
+@pytest.mark.promise
+def test_a_task_starts_after_all_its_upstreams_and_gets_their_results():
+    numbers = enqueue_many(map(echo.bind, range(12)))
+    last = echo.using(priority=9).enqueue({"sum": [total.using(priority=5).enqueue(numbers)], "result of": "mine"})
+    assert (last.state, last.status, last.waits_for()) == ("HELD", "READY", "0 of 1 done")
+    assert run_all()[-1].id == last.id
+    assert last.wait() == {"sum": [66], "result of": "mine"}
+    assert {state: count for state, count in Flow(numbers[3].id).counts().items() if count} == {"COMPLETED": 14}
+
+
+@pytest.mark.parametrize("size", [2, 12])
+@pytest.mark.parametrize(
+    ("first", "meanwhile", "in_the_end"),
+    [
+        ("complete", "HELD HELD HELD", "PENDING CANCELED PENDING"),
+        ("discard", "HELD PENDING HELD", "HELD PENDING PENDING"),
+        ("cancel", "CANCELED HELD HELD", "CANCELED CANCELED PENDING"),
+    ],
+)
+def test_when_says_how_the_upstreams_must_end(size, first, meanwhile, in_the_end):
+    members = enqueue_many([echo.bind()] * size)
+    waiters = [echo.using(after=members, when=when).enqueue() for when in ("succeeded", "dead", "ended")]
+    one, *others = claim()
+    if first == "cancel":
+        cancel(one.id)
+    end([one], first.replace("cancel", "fail"))
+    assert states(*waiters) == meanwhile.split()
+    end(others)
+    assert states(*waiters) == in_the_end.split()
+    assert waiters[1].reason == (None if first == "discard" else NOT_NEEDED)
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("verb", ["revive", "copy"])
+def test_a_dead_upstream_holds_the_flow_until_it_is_retried(verb):
+    paid = charge.enqueue()
+    ship, alert = echo.enqueue(paid), report.using(when="dead").enqueue(paid)
+    run_all()
+    assert alert.wait() == ["DEAD", ["django_dhara.errors.Discard"]]
+    assert ship.waits_for() == "0 of 1 done, tests.app.steps.charge is dead"
+    with pytest.raises(TaskFailed, match=r"is DEAD: .*card declined"):
+        paid.wait()
+    Note.objects.create()
+    do(verb, paid)
+    assert len(run_all()) == 2
+    assert ship.wait() == "paid"
+
+
+def test_a_revived_member_has_not_ended():
+    closing = batch([echo.bind()] * 12, then=echo.bind(), when="ended")
+    one, *others = claim()
+    end([one], "discard")
+    revive(one.id)
+    end(others)
+    assert states(closing) == ["HELD"]
+    end(claim(), "discard")
+    assert states(closing) == ["PENDING"]
+
+
+@pytest.mark.parametrize("how", ["cancel", "delete", "prune", "by hand", "Cancel"])
+def test_an_upstream_that_will_never_succeed_cancels_its_branch(how):
+    first = (find_nothing if how == "Cancel" else charge).enqueue()
+    second = echo.enqueue(first)
+    third = echo.using(after=second).enqueue()
+    cancel(first) if how == "cancel" else run_all()
+    {"delete": lambda: do("delete", first), "prune": prune, "by hand": Task.objects.revivable().delete}.get(how, str)()
+    assert run_all() == []
+    assert first.id in now(second).reason
+    assert now(third).reason == f"It waited for tests.app.steps.echo {second.id}, which was canceled."
+    if how == "Cancel":
+        assert (now(first).state, first.reason, first.attempts) == ("CANCELED", "no alert matches", 0)
+
+
+def test_callers_follow_up_on_their_own_changes(commits):
+    done, other = echo.enqueue(), echo.enqueue()
+    end(claim(1))
+    late, waiting = echo.using(after=done).enqueue(), echo.using(after=other).enqueue()
+    assert cancel([other, done.id, uuid4()]) == ["canceled", "finished", "finished"]
+    assert states(late, waiting) == ["PENDING", "CANCELED"]
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("size", [2, 12])
+def test_two_last_members_that_end_at_once_release_the_closing_task(sessions, order, size):
+    closing = batch([echo.bind()] * size, then=echo.bind())
+    claims, workers = claim(), sessions(2)
+    if claims[2:]:
+        end(claims[2:])
+    advances = [Advance([each.id]) for each in claims[:2]]
+    for worker, last, following in zip(workers, claims, advances, strict=False):
+        worker.begin()
+        settle([last], execute=worker.execute)
+        following.step(worker.execute)  # neither sees the other one's end
+    released = []
+    for number in order:
+        workers[number].end()
+        released.append([str(each.id) for each in advances[number].run(workers[number].execute)])
+    assert released == [[], [closing.id]]
+
+
+def test_a_release_that_comes_late_changes_nothing(sessions):
+    last = chain(echo.bind(), echo.bind())
+    [first], (late, watcher) = claim(), sessions(2)
+    settle([first])
+    links.mark(here, [first.id])
+    late.holds = True
+    with watcher.gate():
+        answer = late.start(release, [last.id])
+        assert not wait(answer, late, watcher)
+        release(here, [last.id])
+        assert len(claim()) == 1
+    assert (answer.result(), states(last)) == ([], ["RUNNING"])
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("statements", [0, 1, 2])
+def test_the_sweep_releases_what_a_killed_worker_has_left(statements, monkeypatch):
+    for module, name in [(sweep, "SLICE"), (links, "CHUNK"), (advance, "BATCH")]:
+        monkeypatch.setattr(module, name, 12 if module is not sweep else 5)
+    last = chain([echo.bind()] * 11, [echo.bind()] * 30)
+    claims = claim()
+    settle(claims)
+    unfinished = Advance(each.id for each in claims)
+    for _ in range(statements):
+        unfinished.step(here)
+    assert Task.objects.held().count() == 30
+    assert sorted(str(each.id) for each in sweep.sweep_all(here)) == [each.id for each in last]
+    assert Link.objects.count() == 11 + 30
+
+
+def test_one_worker_sweeps_at_a_time():
+    assert (sweep.begin_turn(here, 60), sweep.begin_turn(here, 60)) == (sweep.START, None)
+    sweep.end_turn(here, [1, "a", "b"], 0)
+    assert sweep.begin_turn(here, 60) == [1, "a", "b"]
+
+
+def test_a_chain_waits_for_steps_that_exist_already_and_for_further_upstreams():
+    known = charge.using(idempotency_key="once")
+    existing, other = known.enqueue(), echo.using(queue_name="other").enqueue()
+    last = chain(echo.bind(1), known.bind(), echo.using(after=other).bind(2), [echo.bind(3)] * 12, [])
+    after_all = echo.using(after=last).enqueue(4)
+    Note.objects.create()
+    assert [each.return_value for each in run_all(queues=["default"])] == ["paid", 1]
+    assert not Link.objects.filter(owner_id=existing.id).exists()
+    assert [each.return_value for each in run_all()] == [None, 2, *[3] * 12, 4]
+    assert after_all.flow.counts()["COMPLETED"] == 16
+
+
+def test_empty_steps_keep_the_order():
+    assert batch([], then=echo.bind(0)).state == "PENDING"
+    alert = batch([], then=echo.bind(), when="dead")
+    chain([echo.bind(1)], [], [], echo.using(priority=9).bind(2))
+    assert [each.return_value for each in run_all()] == [0, 1, 2]
+    assert states(alert) == ["CANCELED"]
+
+
+@pytest.mark.parametrize("last", ["echo", "charge"])
+def test_who_waits_for_a_step_waits_for_its_parts(last):
+    step = grow.enqueue(2, last)
+    early = echo.using(after=step, priority=9).enqueue()
+    run_one()
+    late = echo.using(after=step, priority=8, when="ended").enqueue()
+    assert (prune(), early.waits_for()) == (0, "1 of 2 done")
+    assert [each.id for each in run_all()[3:]] == ([early.id, late.id] if last == "echo" else [late.id])
+
+
+def test_parts_that_could_break_a_flow_are_refused():
+    wait_for_itself.enqueue()
+    assert "wait for each other" in run_one().errors[0].traceback
+    cancel_me = echo.enqueue()
+    [run] = claim()
+    cancel(cancel_me)
+    for lease, error in [(run.lease - 1, LeaseLost), (run.lease, TaskCanceled)]:
+        with pytest.raises(error):
+            task_backends["default"].add_parts(run.id, lease, [echo.bind()])
+    assert Task.objects.count() == 2
+
+
+def test_pruning_keeps_what_is_needed_and_leaves_no_links():
+    members = enqueue_many([echo.bind()] * 12)
+    last = echo.using(after=members).enqueue(members[0])
+    settle(claim())
+    assert (prune(), do("delete", members[1]).refused) == (0, 1)
+    sweep.sweep_all(here)
+    assert prune() == 11
+    run_all()
+    assert last.wait() == {"answer": 42}
+    assert (prune(), Link.objects.count()) == (2, 0)
+
+
+def test_the_links_of_a_set_that_nobody_waits_for_are_swept_away():
+    batch([charge.bind()] * 11, then=echo.bind(), when="ended")
+    run_all()
+    prune()
+    sweep.sweep_all(here)
+    assert not Link.objects.exists()
+
+
+def test_nothing_that_an_open_transaction_waits_for_is_deleted(sessions):
+    [other] = sessions(1)
+    members = enqueue_many([echo.bind()] * 12)
+    end(claim(1))
+    earlier = echo.using(after=members).enqueue()
+    cancel(earlier), do("delete", earlier)
+    with transaction.atomic():
+        last = echo.using(after=members).enqueue()
+        assert lifecycle.prune(other.execute, "default", "default", "COMPLETED", older_than=0, keyed_older_than=0) == 0
+        sweep.sweep_all(other.execute)
+    assert last.waits_for() == "1 of 12 done"
+
+
+def test_a_dead_step_is_kept_while_its_parts_run():
+    step = echo.enqueue()
+    echo.using(after=step, when="ended").enqueue()
+    [run] = claim()
+    task_backends["default"].add_parts(run.id, run.lease, [echo.bind()])
+    end([run], "discard")
+    assert prune() == 0
+
+
+def test_a_callback_gets_the_dead_task_although_it_was_copied():
+    paid = charge.enqueue()
+    alert = report.using(when="dead", priority=9).enqueue(paid)
+    run_one()
+    do("copy", paid)
+    run_one()
+    assert alert.wait()[0] == "DEAD"
+    assert paid.flow.revive() == 0, "the copy runs in its place"
+
+
+def test_a_flow_is_canceled_revived_and_deleted_as_a_whole():
+    other = echo.using(queue_name="other").enqueue()
+    first = echo.enqueue(1)
+    last = sync.using(after=echo.using(priority=1).enqueue(first), when="ended", priority=2).enqueue(2)
+    with pytest.raises(ValueError, match="cancel it first"):
+        last.flow.delete()
+    assert (first.flow.cancel(), run_all(queues=["default"])) == (3, [])
+    with pytest.raises(IntegrityError), transaction.atomic():  # as the first release would revive it
+        Task.objects.filter(id=last.id).update(state="PENDING", finished_at=None)
+    assert last.flow.revive() == 3
+    assert [each.return_value for each in run_all(queues=["default"])] == [1, 1, 2]
+    assert (last.flow.delete(), str(Task.objects.get().id), Link.objects.count()) == (3, other.id, 0)
+    with pytest.raises(TaskResultDoesNotExist):
+        last.flow.counts()
+
+
+def test_a_member_that_exists_already_is_waited_for():
+    known = charge.using(idempotency_key="once")
+    known.enqueue()
+    closing = batch([known.bind(), *[echo.bind()] * 11], then=echo.bind())
+    run_all()
+    assert closing.waits_for() == "11 of 12 done, tests.app.steps.charge is dead"
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("function", [echo, sync, echo.using(run_after=timedelta(minutes=1))])
+def test_a_task_that_has_not_started_in_time_is_canceled(function, caplog):
+    result = function.using(expires=timedelta(hours=1)).enqueue(1)
+    after = echo.enqueue(result)
+    Task.objects.filter(id=result.id).update(expires_at=ago(1))
+    assert run_all() == []
+    assert (states(result, after), result.reason, result.started_at) == (["CANCELED"] * 2, EXPIRED, None)
+    assert "ERROR" not in caplog.text
+    revive(result)
+    assert (run_one().return_value, now(result).reason) == (1, None)
+
+
+def test_a_retry_does_not_expire():
+    echo.using(expires=timedelta(hours=1)).enqueue(1)
+    end(claim(), "fail")
+    Task.objects.update(expires_at=ago(1))
+    assert run_one(include_scheduled=True).return_value == 1
+
+
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [
+        (lambda: echo.using(after=echo.bind()), "Enqueue it first"),
+        (lambda: echo.using(after="7"), "'7' is not the id"),
+        (lambda: echo.using(when="failed"), "not 'failed'"),
+        (lambda: echo.using(when="dead").enqueue(), "add after="),
+        (lambda: echo.using(after=uuid4()).enqueue(), "cannot be waited for"),
+        (lambda: echo.using(after=uuid4(), unique=Unique()).enqueue(), "unique task cannot wait"),
+        (lambda: echo.using(expires="60"), "not '60'"),
+        (lambda: echo.using(expires=datetime(2030, 1, 1)), "aware"),
+        (lambda: echo.using(expires=timedelta(1), run_after=timedelta(2)), "longer than run_after"),
+        (lambda: chain(echo.bind(), echo), "chain takes calls created with task.bind"),
+        (lambda: chain(echo.bind(), echo.bind(1, 2)), "too many"),
+        (lambda: batch([echo.bind()], then=echo.bind(), when="done"), "not 'done'"),
+    ],
+)
+def test_mistakes_are_named_and_enqueue_nothing(mistake, words):
+    with pytest.raises((TypeError, InvalidTask, TaskResultDoesNotExist)) as raised:
+        mistake()
+    assert words in str(raised.value)
+    assert not Task.objects.exists()
+
+
+def test_a_wait_before_the_commit_is_refused():
+    with pytest.raises(NotCommitted, match="after the atomic"):
+        echo.enqueue().wait()

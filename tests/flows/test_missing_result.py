@@ -1,0 +1,83 @@
+"""A result that could not be stored is never passed on as None."""
+
+import pytest
+from asgiref.sync import async_to_sync
+
+from django_dhara import lifecycle
+from django_dhara.compat import task_finished
+from django_dhara.errors import ResultMissing
+from django_dhara.tasks import registry
+from django_dhara.testing import run_all, run_one
+from tests.app.steps import echo, give, give_atomically, report, use_result
+from tests.support.flows import claim, here, now
+from tests.support.rows import WORKER, an_ending
+
+pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+
+CAUSES = {"decimal": r"result\.total.*Decimal", "large": "the limit is"}
+
+
+@pytest.fixture(params=["django_dhara.backend.DharaBackend", "ManualBackend", "InlineBackend"])
+def any_backend(request, settings):
+    if "." not in request.param:
+        settings.TASKS = {"default": {"BACKEND": f"django_dhara.testing.{request.param}"}}
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("what", CAUSES)
+def test_whoever_reads_the_value_gets_the_cause(any_backend, what, atomic):
+    given = (give_atomically if atomic else give).enqueue(what)
+    run_all()
+    assert (now(given).state, given.attempts) == ("COMPLETED", 1)
+    for read in (lambda: given.return_value, given.wait, async_to_sync(given.await_result)):
+        with pytest.raises(ResultMissing, match=f"{given.id}.*{CAUSES[what]}"):
+            read()
+
+
+def test_a_task_that_takes_the_value_is_dead_and_one_that_only_waits_runs(any_backend):
+    given = give.enqueue("decimal")
+    taker, waiter = echo.enqueue(given), echo.using(after=given).enqueue("ran")
+    reader = report.using(when="ended").enqueue(given)
+    run_all()
+    assert (now(taker).state, taker.attempts, waiter.wait(), reader.wait()) == ("DEAD", 1, "ran", ["COMPLETED", []])
+    assert "Decimal" in taker.errors[0].traceback.splitlines()[-1]
+
+
+def test_a_follower_that_reads_the_value_gets_the_cause(monkeypatch):
+    monkeypatch.setitem(registry.followers, (give.module_path, "COMPLETED"), {use_result.module_path: use_result})
+    give.enqueue("decimal")
+    assert run_all()[1].errors[0].exception_class_path == "django_dhara.errors.ResultMissing"
+
+
+def test_a_receiver_gets_the_cause():
+    heard = []
+    task_finished.connect(receiver := lambda task_result, **named: heard.append(task_result))
+    give.enqueue("decimal")
+    run_all()
+    task_finished.disconnect(receiver)
+    with pytest.raises(ResultMissing):
+        _ = heard[0].return_value
+
+
+@pytest.mark.parametrize(("what", "value"), [("none", None), ("nul", "\ufffd")])
+def test_none_and_a_changed_value_are_results(any_backend, what, value):
+    given = give.enqueue(what)
+    run_all()
+    assert (given.wait(), given.reason) == (value, None)
+
+
+def test_a_result_that_the_database_has_refused_is_missing():
+    refused, other = echo.enqueue(), echo.enqueue()
+    first, second = claim()
+    lifecycle.settle(here, WORKER, [an_ending(first).minimal(), an_ending(second)], max_interrupted=9)
+    assert other.wait() == {"answer": 42}
+    with pytest.raises(ResultMissing, match="the database refused it"):
+        refused.wait()
+
+
+def test_the_page_of_the_task_says_why(admin_client):
+    given = give.enqueue("decimal")
+    run_one()
+    page = admin_client.get(f"/admin/dhara/task/{given.id}/change/", follow=True).text
+    assert "Its result could not be stored" in page
+    assert "Decimal" in page

@@ -1,0 +1,91 @@
+"""The reaper after an outage: whichever comes first, workers come back before their tasks are taken."""
+
+import io
+from dataclasses import replace
+
+import pytest
+from django.apps import apps
+from django.core.management import call_command
+from django.db import ProgrammingError, transaction
+
+from django_dhara.compat import task_backends
+from django_dhara.database.sql import on
+from django_dhara.states import State
+from django_dhara.worker.maintenance import Reaper
+from tests.support.rows import a_task, ago, ahead, fresh
+
+
+@pytest.fixture(autouse=True)
+def _the_server_is_older_than_a_lease(db):
+    """Nothing is rescued before."""
+    on("default")("SELECT pg_sleep_until(pg_postmaster_start_time() + interval '3 s')", {})
+
+
+def a_reaper(**options):
+    settings = task_backends["default"].settings
+    return Reaper("default", "default", replace(settings, lease_seconds=3.0, **options))
+
+
+def contact(**columns):
+    """What the database keeps of the reapers' last contact."""
+    apps.get_model("dhara", "ReaperContact").objects.update_or_create(backend="default", defaults=columns)
+
+
+def test_a_reaper_that_starts_after_an_outage_takes_nothing_for_a_lease(db):
+    task = a_task(State.RUNNING, lease_until=ago(60))
+    first = a_reaper()
+    first.tick(on("default"))
+    assert fresh(task).state == State.RUNNING
+    assert first.is_waiting
+    contact(seen_at=ago(0), grace_until=ahead(2))
+    second = a_reaper()
+    second.tick(on("default"))
+    assert (fresh(task).state, second.is_waiting) == (State.RUNNING, True)
+    contact(seen_at=ago(0), grace_until=ago(0))
+    third = a_reaper()
+    third.tick(on("default"))
+    assert (fresh(task).state, third.is_waiting) == (State.PENDING, False)
+
+
+def test_a_reaper_waits_for_nothing_where_no_lease_has_run_out(db):
+    a_task(State.RUNNING)
+    reaper = a_reaper()
+    reaper.tick(on("default"))
+    assert not reaper.is_waiting
+
+
+def test_a_reaper_that_looks_once_stays_until_the_grace_is_over(db):
+    contact(seen_at=ago(0), grace_until=ahead(1))
+    task = a_task(State.RUNNING, lease_until=ago(60))
+    said = io.StringIO()
+    call_command("dhara_reaper", "--once", stdout=said)
+    assert said.getvalue().splitlines()[-1] == "1 rescued"
+    assert fresh(task).state == State.PENDING
+
+
+def test_a_reaper_does_without_the_table_of_this_version(db):
+    on("default")("DROP TABLE dhara_reaper", {})
+    task = a_task(State.RUNNING, lease_until=ago(60))
+    a_reaper().tick(on("default"))
+    assert fresh(task).state == State.PENDING
+
+
+def test_a_reaper_sends_one_statement_while_no_lease_has_run_out(db, django_assert_num_queries):
+    a_task(State.RUNNING)
+    contact(seen_at=ago(0), grace_until=ago(0))
+    reaper = a_reaper(sweep_seconds=0.0)
+    reaper.tick(on("default"))
+    with django_assert_num_queries(1):
+        reaper.tick(on("default"))
+
+
+def test_a_reaper_goes_on_when_its_table_is_dropped(db):
+    contact(seen_at=ago(0), grace_until=ago(0))
+    reaper = a_reaper(sweep_seconds=0.0)
+    reaper.tick(on("default"))
+    on("default")("DROP TABLE dhara_reaper", {})
+    task = a_task(State.RUNNING, lease_until=ago(60))
+    with pytest.raises(ProgrammingError), transaction.atomic():
+        reaper.tick(on("default"))
+    reaper.tick(on("default"))
+    assert fresh(task).state == State.PENDING

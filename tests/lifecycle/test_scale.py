@@ -1,0 +1,284 @@
+"""What a claim, a pruning and an idle worker cost when the table is large; the larger sizes are marked slow."""
+
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from threading import Barrier, Event, Thread
+from time import monotonic
+from uuid import uuid4
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import connection
+from django.test import Client
+
+from django_dhara import lifecycle, stats
+from django_dhara.compat import task_backends
+from django_dhara.database import sql
+from django_dhara.lifecycle import Wanted
+from django_dhara.models import Attempt, Command, Minute, Task
+from django_dhara.states import State
+from django_dhara.worker import Worker
+from django_dhara.worker.maintenance import Pruner, prune, retention
+from tests.support.plans import wait_for
+from tests.support.rows import a_task, an_attempt
+from tests.support.verbs import claim
+
+pytestmark = pytest.mark.thorough
+
+BACKLOGS = [pytest.param(100_000, id="100k"), pytest.param(1_000_000, id="1M", marks=pytest.mark.slow)]
+HISTORIES = [pytest.param(50_000, id="50k"), pytest.param(1_000_000, id="1M", marks=pytest.mark.slow)]
+
+_MANY = """
+INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, enqueued_at, finished_at)
+SELECT gen_random_uuid(), 'default', 'tests.app.tasks.add', 'queue ' || n %% 5, n %% 3,
+       '{"args": [1], "kwargs": {}}', %(state)s, 1, now() - make_interval(secs => n * 0.01),
+       now() - make_interval(secs => n * 0.01),
+       CASE WHEN %(final)s THEN now() - interval '1 hour' - make_interval(secs => n * 0.01) END
+FROM generate_series(1, %(number)s) AS n
+"""
+
+
+def many(number, state=State.PENDING):
+    """Rows of five queues and three priorities, as if a worker had never been away for long."""
+    final = state not in (State.PENDING, State.RUNNING)
+    with connection.cursor() as cursor:
+        cursor.execute(_MANY, {"number": number, "state": state, "final": final})
+        cursor.execute("VACUUM ANALYZE dhara_task")
+
+
+@contextmanager
+def explained():
+    """An `execute` whose statements are explained, and what the plans say."""
+    plans = []
+
+    def execute(statement, parameters):
+        with connection.cursor() as cursor:
+            cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}", parameters)
+            [[plan]] = cursor.fetchall()
+            plans.append(plan if isinstance(plan, list) else json.loads(plan))
+        raise Explained
+
+    class Explained(Exception):
+        pass
+
+    def explain(function, *arguments, **named):
+        with pytest.raises(Explained):
+            function(execute, *arguments, **named)
+        return Plan(plans[-1][0]["Plan"])
+
+    yield explain
+
+
+class Plan:
+    """What a statement did: its nodes, and the pages that it touched."""
+
+    def __init__(self, plan):
+        self._plan = plan
+        self.pages = plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
+
+    def scans_whole(self, table):
+        return any(n["Node Type"] == "Seq Scan" and n["Relation Name"] == table for n in self._nodes(self._plan))
+
+    def _nodes(self, node):
+        yield node
+        for inner in node.get("Plans", ()):
+            yield from self._nodes(inner)
+
+
+def claim_ten(explain):
+    wanted, options = Wanted("default"), {"limit": 10, "suspects": 1, "lease_seconds": 60.0}
+    return explain(lifecycle.claim, "default", wanted, uuid4(), **options)
+
+
+@contextmanager
+def a_client():
+    client = Client()
+    client.force_login(User.objects.create_superuser("operator"))
+    yield client
+
+
+def milliseconds(function, times=20):
+    """How long it takes in the better quarter of so many times: others use this machine, too."""
+    taken = []
+    for _ in range(times):
+        before = monotonic()
+        function()
+        taken.append((monotonic() - before) * 1000)
+    return sorted(taken)[times // 4]
+
+
+# ------------------------------------------------------------------------------------------------------- claims
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("number", HISTORIES)
+def test_finished_rows_cost_a_claim_nothing(commits, number):  # K04
+    many(number, State.COMPLETED)
+    for _ in range(100):
+        a_task()
+    with explained() as explain:
+        plan = claim_ten(explain)
+        assert not plan.scans_whole("dhara_task")
+        assert plan.pages < 1000, plan.pages
+    task = Task.objects.pending().first()
+    execute = sql.on("default")
+    assert milliseconds(lambda: claim(execute, task, limit=1)) < 20 * 2.0
+    assert Task.objects.running().count() == 30  # ten by EXPLAIN ANALYZE, which really claims
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("number", BACKLOGS)
+def test_a_backlog_of_ready_rows_costs_a_claim_nothing(commits, number):  # K06
+    many(number)
+    task = Task.objects.first()
+    with explained() as explain:
+        plan = claim_ten(explain)
+        assert not plan.scans_whole("dhara_task")
+        assert plan.pages < 1000, plan.pages
+    execute = sql.on("default")
+    assert milliseconds(lambda: claim(execute, task, limit=10)) < 20 * 10.0
+    assert Task.objects.running().count() == 210
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("number", HISTORIES)
+def test_counts_for_people_stop_early_and_the_admin_opens_at_once(commits, number):  # K01, K05
+    many(number, State.DEAD)
+    many(20_000)
+    assert stats.standing("default", "default").ready == stats.COUNT_LIMIT
+    assert milliseconds(lambda: stats.standing("default", "default"), times=5) < 20 * 20.0
+    with a_client() as client:
+        for query in ("", "?state=DEAD", "?queue=queue+1", "?q=tests.app.tasks.add", "?p=2"):
+            open_list = partial(client.get, f"/admin/dhara/task/{query}", follow=True)
+            assert open_list().status_code == 200
+            assert milliseconds(open_list, times=3) < 20 * 500.0, query
+
+
+# ------------------------------------------------------------------------------------------------------- pruning
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("number", [pytest.param(50_000), pytest.param(2_000_000, marks=pytest.mark.slow)])
+def test_pruning_goes_in_short_statements_while_claims_go_on(commits, sessions, number):  # K03
+    many(number, State.COMPLETED)
+    with connection.cursor() as cursor:
+        cursor.execute(_MANY, {"number": number // 10, "state": State.PENDING, "final": False})
+    [pruning, claiming] = sessions(2)
+    for session in (pruning, claiming):
+        session.connection.execute("SET statement_timeout = '1s'; SET lock_timeout = '200ms'")
+    options = task_backends["default"].settings
+    task, times, ended = Task.objects.pending().first(), [], Event()
+
+    def claim_on():
+        while not ended.is_set():
+            before = monotonic()
+            assert claim(claiming.execute, task), "nothing was left to claim"
+            times.append(monotonic() - before)
+
+    claims = ThreadPoolExecutor(1).submit(claim_on)
+    batches = []
+    what = {"alias": "default", "backend": "default", "options": options, "state": State.COMPLETED, "seconds": 0.0}
+    while count := prune(pruning.execute, **what):
+        batches.append(count)
+    ended.set()
+    claims.result(20)
+    assert (sum(batches), len(batches)) == (number, number // Pruner.BATCH)
+    assert not Task.objects.finished().exists()
+    assert len(times) > 20, "no claims went on meanwhile"
+    assert sorted(times)[int(len(times) * 0.99)] < 5 * 0.05
+    assert all(seconds > 0 for _, seconds in retention(options)), "by default something is kept for ever"
+
+
+# ------------------------------------------------------------------------------------------------------- idle workers
+
+
+class Overheard:
+    """Workers in threads of this process, which claim at first together, and when each spoke to the server."""
+
+    def __init__(self, number, **options):
+        backend = task_backends["default"]
+        settings = {**vars_of(backend.settings), "concurrency": 1, **options}
+        self.sent, self._together = [], Barrier(number)
+        self.workers = [Worker(backend, type(backend.settings)(**settings), Wanted("default")) for _ in range(number)]
+        for worker in self.workers:
+            self._listen(worker)
+
+    def _listen(self, worker):
+        execute, names = worker._session.execute, set()
+
+        def overheard(statement, parameters=None):
+            [name] = re.findall(r"/\* dhara:(\w+) \*/", statement) or ["other"]
+            if name == "claim" and name not in names:
+                self._together.wait(30)
+            names.add(name)
+            self.sent.append((monotonic(), name))
+            return execute(statement, parameters)
+
+        worker._session.execute = overheard
+
+    @contextmanager
+    def run(self):
+        threads = [Thread(target=worker.run) for worker in self.workers]
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            for worker in self.workers:
+                worker.stop()
+            for thread in threads:
+                thread.join(30)
+                assert not thread.is_alive()
+
+
+def vars_of(options):
+    return {name: getattr(options, name) for name in options.__dataclass_fields__}
+
+
+@pytest.mark.parametrize("planted", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_workers_that_start_together_do_not_poll_in_step(commits, monkeypatch, planted):  # K08
+    if planted:  # without jitter, this test would notice
+        monkeypatch.setattr("django_dhara.worker.loop.random.uniform", lambda low, high: 1.0)
+    poll, number = 0.4, 12
+    crowd = Overheard(number, poll_seconds=poll, notify=False)
+    with crowd.run():
+        wait_for(lambda: sum(name == "claim" for _, name in list(crowd.sent)) >= number)
+        began = monotonic()
+        wait_for(lambda: monotonic() - began > 10 * poll)
+    polls = [at for at, name in crowd.sent if name == "claim"]
+    last = [at for at in polls if at > began + 7 * poll]
+    assert most_at_once(polls[:number], poll / 4) == number, "they did not start together"
+    assert len(last) > 2 * number, "they did not poll"
+    assert (most_at_once(last, poll / 10) > 0.7 * number) is planted
+
+
+def most_at_once(times, seconds):
+    return max(sum(at <= other < at + seconds for other in times) for at in times)
+
+
+# ------------------------------------------------------------------------------------------------------- numbers
+
+
+def test_numbers_that_grow_go_beyond_31_bits(commits):  # F13
+    beyond = 2**31
+    for table in ("dhara_attempt", "dhara_command", "dhara_minute"):
+        with connection.cursor() as cursor:
+            cursor.execute(f"ALTER SEQUENCE {table}_id_seq RESTART WITH {beyond}")
+    task = a_task(State.RUNNING, lease=beyond)
+    assert an_attempt(task).id == beyond
+    assert lifecycle.cancel(sql.on("default"), task.id) == "requested"
+    assert Command.objects.get().id == beyond
+    recorder = stats.Recorder(uuid4())
+    recorder.add(stats.Event("default", "default", "tests.app.tasks.add", "completed", 1.0, 1.0))
+    recorder.flush(execute_without_rows)
+    assert Minute.objects.get().id == beyond
+    assert Attempt.objects.get().id == beyond
+
+
+def execute_without_rows(statement, parameters):
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+    return []

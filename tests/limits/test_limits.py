@@ -1,0 +1,449 @@
+"""Limits, rates and pauses, statement by statement. `processes/test_limits.py` has real workers."""
+
+import json
+import pickle
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import transaction
+from django.db.models import F
+from django.db.models.functions import Now
+
+from django_dhara import Limit, Rate, cancel, enqueue_many, lifecycle, limits, on, pause, resume, revive, task
+from django_dhara.compat import InvalidTask
+from django_dhara.lifecycle import Wanted
+from django_dhara.limits import fairness, keys, rate_tokens, rules
+from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.claim import hold_again, take
+from django_dhara.limits.claimer import Taker
+from django_dhara.models import LimitKey, Override, Task, Worker
+from django_dhara.operate.tasks import change
+from django_dhara.testing import run_all, run_one
+from django_dhara.worker.maintenance import prune_limits
+from tests.app.limited import API, PDF, be_refused, book, call, mail, preview, refund, reindex, render, sync
+from tests.app.tasks import add
+from tests.support.limits import TERMS, here, taken
+from tests.support.rows import WORKER, a_task, ago, ahead, an_ending
+from tests.support.sessions import at_once
+
+pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+
+RENDER = keys.Lane("default", render.module_path, 0)
+
+
+def arguments(claims):
+    return [json.loads(claim.payload)["args"] for claim in claims]
+
+
+def end(claims, verb="complete"):
+    answers = lifecycle.settle(here, WORKER, [an_ending(claim, verb) for claim in claims], max_interrupted=9)
+    return [answer.state for answer in answers]
+
+
+def pass_seconds(seconds):
+    LimitKey.objects.update(counted_at=F("counted_at") - timedelta(seconds=seconds))
+
+
+def rooms_of(key, execute=here):
+    return Rooms(execute, "default", rules.in_force(execute, "default"), [key], render.module_path)
+
+
+def test_functions_share_the_slots_of_a_name():
+    *_, last = enqueue_many([preview.bind(), render.bind(), render.bind()])
+    assert (last.state, last.status) == ("HELD", "READY")
+    first = taken()
+    assert (len(first), taken()) == (2, [])
+    assert last.waits_for() == "pdf has 2 of 2 slots in use"
+    end(first[:1])
+    assert [str(claim.id) for claim in taken()] == [last.id]
+    assert last.waits_for() is None
+
+
+def test_a_task_needs_room_under_all_its_limits():
+    enqueue_many([sync.bind(7), sync.bind(customer="7"), *map(sync.bind, "abcd")])
+    assert arguments(taken()) == [[7], ["a"], ["b"]]
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("has_row", [False, True])
+def test_of_two_workers_that_have_seen_a_free_slot_one_takes_it(has_row):
+    enqueue_many([render.bind()] * 6)
+    if has_row:
+        end(taken())
+    seen = [rooms_of("pdf"), rooms_of("pdf")]
+    answers = [take(here, RENDER, rooms.share_out(["pdf\n"], 9), rooms, TERMS) for rooms in seen]
+    assert [(len(claims), missed) for claims, missed in answers] == [(2, set()), (0, {"pdf\n"})]
+
+
+def test_no_worker_waits_for_another_one_or_for_a_request(sessions):
+    one, other, watcher = sessions(3)
+    enqueue_many([render.bind()] * 6)
+    end(taken())
+    rooms = rooms_of("pdf")
+    with transaction.atomic():
+        limits.set(PDF, 9)
+        one.begin()
+        assert len(at_once(one, watcher, take, RENDER, {"pdf\n": 2}, rooms, TERMS).claims) == 2
+        assert at_once(other, watcher, take, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [
+        lambda rooms: limits.set("pdf", 1),
+        lambda rooms: limits.pause(PDF),
+        lambda rooms: limits.pause(render),
+        lambda rooms: pause("default"),
+        lambda rooms: PDF.throttle(60),
+        lambda rooms: setattr(rooms, "_now", rooms._now - 3600),
+    ],
+)
+def test_a_worker_that_was_frozen_takes_nothing_by_what_it_read_before(meanwhile):
+    enqueue_many([render.bind()] * 2)
+    rooms = rooms_of("pdf")
+    meanwhile(rooms)
+    assert take(here, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("verb", ["fail", "time out", "snooze", "interrupt", "hand back", "rescue", "revive", "copy"])
+def test_a_task_that_waits_again_is_held_and_has_no_slot(verb):
+    first = sync.enqueue(1)
+    claims = taken()
+    if verb == "rescue":
+        Task.objects.update(lease_until=ago(1))
+        lifecycle.rescue(here, "default", "default", max_lost=9, grace_seconds=0)
+    elif verb in ("revive", "copy"):
+        end(claims, "discard")
+        change(verb, [claims[0].id], database="default")
+    else:
+        end(claims, verb)
+    assert Task.objects.exclude(state="DEAD").get().state == "HELD"
+    second = sync.using(priority=1).enqueue(1)
+    assert [str(claim.id) for claim in taken()] == [second.id] != [first.id]
+
+
+def test_what_cannot_start_has_no_slot():
+    pause("shut")
+    waiting = [render.using(queue_name="shut"), preview, render.using(run_after=timedelta(seconds=3650))]
+    results = enqueue_many(each.bind() for each in waiting * 2)
+    enqueue_many([render.bind("free")] * 2)
+    assert [each.waits_for() for each in results[:3]] == [
+        "the queue shut is paused",
+        "waiting for its turn or a free worker",
+        "due in 1 h",
+    ]
+    assert arguments(taken(left_out=[preview.module_path])) == [["free"]] * 2
+
+
+def test_a_task_that_an_old_worker_made_pending_has_a_slot_until_it_is_held_again():
+    stray, _ = enqueue_many([sync.bind(1)] * 2)
+    Task.objects.filter(id=stray.id).update(state="PENDING")
+    assert taken() == []
+    assert hold_again(here, "default", limit=9) == 1
+    assert len(taken()) == 1
+
+
+@pytest.mark.parametrize("line", [None, "tests.app.limited.sync\n", "removed\n"])
+def test_a_new_limit_holds_for_tasks_that_wait_already(line):
+    sync.enqueue(1)
+    running = taken()
+    a_task("HELD" if line else "PENDING", function=sync.module_path, line=line)
+    assert run_all() == []
+    end(running)
+    assert [(each.return_value, each.attempts) for each in run_all()] == [(1, 1)]
+
+
+def test_cleared_tasks_need_no_room_among_the_suspects():
+    enqueue_many([render.bind()] * 2)
+    Task.objects.update(lost=1, metadata={"dhara.options": {"cleared_losses": 1}})
+    assert len(taken()) == 2
+
+
+def test_a_worker_takes_one_suspect_at_most():
+    enqueue_many(map(sync.bind, "abc"))
+    Task.objects.update(lost=1)
+    assert taken(terms=TERMS._replace(suspects=0)) == []
+    assert len(taken()) == 1
+
+
+@pytest.mark.promise
+def test_keys_take_turns():
+    enqueue_many([mail.bind("a@large")] * 50 + [mail.bind("a@small"), mail.bind("b@small")])
+    taker = Taker(Wanted("default"), 1)
+    order = [arguments(taken(1, taker=taker))[0][0] for _ in range(5)]
+    assert order == ["a@large", "a@small", "a@large", "b@small", "a@large"]
+
+
+def test_keys_take_turns_for_the_slots_of_a_common_limit():
+    limits.set(sync.module_path, 1)
+    enqueue_many(map(sync.bind, "aaabbbccc"))
+    taker, order = Taker(Wanted("default"), 1), ""
+    while claims := taken(taker=taker):
+        order += arguments(claims)[0][0]
+        end(claims)
+    assert order == "abcabcabc"
+
+
+def test_a_key_that_has_just_become_free_waits_for_its_turn():
+    enqueue_many(map(sync.bind, "aaabbbccc"))
+    assert "".join(each.return_value for each in run_all()) == "abcabcabc"
+
+
+def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
+    enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
+    taker = Taker(Wanted("default"), 1)
+    end(taken(2, taker=taker)[:1])  # unknown to the taker, like a token that has come
+    claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
+    assert [claim.priority for claim in claims] == [9]
+
+
+def test_a_limit_that_has_lost_its_per_counts_the_old_keys_together():
+    enqueue_many([render.bind()] * 2)
+    taken()
+    a_task("HELD", function=render.module_path, line="pdf\tcustomer\n")
+    assert run_all() == []
+
+
+def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypatch):
+    monkeypatch.setattr(fairness, "SLICE", 3)
+    monkeypatch.setattr(fairness, "MOST_LINES", 4)
+    enqueue_many(mail.bind(f"a@{number}") for number in range(12) for _ in range(20))
+    taker = Taker(Wanted("default"), 1)
+    assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12
+
+
+def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch):
+    monkeypatch.setattr("django_dhara.limits.claimer.monotonic", iter([100.0, 160.0]).__next__)
+    taker = Taker(Wanted("default"), 1)
+    taker.look(here)
+    assert taker.look_at < 160
+
+
+def test_a_new_key_does_not_wait_for_an_expensive_look(monkeypatch):
+    monkeypatch.setattr("django_dhara.limits.claimer.WOKEN_RATIO", 1000)
+    enqueue_many([sync.bind("full")] * 2)
+    taker = Taker(Wanted("default"), 1000)
+    taken(taker=taker)
+    taker._cost = 1.0
+    sync.enqueue("new"), taker.wake()
+    assert (arguments(taken(taker=taker)), taker._cost >= 1) == ([["new"]], True)
+
+
+def test_with_fifo_no_task_passes_an_older_one_of_its_key():
+    book.enqueue("a", 0)
+    first = book.enqueue("a", 1)
+    end(taken(), "discard")
+    end(taken(), "fail")
+    enqueue_many([refund.bind("a", 2), book.bind("a", 3), refund.bind("a", 4), book.bind("b", 1)])
+    assert [each.args for each in run_all()] == [["b", 1]]
+    Task.objects.filter(id=first.id).update(run_at=Now())
+    assert [each.args[1] for each in run_all()] == [1, 2, 3, 4]
+
+
+def test_held_and_pending_tasks_run_by_priority():
+    for function, priority in [(add, 1), (sync, 4), (add, 3), (sync, 2)]:
+        function.using(priority=priority).enqueue(priority)
+    assert [each.args[0] for each in run_all()] == [4, 3, 2, 1]
+
+
+def test_a_number_of_a_key_wins_over_that_of_its_limit_and_both_over_the_code():
+    name = f"{mail.module_path}:key"
+    assert [limits.set(name, 1), limits.set(name, 1), limits.set(name, 2, key="gold")] == [True, False, True]
+    enqueue_many([mail.bind("a@gold"), mail.bind("a@free")] * 3)
+    assert sorted(arguments(taken())) == [["a@free"], ["a@gold"], ["a@gold"]]
+    assert [limits.reset(name), limits.reset(name)] == [True, False]
+    assert arguments(taken()) == [["a@free"]] * 2
+    prune_limits(here)
+    assert Override.objects.get().value == "gold"
+
+
+def test_the_newest_rule_holds_as_long_as_one_of_its_workers_lives():
+    def start(number):
+        worker = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
+        rules.declare(here, "default", {"x": rules.Declared(rules.Rule(number), ["f"])}, [worker.id])
+        return Worker.objects.filter(id=worker.id)
+
+    def number():
+        return rules.in_force(here, "default")["x"].number
+
+    _, new, _ = start(9), start(2), start(9)
+    assert number() == 2
+    new.update(heartbeat_at=ago(60))
+    assert number() == 2
+    new.update(stopped_at=Now())
+    assert number() == 9
+    start(5), start(2)
+    assert number() == 2
+
+
+def test_an_outage_does_not_bring_an_older_rule_back():
+    newer = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
+    rules.declare(here, "default", {"pdf": rules.Declared(rules.Rule(1), [])}, [newer.id])
+    enqueue_many([render.bind()] * 2)
+    taker = Taker(Wanted("default"), 1)
+    assert len(taken(taker=taker)) == 1
+    Worker.objects.update(heartbeat_at=ago(600))
+    taker.keep_rules(30)
+    assert taken(taker=taker) == []
+
+
+# ---------------------------------------------------------------------------------------------------------------- rates
+
+
+@task(limits=Rate(60, timedelta(hours=1), burst=3, name="slow"))
+def each_minute(): ...
+
+
+@pytest.mark.promise
+def test_a_rate_has_its_burst_and_no_more_after_any_break():
+    *_, last = enqueue_many([each_minute.bind()] * 20)
+    assert (len(taken()), len(taken())) == (3, 0)  # each call is a worker that has just started
+    assert last.waits_for().startswith("slow allows the next start in ")
+    pass_seconds(125)
+    assert len(taken()) == 2
+    pause("default")
+    pass_seconds(3600)
+    assert taken() == []
+    resume("default")
+    assert len(taken()) == 3
+
+
+def test_a_clock_that_is_set_back_gives_no_tokens_and_takes_none():
+    enqueue_many([each_minute.bind()] * 9)
+    taken()
+    pass_seconds(-86_400)
+    assert taken() == []
+    pass_seconds(61)
+    assert len(taken()) == 1
+
+
+def test_a_key_is_not_forgotten_before_its_bucket_is_full():
+    each_minute.enqueue()
+    taken()
+    assert LimitKey.objects.filter(kept_until__gt=ahead(3600 + 170)).count() == 1
+    LimitKey.objects.update(kept_until=ago(1))
+    assert prune_limits(here) == 1
+
+
+def test_a_throttle_holds_one_key_back_although_the_run_is_rolled_back(commits):
+    result = be_refused.enqueue("a")
+    run_one()
+    enqueue_many([call.bind("a"), be_refused.bind("b")])
+    assert arguments(taken()) == [["b"]]
+    assert result.waits_for().startswith("api for a is throttled for ")
+
+
+def test_take_waits_in_line_for_the_tokens_that_tasks_use_too():
+    [rate] = each_minute.limits
+    each_minute.enqueue()
+    rate.take()
+    async_to_sync(rate.atake)()
+    rate.take(timeout=0)
+    with pytest.raises(TimeoutError, match="'slow' will not have a token available within 9 s"):
+        rate.take(timeout=9)
+    first, second = (rate_tokens.waits("default", rate, "slow", None) for _ in range(2))
+    assert [next(first), next(second)] == pytest.approx([60, 120], abs=10)
+    assert (taken(), list(first)) == ([], [])
+    rate.throttle(600)
+    assert next(second) == rate_tokens.LOOK_SECONDS
+
+
+def test_tests_do_not_wait_for_tokens():
+    enqueue_many([each_minute.bind()] * 5)
+    assert len(run_all()) == 5
+
+
+# --------------------------------------------------------------------------------------------------------------- pauses
+
+
+@pytest.mark.parametrize(("function", "what", "key"), [(add, add, None), (call, "api", None), (call, API, 1)])
+@pytest.mark.parametrize("ends_by_itself", [False, True])
+def test_a_pause_holds_tasks_and_says_why(function, what, key, ends_by_itself):
+    result, other = function.enqueue(1), (call if key else sync).enqueue(2)
+    assert limits.pause(what, key=key)
+    assert not limits.pause(what, key=key, reason="their outage", until=timedelta(hours=2, seconds=50))
+    assert [each.id for each in run_all()] == [other.id]
+    assert result.waits_for().endswith("is paused for 2 h (their outage)")
+    if ends_by_itself:
+        Override.objects.update(paused_until=ago(1))
+    assert limits.resume(what, key=key) is not ends_by_itself
+    assert [(each.id, each.attempts) for each in run_all()] == [(result.id, 1)]
+
+
+def test_a_unique_task_waits_once_behind_a_long_run():
+    reindex.enqueue(1)
+    taken()
+    waiting = reindex.enqueue(1)
+    Task.objects.update(run_at=ago(3600))
+    assert (reindex.enqueue(1).id, waiting.duplicate) == (waiting.id, False)
+
+
+def test_operators_change_held_tasks_like_pending_ones():
+    result = sync.enqueue(1)
+    verbs = {
+        "change_queue": {"queue": "q"},
+        "change_priority": {"priority": 3},
+        "snooze": {"seconds": 9},
+        "run_now": {},
+    }
+    for verb, given in verbs.items():
+        assert change(verb, [Task.objects.get().id], database="default", **given).changed
+    assert (cancel(result), revive(result)) == ("canceled", True)
+    assert [(claim.queue, claim.priority) for claim in taken()] == [("q", 3)]
+
+
+def test_any_values_are_keys():
+    values = ["", " ", "a\nb", "a\tb", "a", "%s'\\\"{,}", "é" * 5000, "é" * 5001, None, "NULL", [1], {"a": 1}, 1.5]
+    limits.set(sync.module_path, 99)
+    enqueue_many(map(sync.bind, values * 2))
+    assert arguments(taken()) == [[value] for value in values]
+    assert all(keys.value_of(keys.value_of(value)) == keys.value_of(value) for value in values)
+    assert pickle.loads(pickle.dumps(mail)).limits == mail.limits
+
+
+def plain(a): ...
+
+
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [
+        (lambda: Limit(0), "use limits.pause()"),
+        (lambda: Limit(), "not None"),
+        (lambda: Limit(1, per=["a"]), "per must be"),
+        (lambda: Limit(1, name="a\tb"), "control character"),
+        (lambda: Rate("10/m"), "not '10/m'"),
+        (lambda: Rate(1, 0), "seconds must be"),
+        (lambda: Rate(1, burst=0.5), "burst must be"),
+        (lambda: Rate(1).take(), "add name="),
+        (lambda: Rate(1, name="pdf").take(), "is the name of a Limit"),
+        (lambda: API.take(), "needs a key"),
+        (lambda: PDF.throttle("soon"), "not 'soon'"),
+        (lambda: task(limits=5)(plain), "plain: limits must be created with"),
+        (lambda: task(limits=Limit(1, per="b"))(plain), "per='b' is not one of its arguments (a)"),
+        (lambda: task(limits=[Limit(1), Limit(2)])(plain), "another name"),
+        (lambda: task(limits=[Limit(1, fifo=True, name=name) for name in "ab"])(plain), "only one"),
+        (lambda: task(limits=[Limit(1, name=name * 255) for name in "abcde"])(plain), "too long in total"),
+        (lambda: limits.set("pfd", 1), "'pfd' is not the name of a limit. Known limits: api,"),
+        (lambda: limits.set("pdf", 1, key=7), "has no key 7"),
+        (lambda: limits.pause(sync, key=7), "pass the limit"),
+        (lambda: limits.pause(sync, until="5"), "until must be"),
+        (lambda: on(add, "dead")(sync), "cannot have per="),
+        (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),
+    ],
+)
+def test_mistakes_are_named(mistake, words):
+    with pytest.raises((ValueError, InvalidTask)) as raised:
+        mistake()
+    assert words in str(raised.value)
+
+
+def test_a_large_bulk_with_idempotency_keys_keeps_the_order_of_its_calls(db):
+    """The keys are inserted in sorted order, which is the reverse of that of the calls here."""
+    calls = [book.using(idempotency_key=f"{9999 - number}").bind(number % 100, number) for number in range(1200)]
+    enqueue_many(calls)
+    rows = Task.objects.order_by("enqueued_at", "id").values_list("payload__args__1", flat=True)
+    assert list(rows) == list(range(1200))
+    assert {number for _, number in arguments(taken(10))} <= set(range(100))

@@ -1,0 +1,202 @@
+"""`Rate.take()` under interruptions and overload, and the values of `throttle()`."""
+
+import asyncio
+import time
+from contextlib import ExitStack, closing, nullcontext
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import OperationalError, transaction
+
+from django_dhara import Rate, task
+from django_dhara.errors import SoftTimeout
+from django_dhara.limits import options, rate_tokens
+from django_dhara.models import LimitKey
+from django_dhara.signals import current_run
+from django_dhara.testing import assert_throttles, run_one
+
+pytestmark = [pytest.mark.fast, pytest.mark.django_db]
+
+HOUR = 3600
+
+
+@pytest.fixture
+def rate():
+    """One token an hour, and none is left."""
+    rate = Rate(1, seconds=HOUR, name=f"hourly {uuid4()}")
+    rate.take()
+    return rate
+
+
+@pytest.fixture
+def wait(rate):
+    """Starts a waiter. Returns it and the hours that it is told to sleep."""
+    with ExitStack() as stack:
+
+        def start():
+            waiter = stack.enter_context(closing(rate_tokens.waits("default", rate, rate.name, None)))
+            return waiter, round(next(waiter) / HOUR)
+
+        yield start
+
+
+def reserved():
+    return round(-LimitKey.objects.get().tokens)
+
+
+def interrupt_sleep(monkeypatch, error):
+    def sleep(seconds):
+        raise error
+
+    monkeypatch.setattr(options, "time", SimpleNamespace(sleep=sleep))
+
+
+@pytest.mark.parametrize("error", [SoftTimeout, asyncio.CancelledError, KeyboardInterrupt])
+def test_an_interrupted_waiter_returns_its_token(rate, monkeypatch, error):
+    interrupt_sleep(monkeypatch, error)
+    with pytest.raises(error):
+        rate.take()
+    assert reserved() == 0
+
+
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+def test_the_token_is_returned_outside_of_a_transaction(commits, rate, monkeypatch, block):
+    interrupt_sleep(monkeypatch, SoftTimeout)
+    with pytest.raises(SoftTimeout), block():
+        rate.take()
+    assert reserved() == 0
+
+
+def test_a_failed_return_is_logged_and_does_not_hide_the_exception(rate, monkeypatch, caplog):
+    def sleep(seconds):
+        monkeypatch.setattr(rate_tokens, "_outside_transaction", fail)
+        raise SoftTimeout
+
+    def fail(backend):
+        raise OperationalError("the server is away")
+
+    monkeypatch.setattr(options, "time", SimpleNamespace(sleep=sleep))
+    with pytest.raises(SoftTimeout):
+        rate.take()
+    assert f"A token of the rate '{rate.name}' could not be returned: the server is away" in caplog.text
+
+
+def test_canceled_coroutines_return_their_tokens(rate):
+    async def cancel_waiters():
+        waiters = [asyncio.create_task(rate.atake()) for _ in range(6)]
+        while (await LimitKey.objects.aget()).tokens > -1.5:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        for waiter in waiters:
+            waiter.cancel()
+        return await asyncio.gather(*waiters, return_exceptions=True)
+
+    assert {type(error) for error in async_to_sync(cancel_waiters)()} == {asyncio.CancelledError}
+    assert reserved() == 0
+
+
+def test_a_returned_token_is_not_due_together_with_a_later_one(wait):
+    (first, _), (_, later) = wait(), wait()
+    first.close()
+    assert (later, reserved()) == (2, 2)
+    assert (wait()[1], reserved()) == (1, 2)
+
+
+def test_only_a_few_tokens_are_reserved_ahead(wait):
+    for _ in range(20):
+        wait()
+    assert 2 <= reserved() <= 4
+
+
+def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
+    LimitKey.objects.update(tokens=-5)  # each waiter draws its bound, which is at most four tokens
+    waiter, _ = wait()
+    assert reserved() == 5
+    LimitKey.objects.update(tokens=1)
+    assert (list(waiter), reserved()) == ([], 0)
+
+
+@pytest.mark.parametrize("line_seconds", [2.5, 4.0])
+def test_a_waiter_beyond_the_bound_sleeps_long_but_is_back_before_the_tokens_run_out(line_seconds):
+    rate = Rate(10, name=f"busy {uuid4()}")
+    rate.take()
+    for _ in range(20):
+        # No tokens are earned while they are counted in the future.
+        LimitKey.objects.update(tokens=1 - 10 * line_seconds, counted_at=datetime.now(UTC) + timedelta(hours=1))
+        assert line_seconds / 2 <= next(rate_tokens.waits("default", rate, rate.name, None)) <= line_seconds
+
+
+def test_a_timeout_is_raised_at_once_beyond_the_bound(rate, wait):
+    for _ in range(6):
+        wait()
+    with pytest.raises(TimeoutError):
+        next(rate_tokens.waits("default", rate, rate.name, 2.5 * HOUR))
+
+
+@pytest.mark.parametrize(
+    ("timeout", "soft_timeout", "tokens_reserved"), [(60, None, 0), (9 * HOUR, 60, 0), (5, None, 0), (9 * HOUR, 5, 1)]
+)
+def test_a_run_reserves_no_token_that_comes_after_its_timeout(wait, timeout, soft_timeout, tokens_reserved):
+    """A child process that is killed could not return it, and an overdue thread would hold it until it is too late."""
+    reset = current_run.set(SimpleNamespace(seconds=10.0, timeout=timeout, soft_timeout=soft_timeout))
+    try:
+        wait()
+    finally:
+        current_run.reset(reset)
+    assert reserved() == tokens_reserved
+
+
+API = Rate(5, name="retry-after")
+
+
+@task(limits=API, takes_context=True, max_attempts=1)
+def refused(context, header):
+    context.throttle(header)
+
+
+@task(limits=API, takes_context=True, max_attempts=1)
+async def arefused(context, header):
+    await context.athrottle(header)
+
+
+def throttled_for():
+    return LimitKey.objects.get(key=API.name).throttled_until.timestamp() - time.time()
+
+
+FORMS = {
+    "seconds": lambda when: " 7200 ",
+    "date": lambda when: format_datetime(when, usegmt=True),
+    "obsolete RFC 850 date": lambda when: when.strftime("%A, %d-%b-%y %H:%M:%S GMT"),
+    "obsolete asctime date": datetime.ctime,
+}
+
+
+@pytest.mark.parametrize("function", [refused, arefused], ids=["plain", "async"])
+@pytest.mark.parametrize("form", FORMS)
+def test_throttle_takes_every_form_of_retry_after(function, form, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    function.enqueue(FORMS[form](datetime.now(UTC) + timedelta(hours=2)))
+    with assert_throttles(API):
+        assert run_one().state == "COMPLETED"
+    assert throttled_for() == pytest.approx(2 * HOUR, abs=60)
+
+
+def test_a_date_in_the_past_holds_nothing_back():
+    API.throttle("Wed, 21 Oct 2015 07:28:00 GMT")
+    assert throttled_for() == pytest.approx(0, abs=60)
+
+
+def test_a_date_may_be_years_ahead():
+    API.throttle("Wed, 21 Oct 2037 07:28:00 GMT")
+    assert LimitKey.objects.get().throttled_until.year == 2037
+
+
+@pytest.mark.parametrize(
+    "value", ["", "soon", "-1", "nan", "Wed, 32 Oct 2037 07:28:00 GMT", "1 Jan 9999 0:00", None, True]
+)
+def test_throttle_names_a_value_that_it_cannot_read(value):
+    with pytest.raises(ValueError, match=f"a Retry-After header, not {value!r}"):
+        API.throttle(value)

@@ -1,0 +1,45 @@
+"""Tasks that were running when a worker died have a child process of their own, whatever their functions are."""
+
+from time import monotonic
+
+import pytest
+
+from django_dhara import cancel
+from django_dhara.run import suspects
+from tests.support.children import lives, where
+from tests.support.commands import ask
+from tests.support.processes import until
+
+
+@pytest.mark.parametrize("name", ["obey", "aobey"])
+def test_a_suspect_runs_in_another_process_and_hears_of_its_cancel(crew, database, name):
+    worker = crew.start()
+    task = database.add("", "raise", function=f"tests.app.stops.{name}", lost=1)
+    assert where(database, "raise") != worker.pid
+    assert cancel(task) == "requested"
+    until(lambda: database.states(task) == ["CANCELED"])
+    assert database.effects("raise heard") == 1
+
+
+@pytest.mark.parametrize(("name", "line"), [("nap", "time.sleep(seconds)"), ("anap", "await asyncio.sleep(seconds)")])
+def test_it_shows_its_stack_and_is_killed_at_its_timeout(crew, database, name, line):
+    crew.start()
+    task = database.add(name, "here", 30.0, timeout=2.5, max_attempts=1, lost=1)
+    until(lambda: database.effects("here") == 1)
+    told = ask(database, task)
+    assert told["where"].startswith("child process")
+    assert line in told["stack"]
+    until(lambda: database.history(task) == ["TIMED_OUT"])
+    assert line in database.value("SELECT traceback FROM dhara_attempt")
+
+
+def test_its_process_ends_when_no_suspect_has_come_for_a_while(transactional_db):
+    failures = []
+    place = suspects.SuspectProcess(lambda run: None, ring=lambda: None, fail=failures.append, max_tasks=0)
+    assert place.open()
+    [pid] = until(lambda: place.children)
+    assert place.check(monotonic() + suspects.IDLE_SECONDS / 2, is_busy=False) == []
+    assert place.children == [pid]
+    place.check(monotonic() + suspects.IDLE_SECONDS + 1, is_busy=False)
+    until(lambda: not lives(pid))
+    assert failures == []

@@ -1,0 +1,49 @@
+"""A worker's claims where the server cannot print a row, or not in time."""
+
+from contextlib import suppress
+
+import psycopg
+
+from django_dhara.compat import task_backends
+from django_dhara.database.session import Busy
+from django_dhara.database.sql import on
+from django_dhara.lifecycle import ClaimView, Wanted
+from django_dhara.models import Task
+from django_dhara.states import State
+from django_dhara.worker.claimed_runs import Demand
+from django_dhara.worker.safe_claim import Claiming
+from tests.support.rows import WORKER, a_task, fresh
+
+ARGUMENTS = '{"args": [1], "kwargs": {}}'
+
+
+def claims_beside(task, error):
+    """What a worker claims, one statement after the other, where each that would print `task` ends with `error`."""
+
+    def execute(statement, parameters):
+        prints = task.id.hex in parameters["id"] if "dhara:contents" in statement else task in Task.objects.ready()
+        if prints and "payload::text" in statement:
+            raise error
+        return on("default")(statement, parameters)
+
+    claiming = Claiming(WORKER, Wanted("default"), task_backends["default"].settings)
+    demand, claims = Demand(10, 1, [], frozenset()), []
+    for _ in range(5):
+        with suppress(Busy):
+            claims += claiming.claim(execute, demand, ClaimView()).claims
+    return [(claim.id, claim.payload) for claim in claims]
+
+
+def test_a_task_that_cannot_be_printed_has_no_arguments_and_its_neighbours_have_theirs(db):
+    first, awkward, last = a_task(priority=1), a_task(), a_task(priority=-1)
+    claims = claims_beside(awkward, psycopg.errors.ProgramLimitExceeded("too long"))
+    assert claims == [(first.id, ARGUMENTS), (awkward.id, ""), (last.id, ARGUMENTS)]
+
+
+def test_a_task_that_takes_too_long_to_print_is_put_off_and_its_neighbours_are_claimed(db):
+    first, awkward, last = a_task(priority=1), a_task(), a_task(priority=-1)
+    too_late = Busy("canceling statement due to statement timeout")
+    too_late.__cause__ = psycopg.errors.QueryCanceled()
+    assert claims_beside(awkward, too_late) == [(first.id, ARGUMENTS), (last.id, ARGUMENTS)]
+    assert fresh(awkward).state == State.PENDING
+    assert Task.objects.scheduled().get() == awkward

@@ -1,0 +1,56 @@
+"""While a call in C holds the interpreter, another process renews the leases: for a process that lives, no other."""
+
+import signal
+
+import pytest
+
+from tests.support.children import children_of, lives
+from tests.support.processes import until
+
+#: Long enough for the other process to connect on a busy machine.
+LEASE = {"DHARA_LEASE_SECONDS": 4}
+
+
+@pytest.mark.parametrize("name", ["hold_interpreter", pytest.param("ahold_interpreter", marks=pytest.mark.slow)])
+def test_a_call_that_holds_the_interpreter_for_longer_than_a_lease_costs_no_run(crew, database, name):
+    holder = crew.start(**LEASE)
+    neighbour = database.add("doze", "neighbour", 3.0)
+    until(lambda: database.effects("neighbour") == 1)
+    task = database.add("", name, 11.0, function=f"tests.app.faults.{name}")
+    until(lambda: database.effects(name) == 1)
+    crew.start(**LEASE)
+    until(lambda: database.states(task, neighbour) == ["COMPLETED"] * 2, 40)
+    assert [database.task(id_)["lease"] for id_ in (task, neighbour)] == [1, 1]
+    assert holder.stop() == 0
+
+
+def test_its_lease_is_renewed_up_to_its_timeout(crew, database):
+    crew.start(**LEASE)
+    task = database.add("", "holds", 25.0, function="tests.app.faults.hold_interpreter", timeout=9, max_attempts=1)
+    until(lambda: database.effects("holds") == 1)
+    crew.start(**LEASE)
+    until(lambda: database.states(task) == ["DEAD"], 35)
+    row = database.task(task)
+    assert database.history(task) == ["LOST"]
+    assert (row["finished_at"] - row["started_at"]).total_seconds() > 9
+
+
+def test_a_process_that_is_frozen_meanwhile_loses_its_runs(crew, database):
+    holder = crew.start(**LEASE)
+    task = database.add("", "holds", 10.0, function="tests.app.faults.hold_interpreter")
+    until(lambda: database.sessions("dhara lease%"), 15)
+    with holder.frozen():
+        crew.start(**LEASE)
+        until(lambda: database.task(task)["lease"] == 2, 30)
+    until(lambda: database.states(task) == ["COMPLETED"], 40)
+    assert database.task(task)["lost"] == 1
+
+
+def test_the_other_process_starts_with_the_first_task_and_ends_with_the_worker(crew, database):
+    worker = crew.start()
+    assert not children_of(worker)
+    task = database.add("count", "first")
+    until(lambda: database.states(task) == ["COMPLETED"])
+    [standin] = children_of(worker)
+    worker.signal(signal.SIGKILL)
+    until(lambda: not lives(standin))

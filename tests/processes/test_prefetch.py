@@ -1,0 +1,122 @@
+"""How much a worker claims: many short tasks at once, and no short one behind a long one."""
+
+import pytest
+
+from django_dhara.worker.prefetch import KindShare, Prefetch
+from tests.support.processes import until
+
+_FILL = """
+INSERT INTO dhara_task (id, backend, queue, function, payload, run_at)
+SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.' || CASE WHEN n = ANY (%s) THEN 'nap' ELSE 'add' END,
+       jsonb_build_object('args', CASE WHEN n = ANY (%s) THEN '["long", 10]' ELSE '[1, 2]' END::jsonb,
+                          'kwargs', '{}'::jsonb),
+       now() - interval '1 hour' + n * interval '1 millisecond'
+FROM generate_series(1, 1000) AS n
+"""
+_LONG, _SHORT = "function = 'tests.app.tasks.nap'", "function = 'tests.app.tasks.add'"
+
+
+def test_no_short_task_waits_for_a_long_one_among_them(crew, database):
+    database.rows(_FILL, [500], [500])
+    crew.start("--concurrency", "4")
+    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 999, 9)
+    assert database.rows(f"SELECT state FROM dhara_task WHERE {_LONG}") == [("RUNNING",)]
+    assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
+
+
+def test_what_was_claimed_before_all_slots_became_busy_goes_to_another_worker(crew, database):
+    database.rows(_FILL, [500, 501], [500, 501])
+    crew.start("--concurrency", "2")
+    until(lambda: database.effects("long") == 2)
+    crew.start("--concurrency", "2")
+    until(lambda: database.value(f"SELECT count(*) FROM dhara_task WHERE {_SHORT} AND state = 'COMPLETED'") == 998, 9)
+    assert database.rows(f"SELECT DISTINCT state FROM dhara_task WHERE {_LONG}") == [("RUNNING",)]
+
+
+def test_after_many_brief_functions_long_ones_still_get_all_threads(crew, database):
+    database.rows(_FILL, [], [])
+    crew.start("--concurrency", "8")
+    until(lambda: database.states() == {"COMPLETED"})
+    long = [database.add("nap", "side by side", 3) for _ in range(8)]
+    until(lambda: database.effects("side by side") == 8, 3)
+    assert database.states(*long) == ["RUNNING"] * 8
+
+
+def test_what_a_killed_worker_had_claimed_ahead_is_not_dead(crew, database):
+    """Tasks with a single attempt behind one that kills its worker: they never ran, and run elsewhere."""
+    database.rows(_FILL, [], [])
+    worker = crew.start("--concurrency", "1")
+    until(lambda: database.states() == {"COMPLETED"}, 30)
+    database.rows(
+        """
+        INSERT INTO dhara_task (id, backend, queue, function, payload, max_attempts, priority)
+        SELECT gen_random_uuid(), 'default', 'default',
+               CASE n WHEN 1 THEN 'tests.app.faults.die_after_commit' ELSE 'tests.app.tasks.count' END,
+               jsonb_build_object('args', ARRAY[n::text], 'kwargs', '{}'::jsonb), 1, CASE n WHEN 1 THEN 5 ELSE 0 END
+        FROM generate_series(1, 30) AS n
+        """
+    )
+    until(lambda: not worker.lives)
+    assert database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'") > 1
+    crew.start()
+    until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state IN ('PENDING', 'RUNNING')") == 0, 40)
+    assert database.states() == {"COMPLETED"}
+    assert database.value("SELECT max(count) FROM (SELECT count(*) FROM app_effect GROUP BY task) AS runs") == 1
+
+
+@pytest.mark.fast
+def test_functions_that_nobody_has_seen_are_taken_for_long_ones():
+    pace = Prefetch(4, 500)
+    assert (pace.room(0), pace.room(4)) == (4, 0)
+    for _ in range(200):
+        pace.ended(0.0001)
+    assert pace.room(0) > 400
+    pace.stalled()
+    assert pace.room(0) == 4
+
+
+def after_many(seconds):
+    pace = Prefetch(20, 1000)
+    for _ in range(1000):
+        pace.ended(seconds)
+    return pace
+
+
+@pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 200), (0.002, 500), (0.1, 10), (2, 0)])
+def test_what_is_claimed_ahead_can_start_soon_on_the_threads_that_run_it(seconds, ahead):
+    assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
+
+
+def test_runs_that_the_control_loop_held_up_do_not_shrink_a_large_claim():
+    pace = after_many(0.00001)
+    pace.brought(1000, 30_000)
+    for seconds in (0.01, 0.01):
+        pace.ended(seconds)
+    assert pace.prefetch == 1000
+    for _ in range(20):
+        pace.ended(0.5)
+    assert pace.prefetch < 30
+
+
+def test_the_size_of_the_last_arguments_limits_the_prefetch():
+    pace = after_many(0.00001)
+    pace.brought(10, 10_000_000)
+    pace.brought(0, 0)
+    assert pace.prefetch == 32
+    pace.brought(10, 1000)
+    assert pace.prefetch == 1000
+
+
+@pytest.mark.fast
+def test_room_for_coroutines_limits_a_claim_only_where_there_are_some():
+    mix = KindShare()
+    assert mix.fitting(500, 100) == 100
+    mix.brought(0, 100)
+    assert mix.fitting(500, 100) == 500
+    mix.brought(50, 100)  # a quarter, by the last two
+    assert mix.fitting(500, 100) == 400
+    for _ in range(12):
+        mix.brought(100, 100)
+    assert mix.fitting(500, 100) == 100
+    mix.brought(0, 0)
+    assert mix.fitting(500, 100) == 100

@@ -1,0 +1,27 @@
+"""Guarantees of docs/guarantees.md that show without any fault."""
+
+import pytest
+
+from tests.support.backlog import _FILL
+from tests.support.processes import until
+
+
+@pytest.mark.promise
+def test_a_task_that_nobody_announced_starts_with_the_next_poll(crew, database):
+    crew.start()
+    database.rows(_FILL.format(count=1))  # without the NOTIFY of an enqueue
+    until(lambda: database.states() == {"COMPLETED"})
+
+
+@pytest.mark.promise
+def test_no_session_is_held_while_functions_run(crew, database, tmp_path):
+    sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    before = database.value(sessions)
+    crew.start("--concurrency", "20", DHARA_TEST_DATABASE='{"CONN_MAX_AGE": null}')
+    begun = tmp_path / "begun"
+    begun.touch()
+    for n in range(20):
+        database.add("", str(begun), f"run {n}", 1.0, function="tests.app.faults.wait_offline")
+    until(lambda: len(begun.read_text().splitlines()) == 20)
+    assert database.states() == {"RUNNING"}
+    assert database.value(sessions) - before <= 3

@@ -1,0 +1,73 @@
+"""After a first loss, suspects run side by side in children of their own. A run that ends normally clears its task."""
+
+from uuid import UUID
+
+import pytest
+
+from tests.app import suspected
+from tests.support.children import where
+from tests.support.processes import until
+
+
+def add(database, function, *args, **columns):
+    task = UUID(function.using(run_after=3600).enqueue(*args).id)
+    changes = "".join(f", {name} = %s" for name in columns)
+    database.rows(f"UPDATE dhara_task SET run_at = now(){changes} WHERE id = %s", *columns.values(), task)
+    return task
+
+
+def running(database):
+    return database.value("SELECT count(*) FROM dhara_task WHERE state = 'RUNNING'")
+
+
+def pass_by(database):
+    """An ordinary task gets through, so the worker has claimed since the suspects were added."""
+    task = database.add("count", "ordinary")
+    until(lambda: database.states(task) == ["COMPLETED"], 30)
+
+
+@pytest.mark.parametrize(
+    ("function", "flags"),
+    [
+        (suspected.wait, ()),
+        (suspected.await_file, ()),
+        (suspected.wait_in_line, ()),
+        (suspected.wait, ("--processes", "4")),
+    ],
+    ids=["thread", "coroutine", "limit", "child"],
+)
+def test_suspects_run_side_by_side_up_to_a_bound(crew, database, tmp_path, function, flags):
+    go = tmp_path / "go"
+    tasks = [add(database, function, str(go), lost=1) for _ in range(4)]
+    worker = crew.start(*flags, DHARA_MAX_SUSPECTS=3, DHARA_LEASE_SECONDS=30)
+    until(lambda: database.effects("waits") == 3, 40)
+    pass_by(database)
+    pids = {int(pid) for (pid,) in database.rows("SELECT worker FROM app_effect WHERE task = 'waits'")}
+    assert (running(database), len(pids - {worker.pid})) == (3, 3)
+    go.touch()
+    until(lambda: set(database.states(*tasks)) == {"COMPLETED"}, 30)
+
+
+@pytest.mark.parametrize(
+    ("function", "lost"), [(suspected.wait, 2), (suspected.wait_in_line, 2), (suspected.wait.using(max_lost=2), 1)]
+)
+def test_after_a_second_loss_or_before_the_last_they_run_one_at_a_time(crew, database, tmp_path, function, lost):
+    go = tmp_path / "go"
+    tasks = [add(database, function, str(go), lost=lost) for _ in range(3)]
+    crew.start(DHARA_LEASE_SECONDS=30)
+    until(lambda: database.effects("waits"), 40)
+    first_loss = add(database, suspected.wait, str(go), lost=1)
+    until(lambda: database.states(first_loss) == ["RUNNING"], 30)
+    assert database.states(*tasks).count("RUNNING") == 1
+    go.touch()
+    until(lambda: database.states() == {"COMPLETED"}, 30)
+
+
+@pytest.mark.parametrize(("how", "is_cleared"), [("snooze", True), ("fail", True), ("exit", False)])
+def test_a_run_that_ends_normally_clears_its_task(crew, database, how, is_cleared):
+    task = add(database, suspected.end_first_run.using(metadata={"own": 1}), how, lost=2)
+    worker = crew.start(DHARA_LEASE_SECONDS=30)
+    until(lambda: database.states(task) == ["COMPLETED"], 40)
+    assert where(database, "first") != worker.pid
+    assert (where(database, "second") == worker.pid) is is_cleared
+    assert (database.task(task)["lost"], database.task(task)["result"]) == (2, {"own": 1})

@@ -1,0 +1,46 @@
+"""Soft timeouts, at most one run, and the signals of a worker's life, in real workers."""
+
+import re
+from uuid import UUID
+
+from tests.app import hooked, tasks
+from tests.support.processes import until
+
+
+def saves_its_work(database, *kinds):
+    for doing in kinds:
+        hooked.endless.enqueue(doing)
+    hooked.aendless.enqueue()
+    until(lambda: database.states() <= {"COMPLETED", "DEAD"}, 60)
+    assert (database.states(), database.effects("saved")) == ({"COMPLETED"}, len(kinds))
+
+
+def test_on_a_thread_a_function_can_save_its_work_after_its_soft_timeout(crew, database):
+    crew.start(DHARA_LEASE_SECONDS=30)
+    saves_its_work(database, "computing", "querying", "reporting")
+
+
+def test_in_a_child_a_soft_timeout_also_ends_a_wait(crew, database):
+    crew.start("--processes", "1", DHARA_LEASE_SECONDS=30)
+    saves_its_work(database, "computing", "querying", "reporting", "sleeping")
+
+
+def test_a_run_that_must_not_be_lost_is_not_repeated_after_an_interruption(crew, database):
+    worker = crew.start("--drain-timeout", "0")
+    ids = [UUID(tasks.nap.using(max_lost=most).enqueue("began", 600).id) for most in (1, 2)]
+    until(lambda: database.effects("began") == 2)
+    assert worker.stop() == 0
+    assert database.states(*ids) == ["DEAD", "PENDING"]
+
+
+def test_a_worker_and_its_child_tell_of_their_start_and_end(crew, database, tmp_path):
+    (tmp_path / "life").mkdir()
+    (tmp_path / "life/tasks.py").write_text("import tests.app.hooked")
+    (tmp_path / "life_settings.py").write_text("from tests.settings import *\nINSTALLED_APPS += ['life']")
+    database.add("count", "ran")
+    worker = crew.start("--processes", "1", TEST_LIFE=1, PYTHONPATH=f"{tmp_path}:.", settings="life_settings")
+    until(lambda: database.effects("ran"), 60)
+    assert worker.stop() == 0
+    heard = re.findall(r"heard ([a-z]+_st(?:arted|opping|opped))", worker.log)
+    assert sorted(heard) == sorted(hooked.LIFE)
+    assert (heard[0], heard[-1]) == ("worker_started", "worker_stopped")

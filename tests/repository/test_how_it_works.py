@@ -1,0 +1,58 @@
+"""The page How it works names the files that a task passes: all of them, in their order, and no others."""
+
+import re
+import sys
+from pathlib import Path
+
+import psycopg
+import pytest
+from django.core.management import call_command
+from django.db import transaction
+
+import django_dhara
+from django_dhara.tasks import task
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = Path(django_dhara.__file__).parent
+#: What is looked at: where a step shows, and its name on the page.
+STATEMENTS = {"INSERT INTO dhara_task": "Enqueue", "/* dhara:claim */": "Claim", "/* dhara:settle */": "Settle"}
+#: Watches the cursors of a worker's process, which this is, too, once another test has run a worker here.
+WATCHER = "run/isolation.py"
+passed = {}
+
+
+def note(step):
+    """The package's files on the way to here, from the outermost call."""
+    frame, files = sys._getframe(1), []
+    while frame:
+        path = Path(frame.f_code.co_filename)
+        if path.is_relative_to(PACKAGE):
+            files.append(str(path.relative_to(PACKAGE)))
+        frame = frame.f_back
+    passed.setdefault(step, [file for file in dict.fromkeys(files[::-1]) if file != WATCHER])
+
+
+@task
+def look():
+    note("Run")
+
+
+def test_the_page_names_the_files_that_a_task_passes(transactional_db, monkeypatch):
+    def execute(self, query, *args, **kwargs):
+        text = query if isinstance(query, str) else str(query)
+        for mark, step in STATEMENTS.items():
+            if mark in text:
+                note(step)
+        return original(self, query, *args, **kwargs)
+
+    original = psycopg.Cursor.execute
+    monkeypatch.setattr(psycopg.Cursor, "execute", execute)
+    passed.clear()
+    with transaction.atomic():
+        look.enqueue()
+    with pytest.raises(SystemExit):
+        call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
+    page = (ROOT / "docs/how-it-works.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (Enqueue|Claim|Run|Settle) \| .* \| (.*) \|$", page, flags=re.MULTILINE)
+    named = {step: re.findall(r"`([\w/]+\.py)`", files) for step, files in rows}
+    assert named == {step: [f for f in files if not f.startswith("management/")] for step, files in passed.items()}

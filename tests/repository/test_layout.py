@@ -1,0 +1,64 @@
+"""The package has one folder for each capability, and the tests mirror it."""
+
+import ast
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.fast
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE, TESTS = ROOT / "django_dhara", ROOT / "tests"
+CAPABILITIES = ("events", "flows", "limits", "schedules", "unique")
+#: Folders of tests that are not about one part of the package.
+OTHER_TESTS = {"app", "browser", "chaos", "localdb", "moving", "processes", "repository", "support", "upgrades"}
+
+
+def packages(folder):
+    return {path.parent.name for path in folder.glob("*/__init__.py")}
+
+
+def test_the_top_level_has_at_most_16_modules():
+    assert len([path for path in PACKAGE.glob("*.py") if path.stem != "__init__"]) <= 16
+
+
+def test_the_folders_of_tests_have_the_names_of_the_package():
+    assert packages(TESTS) - OTHER_TESTS <= packages(PACKAGE)
+    assert packages(TESTS) >= set(CAPABILITIES)
+    assert list(TESTS.glob("test_*.py")) == []
+
+
+def test_no_test_module_imports_another():
+    found = [
+        (str(path.relative_to(ROOT)), node.module)
+        for path in TESTS.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tests")
+        for name in node.names
+        if re.search(r"^tests(\.\w+)*?\.(test_\w+|conftest)\b", f"{node.module}.{name.name}")
+        and not node.module.startswith("tests.support.")
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize("name", [*CAPABILITIES, "checks", "conf", "enqueue", "lifecycle", "tasks", "worker"])
+def test_the_map_of_a_package_names_each_of_its_files(name):
+    text = ast.get_docstring(ast.parse((PACKAGE / name / "__init__.py").read_text(encoding="utf-8")))
+    files = {path.name for path in (PACKAGE / name).glob("*.py")} - {"__init__.py"}
+    assert set(re.findall(r"(?<![\w/`])\w+\.py", text)) == files
+
+
+def test_tasks_can_be_declared_before_the_models_are_loaded():
+    """Projects import these while their settings load. Each comes first once, so that a cycle would show."""
+    code = """
+import sys
+for name in sys.argv[1:]:
+    for loaded in [each for each in sys.modules if each.startswith("django_dhara")]:
+        del sys.modules[loaded]
+    __import__(f"django_dhara.{name}")
+    assert "django_dhara.models" not in sys.modules, name
+"""
+    subprocess.run([sys.executable, "-c", code, *CAPABILITIES, "backend", "tasks", "testing"], check=True, cwd=ROOT)

@@ -1,0 +1,409 @@
+"""Schedules: each slot once, and nothing starts by a change of a schedule."""
+
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from uuid import uuid4
+
+import pytest
+from django.db import connection, transaction
+
+from django_dhara import Call, Unique, cancel, cron, every, schedules, task
+from django_dhara.compat import InvalidTask
+from django_dhara.database import sql
+from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError
+from django_dhara.models import Schedule, Slot, Task
+from django_dhara.schedules import change, define, tick
+from django_dhara.tasks import registry
+from django_dhara.tasks.backends import backend_of
+from django_dhara.testing import run_all
+from django_dhara.worker.scheduler import Scheduler
+from tests.app.tasks import add, by_django
+
+HOUR = timedelta(hours=1)
+
+
+def run(at, *, until_none=True):
+    """Take what is due at `at`, as workers do; returns the slots that have a task."""
+    execute, options = sql.on("default"), backend_of(add).settings
+    started = []
+    while due := tick.due(execute, "default", at, limit=1000):
+        started += tick.tick(execute, "default", options, at, due)
+        if not until_none:
+            break
+    slots = Slot.objects.filter(task_id__in=[task.id for task in started]).order_by("slot")
+    return list(slots.values_list("slot", flat=True))
+
+
+@pytest.fixture
+def hourly(db):
+    return partial(schedules.set, "hourly", every(hours=1))
+
+
+def test_a_slot_starts_one_task(hourly):
+    schedule = hourly(add.bind(1))
+    assert run(datetime.now(UTC)) == []
+    at = schedule.next_slot
+    assert run(at) == [at]
+    assert run(at) == []
+    [row] = Task.objects.all()
+    assert (row.function, row.payload, row.state) == (add.module_path, {"args": [1], "kwargs": {}}, "PENDING")
+    assert schedules.get("hourly").next_slot == at + HOUR
+
+
+@pytest.mark.promise
+def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
+    """The second one still holds what it has read before the first one wrote."""
+    at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
+    read = tick.due(execute, "default", at, limit=10)
+    options = backend_of(add).settings
+    assert len(tick.tick(execute, "default", options, at, read)) == 1
+    assert tick.tick(execute, "default", options, at, read) == []
+    assert Task.objects.count() == 1
+
+
+def test_a_worker_that_writes_late_does_not_set_a_schedule_back(hourly):
+    """It was frozen after it had read the schedule."""
+    at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
+    read = tick.due(execute, "default", at, limit=10)
+    run(at)
+    run(at + HOUR)
+    assert tick.tick(execute, "default", backend_of(add).settings, at, read) == []
+    assert schedules.get("hourly").next_slot == at + 2 * HOUR
+
+
+def test_a_resume_does_not_overwrite_an_edit_that_came_between(hourly, monkeypatch):
+    hourly(add.bind(1))
+    schedules.pause("hourly")
+    real = change._read
+
+    def read(execute, id_):
+        found = real(execute, id_)
+        schedules.set("hourly", cron("0 0 1 1 *"), add.bind(1))
+        return found
+
+    monkeypatch.setattr(change, "_read", read)
+    assert not schedules.resume("hourly")
+    assert schedules.get("hourly").next_slot.month == 1
+
+
+def test_a_slot_that_comes_back_starts_nothing(hourly):
+    """The clock of the server was set back, and somebody edits the schedule."""
+    at = hourly(add.bind(1)).next_slot
+    assert run(at) == [at]
+    Schedule.objects.update(next_slot=at, due_at=at)
+    assert run(at) == []
+    assert schedules.get("hourly").next_slot == at + HOUR
+
+
+def test_a_task_has_the_options_of_its_call_and_else_those_of_its_function(db):
+    schedules.set("mail", every(hours=1), add.using(queue_name="mail", priority=7, metadata={"a": 1}).bind(1))
+    schedules.set("django", every(hours=1), Call(by_django, (1,)))
+    run(schedules.get("mail").next_slot)
+    row = Task.objects.get(function=by_django.module_path)
+    assert (row.queue, row.priority) == (by_django.queue_name, by_django.priority)
+    row = Task.objects.get(function=add.module_path)
+    assert (row.queue, row.priority, row.metadata["a"], row.max_attempts) == ("mail", 7, 1, 5)
+
+
+# ------------------------------------------------------------------------------------------------- changing a schedule
+
+
+def test_setting_the_same_again_changes_nothing(hourly):
+    before = hourly(add.bind(1))
+    missed = before.next_slot - 3 * HOUR
+    Schedule.objects.update(next_slot=missed, due_at=missed)
+    after = hourly(add.bind(1))
+    assert (after.revision, after.next_slot) == (before.revision, missed)
+
+
+def test_other_arguments_keep_the_missed_slots_and_other_times_do_not(hourly):
+    missed = hourly(add.bind(1)).next_slot - 3 * HOUR
+    Schedule.objects.update(next_slot=missed, due_at=missed)
+    assert hourly(add.bind(2)).next_slot == missed
+    changed = schedules.set("hourly", every(hours=2), add.bind(2))
+    assert changed.next_slot > datetime.now(UTC)
+
+
+def test_a_worker_that_has_read_a_schedule_before_it_was_changed_starts_nothing(hourly):
+    at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
+    read = tick.due(execute, "default", at, limit=10)
+    hourly(add.bind(2))
+    assert tick.tick(execute, "default", backend_of(add).settings, at, read) == []
+    assert run(at) == [at]
+    assert Task.objects.get().payload["args"] == [2]
+
+
+@pytest.mark.promise
+def test_pause_and_resume_start_nothing(hourly):
+    at = hourly(add.bind(1)).next_slot
+    assert schedules.pause("hourly")
+    assert not schedules.pause("hourly")
+    assert run(at + 5 * HOUR) == []
+    missed = at - 9 * HOUR
+    Schedule.objects.update(next_slot=missed, due_at=missed)
+    assert schedules.resume("hourly")
+    assert not schedules.resume("hourly")
+    assert run(datetime.now(UTC)) == []
+    assert schedules.get("hourly").next_slot == at
+
+
+def test_a_removed_schedule_is_gone_with_its_history(hourly):
+    run(hourly(add.bind(1)).next_slot)
+    assert schedules.remove("hourly")
+    assert not schedules.remove("hourly")
+    assert not Slot.objects.exists()
+    assert Task.objects.count() == 1
+
+
+def test_run_now_leaves_the_slots_as_they_are(hourly):
+    schedule = hourly(add.bind(1))
+    schedules.pause("hourly")
+    task_id = schedules.run_now("hourly")
+    assert str(Task.objects.get().id) == task_id
+    after = schedules.get("hourly")
+    assert (after.next_slot, after.last_slot, str(after.last_task_id)) == (schedule.next_slot, None, task_id)
+    assert Slot.objects.get().outcome == "BY_HAND"
+    assert schedules.run_now("nobody") is None
+
+
+@pytest.mark.parametrize("verb", ["set", "remove"])
+def test_a_change_is_rolled_back_with_its_transaction(hourly, verb):
+    hourly(add.bind(1))
+    with transaction.atomic():
+        hourly(add.bind(2)) if verb == "set" else schedules.remove("hourly")
+        transaction.set_rollback(True)
+    assert schedules.get("hourly").payload["args"] == [1]
+
+
+# ------------------------------------------------------------------------------------------------- late and long runs
+
+
+def missed_by(schedule, distance):
+    since = schedule.next_slot - distance
+    Schedule.objects.update(next_slot=since, due_at=since)
+    return since
+
+
+@pytest.mark.parametrize(
+    ("missed", "count"), [("latest", 1), ("none", 0), (5, 5), ("all", 336)], ids=["latest", "none", "five", "all"]
+)
+def test_after_two_weeks_without_a_worker(db, missed, count):
+    schedule = schedules.set("hourly", every(hours=1, missed=missed), add.bind(1))
+    missed_by(schedule, timedelta(days=14))
+    now = schedule.next_slot - HOUR / 2
+    slots = run(now)
+    assert slots == [schedule.next_slot - number * HOUR for number in range(count, 0, -1)]
+    assert schedules.get("hourly").next_slot == schedule.next_slot
+
+
+def test_a_slot_is_skipped_while_the_last_task_has_not_ended(hourly):
+    at = hourly(add.bind(1)).next_slot
+    assert run(at) == [at]
+    assert run(at + HOUR) == []
+    assert run(at + 2 * HOUR) == []
+    schedule = schedules.get("hourly")
+    assert (schedule.skipped, schedule.last_slot) == (2, at)
+    Task.objects.update(state="DEAD", finished_at=at)
+    assert run(at + 3 * HOUR) == [at + 3 * HOUR]
+    assert schedules.get("hourly").skipped == 0
+    assert list(Slot.objects.order_by("slot").values_list("outcome", flat=True)) == [
+        "STARTED", "SKIPPED", "SKIPPED", "STARTED",
+    ]  # fmt: skip
+
+
+@task(takes_context=True)
+def look(context, a):
+    LOOKED.append((context.slot, context.previous_slot, context.metadata))
+
+
+LOOKED = []
+
+
+def test_a_run_knows_its_slot_and_the_one_before(hourly):
+    LOOKED.clear()
+    at = hourly(look.using(metadata={"a": 1}).bind(1)).next_slot
+    run(at)
+    run(at + HOUR)  # skipped
+    run_all()
+    run(at + 2 * HOUR)
+    run_all()
+    look.enqueue(1)
+    run_all()
+    assert [(at, None, {"a": 1}), (at + 2 * HOUR, at, {"a": 1}), (None, None, {})] == LOOKED
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"cron": "soon", "every_seconds": None},
+        {"options": {"priority": 1000}},
+        {"options": [1]},
+        {"cron": "0 * * * *", "every_seconds": None, "time_zone": "Nowhere"},
+    ],
+    ids=["cron", "priority", "options", "time zone"],
+)
+def test_a_schedule_that_cannot_be_read_does_not_stop_the_others(hourly, columns, caplog):
+    """Another program has written it."""
+    at = hourly(add.bind(1)).next_slot
+    broken = schedules.set("broken", every(hours=1), add.bind(1))
+    Schedule.objects.filter(id=broken.id).update(**columns)
+    assert run(at) == [at]
+    assert Schedule.objects.get(id=broken.id).due_at > at
+    assert "broken" in caplog.text
+
+
+@task(unique=Unique("a"))
+def once(a):
+    return a
+
+
+def test_a_slot_is_left_out_while_the_like_of_its_task_waits(hourly):
+    waiting = once.enqueue(1)
+    at = hourly(once.bind(1)).next_slot
+    assert run(at) == []
+    assert Slot.objects.get().outcome == "SKIPPED"
+    cancel(waiting)
+    assert run(at + HOUR) == [at + HOUR]
+    assert once.enqueue(1).id == str(Task.objects.get(state="PENDING").id)
+
+
+@task(unique=Unique(until="ended"))
+def alone():
+    return None
+
+
+def test_two_schedules_of_a_unique_task_start_one_that_counts_until_its_end(db):
+    at = schedules.set("one", every(hours=1), alone.bind()).next_slot
+    schedules.set("two", every(hours=1), alone.bind())
+    assert run(at) == [at]
+    Task.objects.update(state="RUNNING", lease=1, worker_id=uuid4(), lease_until=at)
+    Schedule.objects.update(last_task_id=None)
+    assert run(at + HOUR) == []
+
+
+def test_old_slots_are_forgotten_but_for_the_newest(hourly, monkeypatch):
+    schedule = hourly(add.bind(1))
+    long_ago = schedule.next_slot - timedelta(days=90)
+    slots = [Slot(schedule_id=schedule.id, slot=long_ago + number * HOUR, outcome="STARTED") for number in range(150)]
+    Slot.objects.bulk_create(slots)
+    run(schedule.next_slot)
+    assert Slot.objects.count() == tick.HISTORY_SLOTS + 1 + 1
+
+
+# ------------------------------------------------------------------------------------------------------- from the code
+
+
+def add_with(*given):
+    return task(schedule=given)(add.func) if given else add
+
+
+def write(monkeypatch, *given, known=(add.module_path,)):
+    found = [add_with(*given)] if given else []
+    monkeypatch.setattr(define.registry, "with_schedules", lambda backend: found)
+    monkeypatch.setattr(define.registry, "imported", lambda backend: list(known))
+    define.write_declared(sql.on("default"), "default")
+    return dict(Schedule.objects.values_list("name", "next_slot"))
+
+
+def test_the_last_process_to_start_decides(db, monkeypatch):
+    nightly, hourly = cron("0 3 * * *", name="nightly", args=[1]), every(hours=1, name="hourly", args=[1])
+    assert {*write(monkeypatch, nightly, hourly)} == {f"{add.module_path} nightly", f"{add.module_path} hourly"}
+    assert {*write(monkeypatch, nightly)} == {f"{add.module_path} nightly"}
+    assert write(monkeypatch) == {}
+
+
+def test_a_process_without_the_function_leaves_its_schedules(db, monkeypatch):
+    before = write(monkeypatch, cron("0 3 * * *", args=[1]))
+    assert write(monkeypatch, known=()) == before
+
+
+@pytest.mark.promise
+def test_a_deploy_starts_nothing_and_keeps_what_was_missed(db, monkeypatch):
+    rule = cron("0 3 * * *", args=[1])
+    [(name, slot)] = write(monkeypatch, rule).items()
+    missed = slot - timedelta(days=1)
+    Schedule.objects.update(next_slot=missed, due_at=missed, paused_at=slot)
+    assert write(monkeypatch, rule) == {name: missed}
+    assert write(monkeypatch, cron("0 4 * * *", args=[1]))[name] > datetime.now(UTC)
+    assert Schedule.objects.get().paused_at == slot
+    assert not Task.objects.exists()
+
+
+def test_schedules_of_the_program_stay_when_the_code_declares_none(hourly, monkeypatch):
+    hourly(add.bind(1))
+    assert {*write(monkeypatch)} == {"hourly"}
+
+
+# ------------------------------------------------------------------------------------------------------------ mistakes
+
+
+def test_set_takes_a_plain_line_and_logs_what_a_misleading_one_means(db, caplog):
+    assert schedules.set("nights", "0 22-6 * * ?", add.bind(1)).cron == "0 22-23,0-6 * * *"
+    assert schedules.set("hourly", HOUR, add.bind(1)).every_seconds == 3600
+    assert schedules.set("odd", "*/90 * * * *", add.bind(1)).cron == "*/90 * * * *"
+    [record] = [each for each in caplog.records if getattr(each, "dhara_event", "") == "schedule.misleading"]
+    assert (record.levelname, record.dhara_schedule) == ("WARNING", "odd")
+    assert "every(minutes=90)" in record.getMessage()
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "words"),
+    [
+        (lambda: schedules.set("a", None, add.bind(1)), ScheduleError, "created with cron"),
+        (lambda: schedules.set("a", every(hours=1), add), ScheduleError, "bind"),
+        (lambda: schedules.set("", every(hours=1), add.bind(1)), ScheduleError, "name of a schedule"),
+        (lambda: schedules.set("a" * 256, every(hours=1), add.bind(1)), ScheduleError, "255"),
+        (lambda: schedules.set("a", every(hours=1), add.bind()), ArgumentsError, "missing"),
+        (lambda: schedules.set("a", every(hours=1), add.bind(object())), PayloadError, "object"),
+        (lambda: schedules.set("a", every(hours=1, args=[1]), add.bind(1)), ScheduleError, "bind"),
+        (lambda: schedules.set("a", every(hours=1), add.using(idempotency_key="k").bind(1)), ScheduleError, "key"),
+        (lambda: schedules.set("a", every(hours=1), add.using(unique=Unique("a")).bind(1)), ScheduleError, "unique"),
+        (
+            lambda: schedules.set(f"{add.module_path} own", every(hours=1), add.bind(1)),
+            ScheduleError,
+            "source: code",
+        ),
+    ],
+)
+def test_what_cannot_be_a_schedule_is_refused(db, monkeypatch, call, error, words):
+    write(monkeypatch, every(hours=1, name="own", args=[1]))
+    with pytest.raises(error, match=words):
+        call()
+    assert Schedule.objects.count() == 1
+
+
+def test_what_json_cannot_hold_is_refused_where_it_is_declared():
+    """A worker would meet it only when it starts."""
+    with pytest.raises(PayloadError):
+        task(schedule=every(hours=1, args=[object()]))(add.func)
+
+
+def test_several_schedules_of_a_function_need_names():
+    with pytest.raises(InvalidTask, match="give each a name of its own"):
+        task(schedule=[every(hours=1, args=[1]), every(hours=2, args=[1])])(add.func)
+    with pytest.raises(ArgumentsError):
+        task(schedule=every(hours=1))(add.func)
+
+
+def test_a_worker_leaves_the_slots_of_functions_that_it_lacks_to_others(hourly, monkeypatch):
+    """A rolling deploy: half of the workers have the function."""
+    now = datetime.now(UTC)
+    hourly(add.bind(1))
+    Schedule.objects.update(next_slot=now, due_at=now)
+    backend, asked = backend_of(add), []
+    with monkeypatch.context() as old:
+        old.setattr(registry, "known", lambda path: None)
+        old.setattr(registry, "with_schedules", lambda backend: [])
+        service = Scheduler(backend, backend.settings, lambda *calls: asked.extend(calls))
+        for _ in range(3):
+            service.tick(sql.on("default"))
+    assert not Task.objects.exists()
+    assert len(asked) == 1  # it looks for the function in a module that is not imported yet
+    Scheduler(backend, backend.settings, lambda *calls: None).tick(sql.on("default"))
+    assert Task.objects.filter(function=add.module_path).count() == 1
+
+
+def test_without_the_tables_a_worker_goes_on(db):
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE dhara_slot")
+    assert not tick.has_table(sql.on("default"))

@@ -1,0 +1,90 @@
+"""What is read of a long list up to a bound is what matters: who lives, what has waited for longest, what is paused."""
+
+from uuid import uuid4
+
+import pytest
+from django.db import connection
+from django.db.models.functions import Now
+
+from django_dhara import stats
+from django_dhara.admin.queue_pages import queue_data
+from django_dhara.database import sql
+from django_dhara.models import Queue, Task, Worker
+from django_dhara.operate import fleet
+from django_dhara.worker import health
+from tests.support.rows import a_task, ago
+
+pytestmark = pytest.mark.fast
+
+
+def workers(number, *, name="killed", silent=3000, **columns):
+    values = {"backend": "default", "host": "a", "pid": 1, "version": "0", "concurrency": 1, "lease_seconds": 30.0}
+    Worker.objects.bulk_create(
+        Worker(id=uuid4(), name=name, heartbeat_at=ago(silent), **values | columns) for _ in range(number)
+    )
+
+
+def tasks(number, **columns):
+    """Each in a queue of its own."""
+    values = {"backend": "default", "function": "f", "payload": {"args": [], "kwargs": {}}, "run_at": Now()}
+    Task.objects.bulk_create(Task(id=uuid4(), queue=f"queue {each:05}", **values | columns) for each in range(number))
+
+
+def test_a_living_worker_is_seen_behind_any_number_of_lost_ones(db, monkeypatch):
+    monkeypatch.setattr("django_dhara.stats.current.WORKERS", 20)
+    workers(30)
+    workers(1, name="late", silent=40, host="y")
+    workers(1, name="alive", silent=0, host="z")
+    found = stats.workers("default", None)
+    assert [worker.status for worker in found if worker.name != "killed"] == ["late", "alive"]
+    assert len(found) == 20
+
+
+def test_more_than_1000_workers_can_live(db):
+    workers(1100, silent=0, queues=["mail"])
+    workers(1, silent=0, host="z", queues=["reports"])
+    assert len(stats.workers("default", None)) == 1101
+    assert fleet.is_served("default", "reports")
+
+
+def test_health_finds_the_worker_that_lives_by_its_own_lease(db):
+    workers(1, name="late", silent=40)
+    workers(1, name="patient", silent=50, lease_seconds=600.0)
+    finding = health.worker(sql.on("default"), ["default"], health.Wanted())
+    assert (finding.is_good, "patient" in finding.reason) == (True, True)
+
+
+def test_the_queue_that_has_waited_for_longest_is_seen_among_thousands(db):
+    tasks(1100)
+    a_task(queue="zeta", run_at=ago(5000))
+    found = {each.queue: each for each in stats.waiting("default", None)}
+    assert found["zeta"].ready == 1
+    assert len(found) == 1000
+
+
+def test_every_paused_queue_is_seen(db):
+    Queue.objects.bulk_create(
+        Queue(backend="default", name=f"queue {each:05}", paused_at=Now()) for each in range(1100)
+    )
+    Queue.objects.create(backend="default", name="zeta", paused_at=Now())
+    a_task(queue="zeta")
+    assert {each.queue: each for each in stats.waiting("default", None)}["zeta"].paused_at
+
+
+def test_deaths_of_another_backend_hide_none(db):
+    a_task("DEAD", function="ours", finished_at=ago(60))
+    with connection.cursor() as cursor:
+        cursor.execute("""
+            INSERT INTO dhara_task (id, backend, queue, function, payload, state, finished_at, lease)
+            SELECT gen_random_uuid(), 'other', 'q', 'f', '{}', 'DEAD', now(), 1 FROM generate_series(1, 2100)""")
+    assert [each.function for each in stats.died("default", "default", 3600)] == ["ours"]
+
+
+def test_the_list_of_queues_has_those_in_which_something_waits(db, monkeypatch):
+    monkeypatch.setattr(queue_data, "MAX_QUEUES", 5)
+    Queue.objects.bulk_create(Queue(backend="default", name=f"idle {each}", paused_at=None) for each in range(10))
+    Queue.objects.create(backend="default", name="paused", paused_at=Now())
+    a_task(queue="zeta")
+    found = [row.queue for row in queue_data.read("default").rows]
+    assert {"paused", "zeta"} <= set(found)
+    assert (len(found), found) == (5, sorted(found))

@@ -1,0 +1,154 @@
+"""What the overview, the doctor and dhara_top know of schedules and topics: each rule, and that it ends."""
+
+from uuid import uuid4
+
+import pytest
+from django.db import connection
+
+from django_dhara import publish, stats
+from django_dhara.database import sql
+from django_dhara.humanize import plain
+from django_dhara.management import overview_text
+from django_dhara.models import Event, Schedule, Slot
+from django_dhara.stats.schedules import agenda
+from tests.support.rows import a_task, ago, ahead
+from tests.support.schedules import a_schedule, without_tables
+from tests.support.worker_rows import worker_row
+
+
+def a_run(schedule, slot, state):
+    """A slot of the schedule, with its task."""
+    task = a_task(state)
+    Slot.objects.create(schedule_id=schedule.id, slot=ago(slot), outcome="STARTED", task_id=task.id)
+    Schedule.objects.filter(id=schedule.id).update(last_task_id=task.id)
+
+
+def told():
+    """The kinds and sentences about schedules and topics."""
+    items = stats.overview("default", "default", stats.RANGES["5m"]).attention
+    return {each.kind: plain(each.sentence) for each in items if each.kind.startswith(("schedule", "unheard"))}
+
+
+@pytest.mark.parametrize(
+    ("columns", "has_worker", "remedy"),
+    [
+        ({}, False, "No worker is alive: start one."),
+        ({}, True, "Workers are running. Check their logs to see whether they have tests.app.tasks.add."),
+        (
+            {"function": "shop.tasks.gone"},
+            True,
+            "shop.tasks.gone does not exist in this code: deploy it, or remove the schedule.",
+        ),
+    ],
+)
+def test_a_late_schedule_is_told_with_its_cause(db, columns, has_worker, remedy):
+    if has_worker:
+        worker_row()
+    a_schedule(due_at=ago(55), **columns)
+    assert told() == {}
+    Schedule.objects.update(due_at=ago(65))
+    assert told() == {"schedule_late": f"Schedule report is late. {remedy}"}
+    Schedule.objects.update(paused_at=ago(1))
+    assert told() == {}
+
+
+def test_schedules_of_one_function_are_one_trouble(db):
+    for number in range(3):
+        a_schedule(f"report-{number}", due_at=ago(100 + number))
+    assert told()["schedule_late"].startswith("3 schedules of tests.app.tasks.add are late, such as report-0. ")
+
+
+def test_slots_that_are_skipped_again_and_again_are_told(db):
+    a_schedule(skipped=2)
+    assert told() == {}
+    Schedule.objects.update(skipped=3)
+    assert told()["schedule_skipping"].startswith("Schedule report skipped 3 slots in a row")
+    Schedule.objects.update(paused_at=ago(1))
+    assert told() == {}
+
+
+@pytest.mark.parametrize(
+    ("states", "is_told"),
+    [(["DEAD"], True), (["DEAD", "DEAD"], True), (["COMPLETED", "DEAD"], False), (["DEAD", "COMPLETED"], False)],
+)
+def test_a_schedule_is_told_when_its_last_tasks_are_dead(db, states, is_told):
+    schedule = a_schedule()
+    for number, state in enumerate(states):
+        a_run(schedule, 1000 - number, state)
+    assert ("schedule_dead" in told()) == is_told
+
+
+def test_a_topic_without_subscribers_is_told_for_a_day(db):
+    publish("order.lost", order=1)
+    assert told()["unheard"].startswith("Topic order.lost has no subscribers. ")
+    Event.objects.update(published_at=ago(90_000))
+    assert told() == {}
+
+
+def test_a_topic_that_somebody_subscribes_to_is_no_trouble(db, monkeypatch):
+    publish("order.lost", order=1)
+    monkeypatch.setattr(stats.schedules.topics, "names", lambda: ["order.lost"])
+    assert told() == {}
+    monkeypatch.setattr(stats.schedules.topics, "names", list)
+    Event.objects.create(topic="order.lost", backend="default", kept_until=ahead(9), tasks={"a.b": str(uuid4())})
+    assert told() == {}
+
+
+def test_before_the_migration_there_is_nothing_to_tell(db):
+    with without_tables():
+        found = stats.overview("default", "default", stats.RANGES["5m"])
+        assert (found.agenda, found.slow) == (None, [])
+
+
+def lines():
+    found = stats.overview("default", "default", stats.RANGES["5m"])
+    return [
+        line.text
+        for line in overview_text.lines(found, "title", width=200)
+        if "Schedules" in line.text or "Schedule " in line.text
+    ]
+
+
+def test_the_next_slots_are_one_line_if_there_are_schedules(db):
+    assert lines() == []
+    a_schedule("sooner", due_at=ahead(600.5))
+    a_schedule("later", due_at=ahead(7200.5))
+    a_schedule("paused", paused_at=ago(1))
+    assert lines() == ["Schedules 3 (1 paused)  Next sooner 10 min, later 2 h"]
+    a_schedule("sooner", due_at=ago(100))
+    assert lines() == ["Schedules 3 (1 late, 1 paused)  Next later 2 h", "! Schedule sooner is late. " + NO_WORKER]
+
+
+NO_WORKER = "No worker is alive: start one. (1 min)"
+
+
+def touched(statement):
+    """The pages that a statement reads."""
+    given = {"backend": "default", "name": None}
+    [[[found]]] = sql.on("default")(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}", given)
+    return found["Plan"]["Shared Hit Blocks"] + found["Plan"]["Shared Read Blocks"]
+
+
+def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
+    columns = "backend, source, function, payload, options, every_seconds, next_slot, due_at"
+    with connection.cursor() as cursor:
+        cursor.execute("TRUNCATE dhara_task, dhara_schedule CASCADE")  # with what other tests have left in their pages
+        a_schedule()
+        cursor.execute(
+            f"INSERT INTO dhara_schedule (name, last_task_id, {columns})"
+            f" SELECT 'copy ' || n, gen_random_uuid(), {columns} FROM dhara_schedule, generate_series(1, 10000) AS n"
+        )
+    assert agenda("default", None).schedules.active == 10_001
+    assert touched(stats.schedules._SCHEDULES) < 1000
+    assert touched(stats.schedules._TROUBLED) < 50_000  # a lookup of the last task of each
+
+
+def test_topics_are_found_without_reading_their_events(db):
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO dhara_event (id, backend, topic, published_at, kept_until, tasks) SELECT gen_random_uuid(),"
+            " 'default', 'topic ' || n % 20, now() - n * interval '1 ms', now(), '{}' FROM generate_series(1, 20000) n"
+        )
+        cursor.execute("ANALYZE dhara_event")
+    assert len(stats.schedules.published(sql.on("default"), "default")) == 20
+    assert touched(stats.schedules._PUBLISHED) < 300

@@ -1,0 +1,18 @@
+"""The sizes, looks and policy with which pages are rendered."""
+
+import pytest
+
+WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
+SLOW = pytest.mark.slow
+#: Most of what does not fit shows in a narrow window; the other looks are for releases.
+LOOKS = [
+    pytest.param(NARROW, "light", id="narrow-light"),
+    pytest.param(WIDE, "dark", id="wide-dark", marks=SLOW),
+    pytest.param(WIDE, "light", id="wide-light", marks=SLOW),
+    pytest.param(NARROW, "dark", id="narrow-dark", marks=SLOW),
+]
+#: Nothing but our own files: no inline script or style, no other host.
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; form-action 'self'; "
+    "connect-src 'self'"
+)

@@ -1,0 +1,212 @@
+"""Management commands as forks of a process that has imported Django already.
+
+A new interpreter computes for a second before a worker says its first word, and the tests start hundreds of them. What
+was forked is a process like any other: with a session, an environment and an output of its own, and killed like one.
+"""
+
+import atexit
+import gc
+import io
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+
+from example_project.localdb.place import PROJECT
+
+#: What tests/settings.py installs other apps for: a launcher that has set Django up cannot take that back.
+SPECIAL = ("DHARA_TEST_LOG", "DHARA_TEST_SPANS", "DHARA_TEST_EVENTS", "PROMETHEUS_")
+#: A library that is there before Python, and a worker that starts itself anew, need an interpreter of their own.
+OWN = {"LD_PRELOAD", "DHARA_TEST_DEBUG"}
+SETTINGS = "tests.settings"
+
+
+class Launchers:
+    """The launchers of this test run, each started when it is first needed."""
+
+    def __init__(self):
+        self._found = {}
+
+    def of(self, words, environ, folder):
+        """Return who starts this command, None if it needs an interpreter of its own."""
+        if command(words) is None or not OWN.isdisjoint(environ.keys() - os.environ.keys()):
+            return None
+        is_usual = (
+            environ["PYTHONPATH"] == str(folder) == str(PROJECT)
+            and environ["DJANGO_SETTINGS_MODULE"] == SETTINGS
+            and not any(name.startswith(SPECIAL) for name in environ)
+        )
+        if is_usual not in self._found:
+            self._found[is_usual] = Launcher(environ, "set up" if is_usual else "import")
+            atexit.register(self._found[is_usual].close)
+        return self._found[is_usual]
+
+
+def command(words):
+    """Return what Django is to do, None if these words start something else."""
+    for start in ([sys.executable, "manage.py"], [sys.executable, "-m", "django"]):
+        if words[: len(start)] == start:
+            return words[len(start) :]
+    return None
+
+
+class Launcher:
+    """A process that forks commands for this one.
+
+    Args:
+        environ: what it lives in.
+        how: "import" Django, or "set up" Django as well.
+    """
+
+    def __init__(self, environ, how):
+        self._control, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "tests.support.launcher", str(theirs.fileno()), how],
+                # Logging is set up once, as for a worker, whichever command comes first.
+                env={"DHARA_TEST_DB": "of each fork"} | environ | {"PYTHONPATH": str(PROJECT)},
+                cwd=PROJECT,
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+            )
+
+    def start(self, words, environ, folder, output):
+        """Start a management command in a project's folder; its output goes to a file."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            request = json.dumps([["manage.py", *command(words)], environ, str(folder)]).encode()
+            socket.send_fds(self._control, [len(request).to_bytes(4)], [output.fileno(), theirs.fileno()])
+            self._control.sendall(request)
+            return Forked(words, ours)
+
+    def close(self):
+        self._control.close()
+        self._process.wait(15)
+
+
+class Forked:
+    """A process that a launcher has started, with what the tests use of a `subprocess.Popen`."""
+
+    def __init__(self, args, status):
+        self.args, self.returncode = args, None
+        self._status = status
+        self.pid = int.from_bytes(status.recv(4))
+
+    def poll(self):
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def wait(self, timeout=None):
+        if self.returncode is None:
+            if not select.select([self._status], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(self.args, timeout)
+            self.returncode = int.from_bytes(self._status.recv(4), signed=True)
+            self._status.close()
+        return self.returncode
+
+
+def serve(control):
+    """Fork until nobody asks any more; returns, in each fork, the words of its command."""
+    running = {}
+    wakes, wakened = os.pipe()
+    os.set_blocking(wakened, False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.set_wakeup_fd(wakened)
+    while True:
+        ready, _, _ = select.select([control, wakes], [], [])
+        if wakes in ready:
+            os.read(wakes, 4096)
+            _tell_who_ended(running)
+        if control in ready:
+            size, descriptors, *_ = socket.recv_fds(control, 4, 2)
+            if not size:
+                os._exit(0)
+            words, environ, folder = json.loads(control.recv(int.from_bytes(size), socket.MSG_WAITALL))
+            output, status = descriptors
+            if pid := os.fork():
+                os.close(output)
+                running[pid] = socket.socket(fileno=status)
+                running[pid].sendall(pid.to_bytes(4))
+                continue
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            for each in (control.detach(), wakes, wakened, status, *(other.detach() for other in running.values())):
+                os.close(each)
+            _become(environ, folder, output)
+            return words
+
+
+def _tell_who_ended(running):
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            with running.pop(ended[0]) as status, suppress(BrokenPipeError):
+                status.sendall(os.waitstatus_to_exitcode(ended[1]).to_bytes(4, signed=True))
+
+
+def _become(environ, folder, output):
+    os.setsid()
+    for number in (1, 2):
+        os.dup2(output, number)
+    os.close(output)
+    os.environ.clear()
+    os.environ.update(environ)
+    sys.dont_write_bytecode = "PYTHONDONTWRITEBYTECODE" in environ
+    if environ["PYTHONPATH"] != str(PROJECT):
+        os.chdir(folder)
+        sys.path[:] = [*environ["PYTHONPATH"].split(os.pathsep), *(path for path in sys.path if path != str(PROJECT))]
+        for name in [name for name in sys.modules if name.partition(".")[0] in ("tests", "example_project")]:
+            del sys.modules[name]
+
+
+def _import():
+    """Import what every command imports and what needs no settings."""
+    import django.contrib.postgres.fields
+    import django.core.mail
+    import django.core.management
+    import django.db.backends.postgresql.base
+    import django.forms
+    import django.urls
+    import pydantic  # noqa: F401
+
+    assert not django.conf.settings.configured
+
+
+def _set_up():
+    """Do what every command does first, as far as another environment would not make it something else."""
+    import django
+    from django.core.management import call_command, load_command_class
+
+    django.setup()
+    load_command_class("django_dhara", "dhara_worker")
+    call_command("check", stderr=io.StringIO())  # imports the addresses
+
+
+def _read_databases():
+    """Let Django know the databases that the settings name in this environment."""
+    from django.conf import settings
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True):
+        assert connection.connection is None, "a launcher has no connections"
+        del connections[connection.alias]
+    del sys.modules["example_project.settings"]
+    settings.DATABASES = runpy.run_path(sys.modules[SETTINGS].__file__)["DATABASES"]
+    connections.settings = connections.configure_settings(None)
+
+
+if __name__ == "__main__":
+    is_usual = sys.argv[2] == "set up"
+    _set_up() if is_usual else _import()
+    from django.core.management import execute_from_command_line
+
+    gc.freeze()  # a collection in a fork would copy all these pages
+    sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
+    if is_usual:
+        _read_databases()
+    execute_from_command_line(sys.argv)

@@ -1,0 +1,95 @@
+"""Large tables, and what statements read of them."""
+
+from threading import Event
+from time import monotonic
+
+import pytest
+from django.db import connection
+
+from django_dhara.states import State
+from tests.support.rows import WORKER
+
+#: Runs of a worker that lives, and of one that died.
+RUNNING, ABANDONED = 1000, 50
+
+_FILL = """
+INSERT INTO dhara_task (id, backend, function, queue, priority, payload, state, lease, run_at, finished_at, worker_id,
+                        lease_until, lost)
+SELECT gen_random_uuid(), 'default', 'tests.app.tasks.add', {queue}, {priority}, '{{"args": [1], "kwargs": {{}}}}',
+       {state}, 1, {run_at}, {finished_at}, {worker}, {lease_until}, 0
+FROM generate_series(1, {number}) AS n
+"""
+
+
+def fill(number, state=State.PENDING, *, queue="'default'", priority="0", run_at="now() - make_interval(secs => n)"):
+    final = state not in (State.PENDING, State.RUNNING)
+    running = state == State.RUNNING
+    statement = _FILL.format(
+        number=number,
+        state=f"'{state}'",
+        queue=queue,
+        priority=priority,
+        run_at=run_at,
+        finished_at="now() - interval '1 hour' - make_interval(secs => n * 0.01)" if final else "NULL",
+        worker=f"'{WORKER}'" if running else "NULL",
+        lease_until=f"now() + make_interval(secs => CASE WHEN n <= {ABANDONED} THEN -1 ELSE 600 END)"
+        if running
+        else "NULL",
+    )
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+class Plan:
+    """What a statement did."""
+
+    def __init__(self, plan):
+        self.nodes = list(_nodes(plan))
+        self.pages = plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
+        self.spilled = plan["Temp Written Blocks"]
+
+    @property
+    def scans_whole(self):
+        return any(n["Node Type"] == "Seq Scan" and n["Relation Name"] == "dhara_task" for n in self.nodes)
+
+    @property
+    def rows(self):
+        """Read of our tables, and compared in joins."""
+        read = [n for n in self.nodes if n.get("Relation Name", "").startswith("dhara_") and "Scan" in n["Node Type"]]
+        return sum(map(_read, read)) + sum(_times(n, "Rows Removed by Join Filter") for n in self.nodes)
+
+
+def _nodes(node):
+    yield node
+    for inner in node.get("Plans", ()):
+        yield from _nodes(inner)
+
+
+def _read(node):
+    return _times(node, "Actual Rows") + _times(node, "Rows Removed by Filter")
+
+
+def _times(node, what):
+    return node.get(what, 0) * node["Actual Loops"]
+
+
+def run(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+
+@pytest.fixture
+def without_statistics(commits):
+    """The planner knows nothing of the table, and autovacuum tells it nothing."""
+    run("ALTER TABLE dhara_task SET (autovacuum_enabled = false)")
+    run("DELETE FROM pg_statistic WHERE starelid = 'dhara_task'::regclass")
+    yield
+    run("ALTER TABLE dhara_task RESET (autovacuum_enabled)")
+
+
+def wait_for(condition, seconds=30):
+    deadline, never = monotonic() + seconds, Event()
+    while not condition():
+        assert monotonic() < deadline
+        never.wait(0.02)

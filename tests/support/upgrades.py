@@ -1,0 +1,72 @@
+"""Checkouts of releases, and migrations that are cut off."""
+
+from contextlib import contextmanager
+
+import pytest
+from django.db import connections
+from django.db.migrations.executor import MigrationExecutor
+
+from tests.upgrades import versions
+
+
+def checked_out(commit, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("release")
+    try:
+        versions.files_of(commit, folder)
+    except (versions.NoHistory, FileNotFoundError) as error:
+        pytest.skip(f"needs the history of the repository: {error}")
+    return folder
+
+
+ZERO, NEWEST = [("dhara", None)], None
+
+
+class Cut(Exception):
+    """The process ends here."""
+
+
+class Cutter:
+    """Ends a migration before each statement that it has not seen yet."""
+
+    def __init__(self):
+        self._seen = set()
+
+    def __call__(self, execute, sql, params, many, context):
+        key = str(sql), *(value for value in params or () if isinstance(value, str))
+        if key not in self._seen and not str(sql).lstrip().startswith(("SELECT", "SAVEPOINT", "RELEASE", "ROLLBACK")):
+            self._seen.add(key)
+            raise Cut(sql)
+        return execute(sql, params, many, context)
+
+    def __len__(self):
+        return len(self._seen)
+
+
+@contextmanager
+def connected(alias, settings):
+    connections.settings[alias] = {**connections.settings["default"], "TEST": {}, **settings}
+    try:
+        yield connections[alias]
+    finally:
+        connections[alias].close()
+        del connections[alias], connections.settings[alias]
+
+
+def migrate(connection, targets=NEWEST):
+    executor = MigrationExecutor(connection)
+    executor.migrate(targets or executor.loader.graph.leaf_nodes("dhara"))
+
+
+def tables(connection):
+    return {name for name in connection.introspection.table_names() if name.startswith("dhara_")}
+
+
+def migrate_with_cuts(connection, targets=NEWEST):
+    cutter = Cutter()
+    while True:
+        try:
+            with connection.execute_wrapper(cutter):
+                migrate(connection, targets)
+        except Cut:
+            continue
+        return len(cutter)

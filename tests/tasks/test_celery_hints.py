@@ -1,0 +1,83 @@
+"""Who comes from Celery and uses its names is told ours."""
+
+import copy
+import pickle
+from datetime import timedelta
+
+import django
+import pytest
+
+from django_dhara import task
+from django_dhara.errors import ArgumentsError
+from django_dhara.results import TaskResult
+from django_dhara.run.execution import Context
+from django_dhara.tasks import celery_hints
+from tests.app.tasks import add
+
+if django.VERSION >= (6, 1):
+    from django.tasks import task as django_task
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("one", [add, add.using(run_after=timedelta(minutes=5))], ids=["at once", "later"])
+def test_delay_is_a_time_and_says_enqueue_when_it_is_called(one):
+    with pytest.raises(TypeError, match=r"Use enqueue\(\.\.\.\)"):
+        one.delay(1, 2)
+
+
+def test_delay_stays_a_timedelta():
+    assert not add.delay
+    later = add.using(run_after=timedelta(minutes=5, microseconds=7))
+    assert later.delay == timedelta(minutes=5, microseconds=7)
+    for same in (pickle.loads(pickle.dumps(later)), copy.copy(later), later.using(priority=3)):
+        assert same.delay == later.delay
+        with pytest.raises(TypeError, match="enqueue"):
+            same.delay()
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("apply_async", "enqueue"), ("s", "bind"), ("si", "bind"), ("retry", "Retry"), ("run", "call")],
+)
+def test_a_method_of_celerys_task_is_an_error_that_names_ours(name, remedy):
+    with pytest.raises(AttributeError, match=rf"'Task' object has no attribute '{name}'\. .*\b{remedy}\b"):
+        getattr(add, name)
+    assert not hasattr(add, name)
+
+
+def test_so_is_an_attribute_of_its_results_and_contexts(dhara_manual):
+    with pytest.raises(AttributeError, match=r"no attribute 'get'\. Use wait\("):
+        add.enqueue(1, 2).get(timeout=3)
+    with pytest.raises(AttributeError, match=r"no attribute 'retry'\. Raise django_dhara.Retry"):
+        object.__new__(Context).retry(countdown=3)
+
+
+def test_other_names_are_unknown_as_ever():
+    with pytest.raises(AttributeError, match=r"^'Task' object has no attribute 'enqeue'") as caught:
+        add.enqeue(1)
+    assert (caught.value.name, caught.value.obj) == ("enqeue", add)
+
+
+def test_an_option_of_celerys_is_an_error_that_names_ours():
+    for decorator in [task, *([django_task] if django.VERSION >= (6, 1) else [])]:
+        with pytest.raises(TypeError, match=r"has no option 'bind'\. Use takes_context=True"):
+            decorator(bind=True)(add.func)
+        with pytest.raises(TypeError, match=r"has no option 'max_retries'\. Use max_attempts"):
+            decorator(max_retries=3)(add.func)
+        with pytest.raises(TypeError, match="unexpected keyword argument 'max_retry'"):
+            decorator(max_retry=3)(add.func)
+    with pytest.raises(TypeError, match=r"using\(\) has no option 'countdown'\. Use using\(run_after"):
+        add.using(countdown=10)
+
+
+def test_options_among_the_arguments_belong_to_using(dhara_manual):
+    with pytest.raises(ArgumentsError, match=r"'countdown'\. Pass options to using\(\)"):
+        add.enqueue(1, 2, countdown=10)
+    with pytest.raises(ArgumentsError, match=r"unexpected keyword argument 'c'\.$"):
+        add.enqueue(1, 2, c=10)
+
+
+def test_no_remedy_is_given_for_a_name_that_exists():
+    for thing in (type(add), TaskResult, Context):
+        assert not set(celery_hints._ATTRIBUTES[thing.__name__]) & {*dir(thing)}

@@ -1,0 +1,289 @@
+"""Unique tasks: one waits at most, and no change is lost."""
+
+from datetime import timedelta
+from functools import partial
+from threading import Thread
+
+import pytest
+from django.db import connection, transaction
+
+from django_dhara import Limit, Unique, cancel, enqueue_many, lifecycle, revive, task
+from django_dhara.compat import InvalidTask, task_backends
+from django_dhara.database import sql
+from django_dhara.lifecycle import Wanted, claim
+from django_dhara.models import Task, UniqueKey
+from django_dhara.operate.tasks import change
+from django_dhara.testing import run_all
+from tests.app import limited
+from tests.app.models import Note
+from tests.support.limits import taken
+from tests.support.rows import WORKER, ago, an_ending, fresh
+from tests.support.verbs import rescue, settle
+
+HELD = {}
+
+
+@task(unique=Unique("product_id"))
+def reindex(product_id, reason=""):
+    return product_id
+
+
+@task(unique=Unique(until="ended"))
+def rebuild(*anything):
+    HELD.get("during", lambda: None)()
+
+
+@task(unique=Unique("product_id", replace=True, max_wait=60))
+def export(product_id, version):
+    return version
+
+
+@task(unique=Unique("product"), limits=Limit(1, per="product"))
+def count_notes(product):
+    return Note.objects.count()
+
+
+def take(execute=None):
+    """What a worker claims now, perhaps on a session of its own."""
+    execute = execute or sql.on("default")
+    return claim(execute, "default", Wanted("default"), WORKER, limit=100, suspects=1, lease_seconds=60).claims
+
+
+def test_a_call_that_finds_its_like_waiting_adds_no_task(db):
+    first = reindex.enqueue(7, reason="price")
+    again = reindex.enqueue(product_id=7)
+    assert (again.id, again.duplicate, first.duplicate) == (first.id, True, False)
+    assert reindex.enqueue(8).id != first.id
+    assert Task.objects.count() == 2
+
+
+def test_a_task_that_has_started_lets_the_next_one_wait(db):
+    first = reindex.enqueue(7)
+    assert [str(claimed.id) for claimed in take()] == [first.id]
+    second = reindex.enqueue(7)
+    assert second.id != first.id
+    assert reindex.enqueue(7).id == second.id
+
+
+def test_a_retry_is_not_in_the_way_and_meets_nobody(db):
+    first = reindex.enqueue(7)
+    take()
+    settle("fail", sql.on("default"), Task.objects.get())
+    second = reindex.enqueue(7)
+    assert second.id != first.id
+    Task.objects.update(run_at=ago(1))
+    assert len(take()) == 2
+
+
+def test_revived_and_canceled_tasks_meet_nobody(db):
+    first = reindex.enqueue(7)
+    cancel(first)
+    second = reindex.enqueue(7)
+    assert second.id != first.id
+    assert revive(first)
+    assert {row.state for row in Task.objects.all()} == {"PENDING"}
+
+
+def end(verb, rows):
+    lifecycle.settle(sql.on("default"), WORKER, [an_ending(row, verb) for row in rows], max_interrupted=9)
+
+
+def lose(rows):
+    Task.objects.running().update(lease_until=ago(600))
+    rescue(sql.on("default"), rows[0])
+
+
+def operate(ending, verb, rows, **arguments):
+    end(ending, rows)
+    [changed] = change(verb, [row.id for row in rows], database="default", **arguments).changed.values()
+    assert len(changed) == len(rows)
+
+
+#: The ways in which a batch of running tasks comes to wait again.
+WAYS_BACK = {
+    "retry": partial(end, "fail"),
+    "timeout": partial(end, "time out"),
+    "snooze": partial(end, "snooze"),
+    "release": partial(end, "interrupt"),
+    "hand back": partial(end, "hand back"),
+    "rescue": lose,
+    "revive": partial(operate, "discard", "revive"),
+    "copy": partial(operate, "discard", "copy"),
+    "another queue": partial(operate, "fail", "change_queue", queue="mail"),
+    "another priority": partial(operate, "fail", "change_priority", priority=7),
+    "put off": partial(operate, "fail", "snooze", seconds=600),
+    "run now": partial(operate, "fail", "run_now"),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_BACK)
+@pytest.mark.parametrize("twins", [0, 1])
+@pytest.mark.parametrize(("function", "state"), [(reindex, "PENDING"), (limited.reindex, "HELD")], ids=["", "limited"])
+def test_no_way_back_into_the_queue_raises_or_fails_its_batch(db, function, state, twins, way):
+    enqueue_many([function.bind(7), function.bind(8)])
+    assert len(taken(2) if function.limits else take()) == 2
+    rows = list(Task.objects.all())
+    twin = twins and function.enqueue(7)
+    WAYS_BACK[way](rows)
+    assert [row.state for row in Task.objects.cancelable()] == [state] * (2 + twins)
+    if twin:
+        assert function.enqueue(7).id == twin.id
+
+
+def test_until_its_end_it_lets_none_in(db):
+    first = rebuild.enqueue(1)
+    assert rebuild.enqueue(2).id == first.id
+    take()
+    running = rebuild.enqueue(3)
+    assert (running.id, running.duplicate) == (first.id, True)
+    settle("complete", sql.on("default"), Task.objects.get())
+    assert rebuild.enqueue(4).id != first.id
+
+
+def test_a_run_that_enqueues_its_next_one_does_not_meet_itself(db):
+    results = []
+    HELD["during"] = lambda: (
+        results.extend([rebuild.enqueue("next"), rebuild.enqueue("again")]) if not results else None
+    )
+    try:
+        first = rebuild.enqueue()
+        run_all()
+    finally:
+        HELD.clear()
+    following, again = results
+    assert following.id != first.id
+    assert (again.id, again.duplicate) == (following.id, True)
+    assert [row.state for row in Task.objects.all()] == ["COMPLETED"] * 2
+
+
+def test_the_last_call_wins_and_puts_the_run_off(db):
+    later = timedelta(seconds=30)
+    first = export.using(run_after=later).enqueue(7, version=1)
+    Task.objects.update(run_at=ago(0), enqueued_at=ago(20))
+    again = export.using(run_after=later).enqueue(7, version=2)
+    assert (again.id, again.duplicate, again.kwargs) == (first.id, True, {"version": 2})
+    row = Task.objects.get()
+    assert timedelta(seconds=49) < row.run_at - row.enqueued_at < timedelta(seconds=51)
+    Task.objects.update(enqueued_at=ago(50))
+    export.using(run_after=later).enqueue(7, version=3)
+    row = Task.objects.get()
+    assert row.run_at - row.enqueued_at == timedelta(seconds=60)  # max_wait
+
+
+def test_a_bulk_has_each_key_once(db):
+    before = reindex.enqueue(1)
+    results = enqueue_many([reindex.bind(number % 3) for number in range(9)])
+    assert Task.objects.count() == 3
+    assert [result.id for result in results[:3]] == [result.id for result in results[6:]]
+    assert [result.duplicate for result in results] == [False, True, False] + [True] * 6
+    assert results[1].id == before.id
+    replaced = enqueue_many([export.bind(7, version=number) for number in range(3)])
+    assert [result.kwargs["version"] for result in replaced] == [2, 2, 2]
+    assert len({result.id for result in replaced}) == 1
+
+
+def test_the_backends_for_tests_know_it(settings):
+    settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
+    backend = task_backends["default"]
+    first, again, other = (reindex.enqueue(number) for number in (7, 7, 8))
+    assert (again.id, again.duplicate, other.duplicate) == (first.id, True, False)
+    assert export.enqueue(7, version=1).id == export.enqueue(7, version=2).id
+    results = []
+    HELD["during"] = lambda: results or results.extend([rebuild.enqueue(1), rebuild.enqueue(2)])
+    try:
+        rebuild.enqueue()
+        backend.run_all()
+    finally:
+        HELD.clear()
+    assert results[0].id == results[1].id
+    assert [call.kwargs.get("version") for call in backend.calls] == [None, None, 2, None, None]
+    assert not reindex.enqueue(7).duplicate
+
+
+# --------------------------------------------------------------------------------------------------- several sessions
+
+
+@pytest.mark.promise
+def test_a_task_that_was_met_starts_after_the_commit_of_whoever_has_met_it(sessions):
+    """Else it would read what the caller is about to change, and nothing would run again."""
+    first = reindex.enqueue(7)
+    [other] = sessions(1)
+    with transaction.atomic():
+        assert reindex.enqueue(7).id == first.id
+        assert other.start(take).result(10) == []
+    assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
+
+
+def test_a_limited_task_that_was_met_sees_the_change_even_if_its_slot_is_freed_before_the_commit(sessions):
+    count_notes.enqueue(7)
+    [before], [other] = taken(), sessions(1)
+    waiting = count_notes.enqueue(7)
+    with transaction.atomic():
+        Note.objects.create()
+        assert count_notes.enqueue(7).id == waiting.id
+        assert settle("complete", other.execute, before).state == "COMPLETED"
+        assert taken(execute=other.execute) == []
+    assert [(result.id, result.return_value) for result in run_all()] == [(waiting.id, 1)]
+
+
+def test_a_task_that_is_always_held_starts_in_the_end(sessions):
+    first = reindex.enqueue(7)
+    [other] = sessions(1)
+    Task.objects.update(run_at=ago(11))
+    with transaction.atomic():
+        second = reindex.enqueue(7)
+        assert second.id != first.id
+        assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
+    assert UniqueKey.objects.get().patience == 20.0
+
+
+@pytest.mark.promise
+def test_racers_add_one_task(commits):
+    results, errors = [], []
+
+    def call():
+        try:
+            with transaction.atomic():
+                results.extend(enqueue_many([reindex.bind(number) for number in (3, 1, 2)]))
+        except Exception as error:
+            errors.append(error)
+        finally:
+            connection.close()
+
+    threads = [Thread(target=call) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert errors == []
+    assert Task.objects.count() == 3
+    assert len({result.id for result in results}) == 3
+    assert sum(not result.duplicate for result in results) == 3
+
+
+def test_a_key_is_free_again_when_its_transaction_is_rolled_back(db):
+    with transaction.atomic():
+        reindex.enqueue(7)
+        transaction.set_rollback(True)
+    result = reindex.enqueue(7)
+    assert not result.duplicate
+    assert fresh(Task(id=result.id)).function == reindex.module_path
+
+
+# ------------------------------------------------------------------------------------------------------------ mistakes
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: Unique(until="done"), "'started' or 'ended'"),
+        (lambda: Unique(max_wait=3), "replace=True"),
+        (lambda: Unique(replace=True, max_wait=-1), "max_wait"),
+        (lambda: task(unique=Unique("product"))(reindex.func), "product_id"),
+        (lambda: task(unique="product_id")(reindex.func), "Unique"),
+        (lambda: reindex.using(idempotency_key="k"), "not both"),
+    ],
+)
+def test_mistakes_are_named(make, words):
+    with pytest.raises((ValueError, InvalidTask), match=words):
+        make()

@@ -1,0 +1,106 @@
+"""What a worker holds under load: its prefetch is bounded, and the process that backs up its leases sees every run."""
+
+from contextlib import closing
+from dataclasses import replace
+from math import inf
+from threading import Event
+from uuid import uuid4
+
+import pytest
+
+from django_dhara import task
+from django_dhara.compat import task_backends
+from django_dhara.errors import TaskTimeout
+from django_dhara.run import overdue
+from django_dhara.worker.claimed_runs import MOST_ENDINGS, ClaimedRuns
+from django_dhara.worker.lease_backup_process import Renewer
+from django_dhara.worker.reports import Reports
+from django_dhara.worker.waker import Waker
+from tests.support.processes import until
+from tests.support.rows import WORKER, a_task
+from tests.support.verbs import claim
+
+
+@pytest.fixture
+def runs(request):
+    backend = task_backends["default"]
+    options = replace(backend.settings, lease_seconds=600.0, **getattr(request, "param", {}))
+    with closing(Waker()) as waker:
+        waker.hears_signals = True
+        reports = Reports(waker.ring)
+        with closing(ClaimedRuns(WORKER, backend, options, reports, alarm=waker, fail=pytest.fail)) as runs:
+            yield runs
+
+
+@pytest.fixture
+def take(runs, execute):
+    """Gives the worker so many brief tasks. None is ever settled."""
+    [first] = claim(execute, a_task(), WORKER)
+    return lambda count, **fields: runs.take([replace(first, id=uuid4(), **fields) for _ in range(count)], inf)
+
+
+def gather_all(runs):
+    """The functions count as brief, however busy the machine was."""
+    until(lambda: runs.gather() or not runs.is_busy)
+    runs._prefetch._mean = 0.0
+
+
+def test_few_tasks_with_large_arguments_are_claimed_ahead(runs, take):
+    take(1, payload='{"args": [1, 2], "kwargs": {}}'.ljust(1_000_000))
+    gather_all(runs)
+    assert runs.demand(None).limit == runs.slots + 32
+
+
+def test_a_task_that_was_deleted_before_its_arguments_were_read_ends_its_run_only(runs, take):
+    take(1, payload=None)
+    gather_all(runs)
+    assert [ending.outcome.verb for ending in runs.endings.values()] == ["discard"]
+
+
+def test_nobody_looks_for_coroutines_behind_brief_functions_until_they_stall(runs, take):
+    gather_all(runs)
+    take(1010)
+    assert runs.demand(None).limit == 0
+    runs._prefetch.stalled()
+    assert runs.demand(None).limit > 0
+
+
+@pytest.mark.parametrize("runs", [{"max_prefetch": 0}], indirect=True)
+def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
+    """No waiting task would show that the functions have stalled."""
+    gather_all(runs)
+    take(runs.slots)
+    assert runs.demand(None).limit > 0
+
+
+def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(runs, take):
+    take(MOST_ENDINGS - 1)
+    take(1010)
+    gather_all(runs)
+    seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._runs()
+    assert sorted(seen) == sorted(run.key for run in runs.runs)
+
+
+steps = {}
+
+
+@task
+def outstay(*args, **kwargs):
+    steps["started"].set()
+    steps["go"].wait(60)
+    try:
+        overdue.raise_if_superseded()
+        steps["query"] = "ran"
+    except TaskTimeout:
+        steps["query"] = "was stopped"
+
+
+def test_a_thread_that_has_lost_its_lease_is_stopped_after_its_timeout(runs, take):
+    steps.update(started=Event(), go=Event(), query=None)
+    take(1, function=outstay.module_path)
+    assert steps["started"].wait(60)
+    runs.lose(*runs.runs)
+    runs.check(inf)
+    steps["go"].set()
+    until(lambda: steps["query"])
+    assert steps["query"] == "was stopped"

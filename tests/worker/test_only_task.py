@@ -1,0 +1,151 @@
+"""An idle worker claims a single new task by its id, unless others may be ahead of it."""
+
+from unittest.mock import Mock
+
+import pytest
+from django.db import connections, transaction
+
+from django_dhara import enqueue_many
+from django_dhara.compat import task_backends
+from django_dhara.database import notify, sql
+from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle.claim_one import Terms, claim_one
+from django_dhara.models import Queue
+from django_dhara.states import State
+from django_dhara.worker import claim_scope, claim_timing
+from django_dhara.worker.prefetch import Demand
+from tests.app.tasks import add
+from tests.support.rows import MAX_LOST, WORKER, a_task, ago, ahead, fresh
+
+pytestmark = pytest.mark.fast
+here = sql.on("default")
+TERMS = Terms(WORKER, 60.0, 0, MAX_LOST)
+ALL, PLAIN = Wanted("default"), frozenset({"plain"})
+
+
+@pytest.mark.parametrize("wanted", [ALL, Wanted("default", ("mail", "default"))])
+def test_it_is_claimed_once(db, wanted):
+    other, task = a_task(), a_task(max_attempts=1, expires_at=ago(1))
+    [claim] = claim_one(here, task.id, wanted, TERMS)
+    assert (claim.id, claim.lease, claim.tells_start, claim.is_expired) == (task.id, 1, True, True)
+    assert (fresh(task).state, fresh(task).worker_id, fresh(other).state) == ("RUNNING", WORKER, "PENDING")
+    assert claim_one(here, task.id, wanted, TERMS) == []
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"state": State.CANCELED},
+        {"state": State.HELD},
+        {"run_at": ahead(60)},
+        {"lost": 1},
+        {"failures": 1},
+        {"backend": "other"},
+        {"function": "not.here"},
+        *({"queue": name} for name in ("paused", "excluded", "other")),
+    ],
+)
+def test_what_the_worker_must_leave_is_left(db, columns):
+    Queue.objects.create(backend="default", name="paused", paused_at=ago(1))
+    wanted = Wanted("default", ("default", "paused", "excluded"), ("excluded",))
+    assert claim_one(here, a_task(**columns).id, wanted, TERMS, unknown=["not.here"]) == []
+
+
+def test_a_locked_task_is_not_waited_for(sessions):
+    [other], task = sessions(1), a_task()
+    with other.connection.transaction(), sql.time_limit("default", 5):
+        other.connection.execute("SELECT FROM dhara_task FOR KEY SHARE")
+        assert claim_one(here, task.id, ALL, TERMS) == []
+
+
+class IdleWorker:
+    """The claims of a worker with two slots, step by step, on a clock that is moved by hand."""
+
+    def __init__(self, connection):
+        self.now, self.runs = 100.0, Mock(is_busy=False, free_slots=2)
+        self.runs.demand.return_value = Demand(2, 0, [], PLAIN)
+        self._listener = notify.Listener(connection, "default")
+        self._listener.open = lambda session: False
+        self._intake = claim_timing.Intake(
+            WORKER, ALL, task_backends["default"].settings, self.runs, self._listener, Mock()
+        )
+        self._intake.check_tables(here)
+
+    def claims(self):
+        """The id of the first task that the next turn claims, and whether it has asked for one by its id."""
+        pgconn, session = self._listener.connection.pgconn, Mock(execute=Mock(wraps=here))
+        pgconn.exec_(b"SELECT")  # notifications come with the answer, and stay unread
+        self.runs.take.reset_mock()
+        self._intake.claim(session)
+        ids = [str(claim.id) for call in self.runs.take.mock_calls for claim in call.args[0]]
+        return ids[:1], any("id" in call.args[1] for call in session.execute.mock_calls)
+
+
+@pytest.fixture
+def worker(sessions, monkeypatch):
+    worker = IdleWorker(sessions(1)[0].connection)
+    monkeypatch.setattr(notify, "_sent", {})
+    vars(connections["default"]).pop("dhara_enqueued", None)  # of tests that were rolled back
+    for module in (notify, claim_timing, claim_scope):
+        monkeypatch.setattr(module, "monotonic", lambda: worker.now)
+    assert worker.claims() == ([], False)
+    return worker
+
+
+def test_the_only_task_of_each_transaction_is_claimed_by_its_id(worker):
+    for _ in range(2):
+        with transaction.atomic():
+            only = add.enqueue(1)
+        assert worker.claims() == ([only.id], True)
+        worker.now += 0.02
+        assert worker.claims() == ([], False)
+
+
+def test_it_overtakes_no_task_of_its_transaction(worker):
+    with transaction.atomic():
+        add.enqueue(1)
+        urgent = add.using(priority=1).enqueue(2)
+    assert worker.claims() == ([urgent.id], False)
+
+
+def test_it_overtakes_no_task_of_another_queue(worker):
+    urgent, _ = enqueue_many([add.using(priority=1, queue_name="mail").bind(1)] * 2)
+    add.enqueue(2)
+    assert worker.claims() == ([urgent.id], False)
+
+
+def test_it_overtakes_no_task_that_came_too_soon_for_a_notification(worker):
+    notify.send("default", "default", ["default"])
+    assert worker.claims() == ([], False)
+    first = add.enqueue(1)
+    notify._sent.clear()  # another process
+    add.enqueue(2)
+    assert worker.claims() == ([first.id], False)
+
+
+def test_it_overtakes_no_task_when_a_claim_is_due_anyway(worker):
+    first = a_task()
+    worker.now += 2
+    add.enqueue(2)
+    assert worker.claims() == ([str(first.id)], False)
+
+
+@pytest.mark.parametrize(("limit", "free_slots", "kinds"), [(1, 2, PLAIN), (2, 1, PLAIN), (2, 2, PLAIN | {"async"})])
+def test_not_with_the_last_slot_nor_with_room_for_another_kind(worker, limit, free_slots, kinds):
+    worker.runs.demand.return_value, worker.runs.free_slots = Demand(limit, 0, [], kinds), free_slots
+    unannounced = a_task()
+    add.enqueue(1)
+    assert [worker.claims(), worker.claims()] == [([], False), ([str(unannounced.id)], False)]
+
+
+def test_the_usual_claim_follows(worker):
+    unannounced, only = a_task(), add.enqueue(1)
+    assert worker.claims() == ([only.id], True)
+    worker.now += 0.011
+    assert worker.claims() == ([str(unannounced.id)], False)
+
+
+def test_a_notification_with_a_wrong_id_only_wakes(worker):
+    task = a_task()
+    notify.send("default", "default", ["default"], only_task="no id")
+    assert worker.claims() == ([str(task.id)], False)

@@ -1,0 +1,31 @@
+"""Tasks that were running when a worker died: one at a time, but without a pause in between."""
+
+from types import SimpleNamespace
+
+import pytest
+from django.core.management import call_command
+
+from django_dhara.models import Task
+from django_dhara.run.suspects import SuspectProcess
+from django_dhara.states import State
+from tests.app.models import Effect
+from tests.support.rows import a_task
+
+
+@pytest.mark.thorough
+def test_a_suspect_follows_the_other_at_once(transactional_db):
+    for number in range(5):
+        a_task(lost=1, function="tests.app.tasks.count", payload={"args": [f"task {number}"], "kwargs": {}})
+    with pytest.raises(SystemExit) as stopped:
+        call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
+    assert stopped.value.code == 0
+    # A burst ends where the worker would wait for its next poll: it must not while there are more.
+    assert set(Task.objects.values_list("state", flat=True)) == {State.COMPLETED}
+    # Their process has the database of this test, not the one of the settings.
+    assert Effect.objects.count() == 5
+
+
+def test_a_child_that_never_gets_ready_is_given_up():
+    process = SuspectProcess(print, ring=print, fail=pytest.fail, max_tasks=0)
+    process.ground = SimpleNamespace(is_ready=False, take_back=lambda: ["the suspect"], close=lambda: None)
+    assert [run for second in range(30) for run in process.check(second, is_busy=True)] == ["the suspect"]
