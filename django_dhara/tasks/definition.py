@@ -212,10 +212,6 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
     return replace(decorated, **options)
 
 
-# Pickles name it by this path, which every release can import.
-_unpickled.__module__ = "django_dhara.tasks"
-
-
 @dataclass(frozen=True, slots=True)
 class Call:
     """A task with the arguments of one call."""
