@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 #: Size of the cache of valid tasks in `validate_task`.
-MOST_REMEMBERED = 10_000
+MAX_REMEMBERED = 10_000
 
 
 def _cache_key(task: DjangoTask) -> tuple[Any, ...] | None:
@@ -93,7 +93,7 @@ class QueueBackend(BaseTaskBackend):
             self._last_valid = task
             return
         self._validate(task)
-        if len(self._valid) >= MOST_REMEMBERED:
+        if len(self._valid) >= MAX_REMEMBERED:
             self._valid.clear()
         if key is not None:
             self._valid.add(key)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
@@ -18,6 +18,7 @@ from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 
+from django_dhara import _moved
 from django_dhara.access import gate
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
@@ -30,9 +31,9 @@ app_name = "dhara_probes"
 #: How long an answer is reused, and the time limit for each statement.
 FRESH_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
 #: The most answers that are kept. Callers choose the questions, so there is no other limit.
-MOST_QUESTIONS = 100
+MAX_QUESTIONS = 100
 #: Longest name or HOST:PID in a query.
-MOST_CHARACTERS = 300
+MAX_CHARACTERS = 300
 
 
 class Recent:
@@ -50,7 +51,7 @@ class Recent:
             asked, findings = self._known.get(wanted, (float("-inf"), []))
             if self._clock() - asked > FRESH_SECONDS:
                 findings = look()
-                if len(self._known) >= MOST_QUESTIONS:
+                if len(self._known) >= MAX_QUESTIONS:
                     self._known.clear()
                 self._known[wanted] = self._clock(), findings
             return findings
@@ -102,7 +103,7 @@ def _wanted(request: HttpRequest) -> Wanted | None:
 
 def _name(request: HttpRequest, parameter: str) -> str:
     given = request.GET.get(parameter, "")
-    return given and check_text(given, parameter, max_length=MOST_CHARACTERS)
+    return given and check_text(given, parameter, max_length=MAX_CHARACTERS)
 
 
 def _on_connection(alias: str) -> sql.Execute:
@@ -117,3 +118,7 @@ def _on_connection(alias: str) -> sql.Execute:
 
 
 urlpatterns = [path("livez", livez, name="livez"), path("readyz", readyz, name="readyz")]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -20,7 +20,7 @@ from django_dhara.states import EXPIRED, REPLACED, State
 #: It stands for a text that must not be shown.
 HIDDEN = "…"
 #: Seconds after which finding out what a task waits for is given up.
-PATIENCE = 1.5
+TIMEOUT_SECONDS = 1.5
 
 
 def read(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
@@ -38,7 +38,7 @@ def waits_for(alias: str, task: Task) -> str | None:
     if task.state != State.HELD:
         return None
     try:
-        with sql.time_limit(alias, PATIENCE, jit="off"):
+        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
             text = explain.waits_for(alias, task.id)
     except sql.TooSlow:
         return None

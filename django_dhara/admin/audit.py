@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
@@ -15,6 +15,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_dhara import _moved
 from django_dhara.admin.databases import time_limit
 from django_dhara.admin.text import age, name, visible
 
@@ -72,5 +73,5 @@ def authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict
     return {e.object_id: e.user.get_username() for e in found if e.object_id and times[e.object_id] == e.action_time}
 
 
-# Earlier names, which stay importable.
-PATIENCE = TIMEOUT_SECONDS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
@@ -14,6 +14,7 @@ from django.http import HttpRequest
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy
 
+from django_dhara import _moved
 from django_dhara.admin import databases
 
 #: The maximum number of rows that a list counts or pages through.
@@ -76,5 +77,5 @@ class BoundedChangeList(ChangeList):
         return [*self.model_admin.get_ordering(request)]
 
 
-# Earlier names, which stay importable.
-MOST = MAX_ROWS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

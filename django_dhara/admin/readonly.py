@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlencode
 
 import django
@@ -18,6 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara import _moved
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.text import visible
@@ -152,5 +153,5 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise BadRequest("Invalid id.") from error
 
 
-# Earlier names, which stay importable.
-PATIENCE = TIMEOUT_SECONDS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -20,7 +20,7 @@ from django_dhara.tasks.options import check_queue
 from django_dhara.telemetry import log_lines
 
 #: The most rows of a list without pages.
-_MOST = 500
+_MAX_ROWS = 500
 
 
 @endpoint("GET", "/queues", tag="queues", needs=SEE_QUEUES, answers={200: schemas.Queues})
@@ -34,7 +34,7 @@ def list_queues(request: HttpRequest, query: Query[schemas.OfBackend]) -> schema
         held = {queue: each for (of, queue), each in fleet.held(alias).items() if of == backend.alias}
     names = sorted(_allowed({*waiting, *held, *backend.queues, *caller.queues}, caller))
     queues = [_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names]
-    return schemas.Queues(queues=queues[:_MOST])
+    return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
 def _queue(name: str, backend: str, waiting: stats.Waiting | None, held: fleet.Held | None) -> schemas.Queue:
@@ -110,8 +110,8 @@ def list_workers(request: HttpRequest, query: Query[schemas.OfBackend]) -> schem
     alias = backend.settings.database
     with scope.limited(alias):
         rows = fleet.workers(alias).filter(backend=backend.alias)
-        newest = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MOST_ROWS])
-    return schemas.Workers(workers=[_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MOST])
+        newest = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MAX_ROWS])
+    return schemas.Workers(workers=[_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MAX_ROWS])
 
 
 def _worker(row: Any, caller: Caller) -> schemas.Worker:

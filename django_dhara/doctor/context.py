@@ -33,7 +33,7 @@ STATEMENT_MS, LOCK_MS = 2000, 500
 #: Seconds after which the client gives up a query, since the server may be unreachable.
 DEADLINE_SECONDS = 5.0
 #: The most rows that a query returns.
-MOST_ROWS = 10_000
+MAX_ROWS = 10_000
 
 _BOUNDS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
     set_config('lock_timeout', '{LOCK_MS}', true), set_config('transaction_read_only', 'on', true),
@@ -160,7 +160,7 @@ class BackendCase:
         """Each queue and priority with waiting tasks, except suspects, and the age of its first task in seconds."""
         return self.rows(f"""WITH RECURSIVE {LANES}
             SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
-            FROM lane LIMIT {MOST_ROWS}""")
+            FROM lane LIMIT {MAX_ROWS}""")
 
     @cached_property
     def ready_queues(self) -> dict[str, float]:
@@ -208,7 +208,7 @@ class BackendCase:
             FROM dhara_worker
             WHERE backend = %(backend)s AND stopped_at IS NULL
                   AND heartbeat_at > statement_timestamp() - interval '1 day'
-            ORDER BY heartbeat_at + make_interval(secs => lease_seconds) DESC, name LIMIT {MOST_ROWS}""")
+            ORDER BY heartbeat_at + make_interval(secs => lease_seconds) DESC, name LIMIT {MAX_ROWS}""")
 
     @property
     def alive(self) -> list[Any]:

@@ -148,7 +148,7 @@ def dead_letters(case: BackendCase) -> Iterator[Finding]:
 
 
 _READ_ERRORS = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
-MOSTLY_FAILING = Trouble(
+MAXLY_FAILING = Trouble(
     "dhara.D088", Severity.ERROR,
     "At least half of the runs of a function fail",
     "Its work is delayed, and its tasks are DEAD when they have used up their attempts.",
@@ -170,7 +170,7 @@ def failing_functions(case: BackendCase) -> Iterator[Finding]:
     for row in found:
         if level := failure_level(row.failed, row.completed):
             what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
-            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
+            yield (MAXLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
 
 
 NOT_RESCUED = Trouble(

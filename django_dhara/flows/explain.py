@@ -15,7 +15,7 @@ from django_dhara.limits.explain import obstacles
 from django_dhara.models import Queue, Task
 
 #: The most upstreams that are counted.
-MOST_COUNTED = 200_000
+MAX_COUNTED = 200_000
 
 #: Failed links come first, so that they are among those counted.
 _UPSTREAMS = f"""/* dhara:upstreams */
@@ -30,7 +30,7 @@ WITH RECURSIVE upstream(id, is_set, status) AS (
 )
 SELECT count(*), count(*) FILTER (WHERE status = {COMPLETED} OR state = 'COMPLETED'),
        count(*) FILTER (WHERE state = 'DEAD'), min(function) FILTER (WHERE state = 'DEAD')
-FROM (SELECT * FROM upstream WHERE NOT is_set LIMIT {MOST_COUNTED}) AS counted
+FROM (SELECT * FROM upstream WHERE NOT is_set LIMIT {MAX_COUNTED}) AS counted
 LEFT JOIN LATERAL (
     SELECT state, function FROM dhara_task WHERE id = counted.id AND counted.status <> {COMPLETED} OFFSET 0
 ) AS task ON true
@@ -59,10 +59,10 @@ def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:
 
 def of_counts(total: int, done: int, dead: int, function: str) -> str:
     """How far the upstreams of a task are. `function` is that of a dead one."""
-    if total < MOST_COUNTED:
+    if total < MAX_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}
     else:
-        text = _("%(total)s tasks") % {"total": capped(total, MOST_COUNTED)}
+        text = _("%(total)s tasks") % {"total": capped(total, MAX_COUNTED)}
     if dead == 1:
         return f"{text}, " + _("%(function)s is dead") % {"function": isolated(function)}
     if dead:

@@ -237,9 +237,9 @@ _TELLS_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 #: A view starts at least so many seconds before the scan that returned it. So the next claim also finds tasks that were
 #: enqueued in that time by a transaction that had not committed yet.
 LATE_SECONDS = 0.25
-#: A view drops lanes that have been empty for `EMPTY_SECONDS`. With more than `MOST_LANES` lanes it drops all of
+#: A view drops lanes that have been empty for `EMPTY_SECONDS`. With more than `MAX_LANES` lanes it drops all of
 #: them, and the next claim is a full scan.
-EMPTY_SECONDS, MOST_LANES = 600, 1000
+EMPTY_SECONDS, MAX_LANES = 600, 1000
 
 #: Chooses and locks the tasks:
 #:
@@ -382,7 +382,7 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
         flush=FLUSH,
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
-        most_lanes=MOST_LANES,
+        most_lanes=MAX_LANES,
         start_of_run=start_of_run(
             with_contents=with_contents, times=_UNUSUAL_TIMES, **(MUST_NOT_START if can_hold else {})
         ),

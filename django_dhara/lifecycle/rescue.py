@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from functools import cache
 from math import inf
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.database.link_sql import IS_NEEDED
 from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import Execute, compiled, condition, text
@@ -110,7 +111,7 @@ def _any_abandoned(alias: str) -> str:
 
 #: A lost run that had not started does not count as an attempt. After so many interruptions it does, since the task
 #: itself may kill its workers before its function is called.
-MOST_UNSTARTED = 20
+MAX_UNSTARTED = 20
 
 #: A rescued task keeps its `run_at`, and so its position in the queue. Nothing is rescued for one lease after a start
 #: of the server, so that live workers can reconnect and renew first.
@@ -237,7 +238,7 @@ def _rescue(alias: str) -> str:
     return _RESCUE.format(
         abandoned=abandoned,
         is_last=is_last_loss("held"),
-        most_unstarted=MOST_UNSTARTED,
+        most_unstarted=MAX_UNSTARTED,
         metadata=METADATA_AFTER_LOSS,
         waits_as=WAITS_AS,
         after_the_end=MARK,
@@ -323,3 +324,7 @@ def _expired(state: State, applies: str) -> TaskQuerySet:
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
     return ended.filter(condition(applies)).order_by("finished_at")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -24,11 +24,11 @@ from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
 
 #: The most tasks of one statement. Their rows fit into the buffers of a socket; see `limits/claim.py`.
-MOST_TASKS = 250
+MAX_TASKS = 250
 #: The least time from one look to the next, as a multiple of what it cost: for a wake-up, and for a poll.
 WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
 #: A higher cost does not count: the worker may have been frozen meanwhile.
-MOST_COST_SECONDS = 0.2
+MAX_COST_SECONDS = 0.2
 #: A search that finds nothing gives way to the worker's other duties after so many seconds.
 SEARCH_SECONDS = 0.02
 
@@ -87,7 +87,7 @@ class Taker:
     def look_at(self) -> float:
         if self._seeks_newest:
             return 0.0
-        cost = min(self._cost, MOST_COST_SECONDS)
+        cost = min(self._cost, MAX_COST_SECONDS)
         woken = max(self._wakes_at, self._looked_at + cost * WOKEN_RATIO)
         return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
 
@@ -153,7 +153,7 @@ class Taker:
         """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
         ends, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
         while first and (lane := self.next_lane(left_out)) and lane.priority >= first.priority:
-            if (claims := self._try(execute, self._turns[lane], terms, min(most, MOST_TASKS))) or monotonic() > ends:
+            if (claims := self._try(execute, self._turns[lane], terms, min(most, MAX_TASKS))) or monotonic() > ends:
                 return claims
         return []
 

@@ -17,7 +17,7 @@ from django_dhara.limits.keys import Lane, keys_of
 from django_dhara.models import IN_LINE
 
 #: Lines that one statement finds, and about the most that are remembered. A later walk finds the others again.
-SLICE, MOST_LINES = 2500, 20_000
+SLICE, MAX_LINES = 2500, 20_000
 #: If more keys than one slice are set aside, the slices are tried again one by one, with this pause.
 RETRY_SECONDS = 2.5
 
@@ -99,7 +99,7 @@ class Turns:
 
     def walk(self, execute: Execute) -> float:
         """Find more lines, if a walk is under way. Returns the seconds until the first that is not due yet."""
-        if self._start is None or len(self._next) >= MOST_LINES:
+        if self._start is None or len(self._next) >= MAX_LINES:
             return inf
         found = execute(_WALK, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE})
         if len(found) == SLICE:
@@ -135,11 +135,11 @@ class Turns:
         """These lines from `pop` have had their turn. Returns those that leave room for lines that have had none."""
         for line in lines:
             del self._popped[line]
-        return lines[: max(MOST_LINES - 1 - len(self._next) - len(self._popped), 0)]
+        return lines[: max(MAX_LINES - 1 - len(self._next) - len(self._popped), 0)]
 
     def set_aside(self, line: str, key: str, seconds: float) -> None:
         """The line waits for this key, which opens in `seconds`."""
-        if len(self._known) - len(self._next) < MOST_LINES:
+        if len(self._known) - len(self._next) < MAX_LINES:
             if key not in self._aside and seconds < inf:
                 heappush(self._openings, (monotonic() + seconds, key))
             self._aside.setdefault(key, []).append(line)

@@ -13,12 +13,12 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser, SystemCheckError
 
-from django_dhara import conf
+from django_dhara import _moved, conf
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
@@ -27,7 +27,7 @@ from django_dhara.management import database_errors
 #: Exit code if nobody reads the output to its end: the one that shells report for a program killed by SIGPIPE.
 UNREAD = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
 #: The longest message, in characters.
-MOST_CHARACTERS = 800
+MAX_CHARACTERS = 800
 
 
 class Command(BaseCommand):
@@ -70,8 +70,8 @@ def one_line_errors(parser: CommandParser) -> None:
 def one_line(message: str) -> str:
     """Escape control characters, and keep only the beginning and the end of a long message."""
     text = plain(message)
-    half = MOST_CHARACTERS // 2
-    return text if len(text) <= MOST_CHARACTERS else f"{text[:half]} ... {text[-half:]}"
+    half = MAX_CHARACTERS // 2
+    return text if len(text) <= MAX_CHARACTERS else f"{text[:half]} ... {text[-half:]}"
 
 
 def add(
@@ -218,3 +218,7 @@ def backend(alias: str) -> DharaBackend:
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from None
     return found
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

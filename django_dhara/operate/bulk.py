@@ -153,7 +153,7 @@ def stop(alias: str, id_: UUID) -> bool:
     return bool(going.update(stopped_at=Now(), changed_at=Now()))
 
 
-def left(alias: str, change: BulkChange, *, most: int = search.MOST) -> search.Found:
+def left(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.Found:
     """Count the tasks that a bulk change has not reached yet."""
     if change.cursor is None or change.stopped_at or change.finished_at:
         return search.Found(0, more=False, estimate=None, looked=search.Looked(complete=True, rows=0, until=None))

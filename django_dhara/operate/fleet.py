@@ -15,6 +15,7 @@ from django.db import transaction
 from django.db.models import Case, F, FloatField, Func, QuerySet, TextChoices, Value, When
 from django.db.models.functions import Greatest, Now
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.schema import can_hold
 from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 #: A worker without a heartbeat for this many leases, and at least this many seconds, counts as lost.
 LOST_LEASES, LOST_SECONDS = 10, 300.0
 #: The most rows of workers, and of paused queues, that are read.
-MOST_ROWS = 10_000
+MAX_ROWS = 10_000
 
 
 class Status(TextChoices):
@@ -86,7 +87,7 @@ def takes(queue: str, queues: Any, exclude_queues: Any) -> bool:
 def is_served(alias: str, queue: str, backend: str | None = None) -> bool:
     """Whether a running worker that is not draining serves this queue, for this backend or for any."""
     alive = workers(alias).filter(status=Status.ALIVE, **({"backend": backend} if backend else {}))
-    return any(takes(queue, *each) for each in alive.values_list("queues", "exclude_queues")[:MOST_ROWS])
+    return any(takes(queue, *each) for each in alive.values_list("queues", "exclude_queues")[:MAX_ROWS])
 
 
 def order(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
@@ -127,7 +128,7 @@ def paused_queues(alias: str) -> list[PausedQueue]:
     """The paused queues of a database, the longest pause first."""
     paused = Queue.objects.using(alias).filter(paused_at__isnull=False).order_by("paused_at", "pk")
     rows: QuerySet[Any, Any] = paused.values_list("backend", "name", "paused_at", Now())
-    return [PausedQueue(*row) for row in rows[:MOST_ROWS]]
+    return [PausedQueue(*row) for row in rows[:MAX_ROWS]]
 
 
 class Held(NamedTuple):
@@ -139,17 +140,17 @@ class Held(NamedTuple):
 
 
 #: The most running tasks, and the most suspects, that are counted.
-MOST_HELD = 10_000
+MAX_HELD = 10_000
 
 #: Both parts read a small partial index. ORDER BY follows the index, so that the planner uses it. The ORM cannot limit
 #: the rows that it counts.
 _HELD = f"""/* dhara:held */
 SELECT backend, queue, count(*) FILTER (WHERE NOT is_suspect), count(*) FILTER (WHERE is_suspect) FROM (
     (SELECT backend, queue, false AS is_suspect FROM dhara_task WHERE state = 'RUNNING'
-     ORDER BY worker_id LIMIT {MOST_HELD})
+     ORDER BY worker_id LIMIT {MAX_HELD})
     UNION ALL
     (SELECT backend, queue, true FROM dhara_task WHERE {SUSPECTED}
-     ORDER BY backend, priority DESC, run_at, id LIMIT {MOST_HELD})) AS task
+     ORDER BY backend, priority DESC, run_at, id LIMIT {MAX_HELD})) AS task
 GROUP BY backend, queue
 """
 _SERVED = """/* dhara:served */
@@ -165,7 +166,7 @@ def lately_served(alias: str) -> set[tuple[str, str]]:
 
 
 def held(alias: str) -> dict[tuple[str, str], Held]:
-    """Running tasks and suspects by backend and queue, from at most `MOST_HELD` tasks each."""
+    """Running tasks and suspects by backend and queue, from at most `MAX_HELD` tasks each."""
     return {(backend, queue): Held(*counts) for backend, queue, *counts in sql.on(alias)(_HELD, {})}
 
 
@@ -176,10 +177,10 @@ SELECT (SELECT 1 FROM dhara_task
         WHERE backend = %(backend)s AND queue = %(queue)s AND {WAITING}
         ORDER BY backend, queue, priority, run_at LIMIT 1) IS NOT NULL
     OR EXISTS (SELECT FROM (SELECT backend, queue FROM dhara_task WHERE state = 'RUNNING'
-                            ORDER BY worker_id LIMIT {MOST_HELD}) AS running
+                            ORDER BY worker_id LIMIT {MAX_HELD}) AS running
                WHERE backend = %(backend)s AND queue = %(queue)s)
     OR EXISTS (SELECT FROM (SELECT backend, queue FROM dhara_task WHERE {SUSPECTED}
-                            ORDER BY backend, priority DESC, run_at, id LIMIT {MOST_HELD}) AS suspect
+                            ORDER BY backend, priority DESC, run_at, id LIMIT {MAX_HELD}) AS suspect
                WHERE backend = %(backend)s AND queue = %(queue)s)
     OR EXISTS (SELECT FROM dhara_worker
                WHERE %(workers)s AND backend = %(backend)s AND (queues ? %(queue)s OR exclude_queues ? %(queue)s))
@@ -208,3 +209,7 @@ def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: boo
     given = {"backend": backend, "queue": queue, "workers": workers}
     [[known]] = execute(_KNOWN, given)
     return bool(known or (can_hold(execute) and execute(_HAS_LINE, given)))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

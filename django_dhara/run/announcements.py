@@ -10,14 +10,14 @@ from contextlib import suppress
 from dis import opmap
 from functools import partial
 from types import FrameType
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from uuid import UUID
 from weakref import WeakSet
 
 from django.dispatch import Signal
 from django.utils import timezone
 
-from django_dhara import signals
+from django_dhara import _moved, signals
 from django_dhara.compat import TaskError, task_enqueued, task_finished
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Rescued
@@ -32,9 +32,9 @@ from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, S
 Call = Callable[[], Any]
 
 #: The most exceptions of a chain whose frames are cleared.
-MOST_IN_CHAIN = 100
+MAX_IN_CHAIN = 100
 #: The most exceptions that keep the local variables of their frames while they wait for receivers.
-MOST_WITH_LOCALS = 10
+MAX_WITH_LOCALS = 10
 
 
 class Raised:
@@ -50,7 +50,7 @@ class Raised:
 
     def __init__(self, exception: BaseException) -> None:
         self.exception: BaseException | None = exception
-        if len(self._with_locals) < MOST_WITH_LOCALS:
+        if len(self._with_locals) < MAX_WITH_LOCALS:
             self._with_locals.add(self)
         else:
             clear_locals(exception)
@@ -80,7 +80,7 @@ def clear_locals(exception: BaseException) -> None:
                 place = place.tb_next
             group = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             found = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
-            chain += [each for each in found if each not in chain][: MOST_IN_CHAIN - len(chain)]
+            chain += [each for each in found if each not in chain][: MAX_IN_CHAIN - len(chain)]
 
 
 def _clear(frame: FrameType) -> None:
@@ -259,3 +259,7 @@ def of_summary(backend: type, worker: str, settled: int, failed: int) -> list[Ca
     if not is_heard(signals.summed_up, logging.INFO):
         return []
     return [partial(announce, signals.summed_up, backend, worker=worker, settled=settled, failed=failed)]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

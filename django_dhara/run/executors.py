@@ -16,9 +16,11 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
+from django_dhara import _moved
 from django_dhara.run import execution, isolation, overdue, stacks
 from django_dhara.run.execution import Run
 from django_dhara.states import HandedBack, Outcome
@@ -29,7 +31,7 @@ IDLE_SECONDS = 60.0
 #: An event loop that has not run for this many seconds is blocked by a function that does not await.
 BLOCKED_SECONDS = 1.0
 #: The number of threads that run brief functions, and the seconds without a started run after which another one joins.
-BRIEF_THREADS, PATIENCE_SECONDS = 2, 0.002
+BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 Done = Callable[[Run], None]
 #: Calls the function of a run and returns its outcome; None: the event loop has to call it.
@@ -238,7 +240,7 @@ class ThreadExecutor(PlainExecutor):
         seen = -1
         while self._waiting and self.are_brief and len(self._active) >= BRIEF_THREADS and seen != self._taken:
             seen = self._taken
-            sleep(PATIENCE_SECONDS)
+            sleep(MAX_WAIT_SECONDS)
 
     def _next_ticket(self) -> bool:
         try:
@@ -436,3 +438,7 @@ async def _clean_up(run: Run) -> None:
 def _close_connections(run: Run) -> None:
     isolation.after_run(run.claim.function)  # it warns of a transaction that was left open
     isolation.close_all()
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -33,7 +33,7 @@ IDLE_TICK_SECONDS = 1.0
 #: A child that is not ready after this many seconds is logged, and does not count as a slot.
 LATE_SECONDS = 5.0
 #: The worker stops after this many failed starts in a row. Between them it waits, longer each time.
-MOST_FAILURES, PAUSE_SECONDS = 5, 0.5
+MAX_FAILURES, PAUSE_SECONDS = 5, 0.5
 #: How long idle children have to end by themselves.
 CLOSE_SECONDS = 2.0
 
@@ -193,7 +193,7 @@ class ProcessExecutor(PlainExecutor):
     def _new_child(self) -> ChildProcess | None:
         """Start a child; None if the worker ends or children do not start."""
         reason = ""
-        for failures in range(MOST_FAILURES):
+        for failures in range(MAX_FAILURES):
             sleep(PAUSE_SECONDS * failures)
             if self._closed:
                 return None

@@ -11,12 +11,13 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from django_dhara import _moved
 from django_dhara.encoding.payload import clean_text
 
 #: The most frames of a stack, of which the innermost are kept, and the most bytes of its text.
-FRAMES, MOST_BYTES = 60, 20_000
+FRAMES, MAX_BYTES = 60, 20_000
 #: The module that calls functions, and its functions inside which code of the project runs.
 _CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
@@ -113,4 +114,8 @@ def text(frames: Frames) -> str:
         lines = traceback.StackSummary.extract(iter(frames)).format()
     except Exception as problem:
         lines = [f"  the stack could not be formatted: {type(problem).__name__}\n"]
-    return clean_text("".join(lines)[-MOST_BYTES // 2 :], max_bytes=MOST_BYTES)
+    return clean_text("".join(lines)[-MAX_BYTES // 2 :], max_bytes=MAX_BYTES)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic
+from typing import TYPE_CHECKING
 
 from django.core.exceptions import ImproperlyConfigured
 
+from django_dhara import _moved
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import Done, Fail, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
@@ -19,7 +21,7 @@ from django_dhara.telemetry import log_lines
 #: A child without suspects ends after this many seconds.
 IDLE_SECONDS = 60.0
 #: A child that is not ready after this many seconds is given up.
-PATIENCE_SECONDS = 20.0
+MAX_WAIT_SECONDS = 20.0
 #: After that, suspects run together with other functions for this many seconds.
 TOGETHER_SECONDS = 60.0
 
@@ -67,8 +69,8 @@ class SuspectProcess:
         ground = self.ground
         if ground is None:
             return []
-        if not self._problem and not ground.is_ready and now - self._used > PATIENCE_SECONDS:
-            self._problem = f"a child process was not ready after {PATIENCE_SECONDS:g} s"
+        if not self._problem and not ground.is_ready and now - self._used > MAX_WAIT_SECONDS:
+            self._problem = f"a child process was not ready after {MAX_WAIT_SECONDS:g} s"
         if self._problem:
             runs = ground.take_back()
             if is_busy and not runs:
@@ -103,3 +105,7 @@ class SuspectProcess:
         ground, self.ground = self.ground, None
         if ground is not None:
             start_thread("dhara-suspects", ground.close, self._fail)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

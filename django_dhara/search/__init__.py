@@ -10,12 +10,12 @@ The admin and the API use it. It imports no functions of tasks.
 """
 
 from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, meant, parse
-from django_dhara.search.results import MOST, CursorError, Found, Looked, Page, count, page, walk
+from django_dhara.search.results import MAX_COUNTED, CursorError, Found, Looked, Page, count, page, walk
 from django_dhara.search.times import duration, readable
 
 __all__ = [
     "FIELDS",
-    "MOST",
+    "MAX_COUNTED",
     "TEXT",
     "CursorError",
     "Field",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial, reduce
 from operator import and_, or_
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.contrib.postgres.fields import ArrayField
@@ -15,6 +15,7 @@ from django.db.models import Case, F, Func, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.schema import can_hold
 from django_dhara.models import Worker
@@ -24,7 +25,7 @@ from django_dhara.search.times import moment
 from django_dhara.states import QUEUED, State
 
 #: The most workers that match one name.
-MOST_WORKERS = 1000
+MAX_WORKERS = 1000
 
 #: Failed and lost runs, plus the current or successful one, as the list of tasks counts them.
 ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETED"), then=1), default=0)
@@ -168,8 +169,12 @@ def workers(value: language.Value, alias: str) -> Iterable[UUID]:
     if host and pid.isdecimal() and int(pid) < 2**31:
         named |= Q(host=host, pid=int(pid))
     return list(
-        Worker.objects.using(alias).filter(named).order_by("-heartbeat_at").values_list("id", flat=True)[:MOST_WORKERS]
+        Worker.objects.using(alias).filter(named).order_by("-heartbeat_at").values_list("id", flat=True)[:MAX_WORKERS]
     )
 
 
 __all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "id_range", "is_word_an_id", "workers"]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -9,17 +9,18 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import can_hold
 
 #: The most tasks that are read, the links of each status that are followed from a hub, and the most that are counted.
-MOST_READ, SAMPLE, MOST_COUNTED = 3_000, 50, 250_000
+MAX_READ, SAMPLE, MAX_COUNTED = 3_000, 50, 250_000
 #: Seconds after which a statement is canceled.
-PATIENCE = 3.0
+TIMEOUT_SECONDS = 3.0
 
 
 class Member(NamedTuple):
@@ -88,29 +89,29 @@ def read(alias: str, task: UUID) -> Graph:
     """The flow of a task; of a very large one, the part that is nearest to it.
 
     Raises:
-        TooSlow: even that takes longer than `PATIENCE`.
+        TooSlow: even that takes longer than `TIMEOUT_SECONDS`.
     """
     execute = sql.on(alias)
-    with sql.time_limit(alias, PATIENCE, jit="off"):
-        fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MOST_READ})
+    with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
+        fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
         links = _links(execute, rows, fan)
-        if len(rows) < MOST_READ and _hubs(links, fan):  # the sample has left tasks out, and all of them may fit
-            whole = execute(_NEAREST, {"id": task, "fan": MOST_READ, "most": MOST_READ})
-            if len(whole) < MOST_READ:
-                fan, rows, links = MOST_READ, whole, _links(execute, whole, MOST_READ)
+        if len(rows) < MAX_READ and _hubs(links, fan):  # the sample has left tasks out, and all of them may fit
+            whole = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
+            if len(whole) < MAX_READ:
+                fan, rows, links = MAX_READ, whole, _links(execute, whole, MAX_READ)
     found = {row[0]: Member(*row) for row in rows}
     edges = {_edge(*link[:4]) for link in links if link[1] in found}
     sets = {_edge(*link[:4]).upstream for link in links if link[4]}
     sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # also those that nobody waits for any more
     members = {id_: member for id_, member in found.items() if id_ not in sets}
-    graph = Graph(members, edges, is_partial=len(rows) >= MOST_READ or len(links) >= 10 * MOST_READ)
+    graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
     if hubs := _hubs(links, fan):
         _count_others(alias, graph, hubs)
     return graph
 
 
 def _links(execute: sql.Execute, rows: Sequence[Any], fan: int) -> Sequence[Any]:
-    return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": fan, "most": 10 * MOST_READ})
+    return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": fan, "most": 10 * MAX_READ})
 
 
 def _hubs(links: Sequence[Any], fan: int) -> set[str]:
@@ -122,9 +123,9 @@ def _edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
 
 
 def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
-    given = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MOST_COUNTED}
+    given = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
     try:
-        with sql.time_limit(alias, PATIENCE, jit="off"):
+        with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
             rows = sql.on(alias)(_OTHERS, given)
     except sql.TooSlow:
         graph.is_partial = True
@@ -170,3 +171,7 @@ SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[])
 def is_within(alias: str, task: UUID, queues: Sequence[str]) -> bool:
     """Whether all tasks of a flow are in these queues. It may read the whole flow, so give it a time limit."""
     return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -31,9 +31,9 @@ from django_dhara.search.times import readable
 #: payloads.
 WINDOWS = (20_000, 2_000, 200)
 #: Time limit for each attempt, in seconds.
-PATIENCE = 1.0
+TIMEOUT_SECONDS = 1.0
 #: The largest exact count.
-MOST = 10_000
+MAX_COUNTED = 10_000
 
 _Key = tuple[Any, ...]
 _Answer = TypeVar("_Answer")
@@ -116,11 +116,11 @@ def _within_time(alias: str, search: Search, ask: Callable[[int], _Answer]) -> _
     windows = WINDOWS if any(term.field.startswith(PAYLOAD) for term in search.terms) else WINDOWS[:1]
     for window in windows[:-1]:
         try:
-            with time_limit(alias, PATIENCE, **_PRESORTED):
+            with time_limit(alias, TIMEOUT_SECONDS, **_PRESORTED):
                 return ask(window)
         except TooSlow:
             continue
-    with time_limit(alias, 2 * PATIENCE, **_PRESORTED):
+    with time_limit(alias, 2 * TIMEOUT_SECONDS, **_PRESORTED):
         return ask(windows[-1])
 
 
@@ -186,7 +186,7 @@ def count(
     alias: str,
     search: Search,
     *,
-    most: int = MOST,
+    most: int = MAX_COUNTED,
     now: datetime | None = None,
     below: UUID | None = None,
     until: datetime | None = None,

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 from uuid import UUID
 
 from django.db import connections
 
+from django_dhara import _moved
 from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import TooSlow, on, time_limit
 from django_dhara.models import Task, TaskQuerySet
@@ -25,7 +26,7 @@ from django_dhara.states import FINAL, QUEUED, State
 GATHER = 50_000
 
 #: Time limit, in seconds, for finding out whether there are more.
-PATIENCE = 1.0
+TIMEOUT_SECONDS = 1.0
 
 #: The tolerated error of the time in an id, which comes from the caller's clock.
 SLACK = timedelta(minutes=10)
@@ -76,16 +77,16 @@ def _by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
     if not keys:
         return None
     with connections[alias].cursor() as cursor:
-        cursor.execute(_KEYED, {"most": MOST_FUNCTIONS + 1})
+        cursor.execute(_KEYED, {"most": MAX_FUNCTIONS + 1})
         functions = [function for [function] in cursor.fetchall()]
-    if len(functions) > MOST_FUNCTIONS:
+    if len(functions) > MAX_FUNCTIONS:
         return None
     keyed = tasks.filter(idempotency_key__isnull=False, function__in=functions, idempotency_key__in=keys[0].texts)
     return Source((keyed,), gathered=True)
 
 
 #: The most functions with keys. If there are more, a window is searched instead.
-MOST_FUNCTIONS = 2000
+MAX_FUNCTIONS = 2000
 
 # A skip scan that reads one index entry for each function. The ORM has no WITH RECURSIVE.
 _KEYED = """/* dhara:search_keyed */
@@ -145,7 +146,7 @@ def _if_few(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     """A gathered source, or None if there are too many rows. Without `enable_sort` off the planner may prefer to
     sort."""
     try:
-        with time_limit(parts[0].db, PATIENCE, enable_sort="off"):
+        with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off"):
             if any(part.values("id")[GATHER : GATHER + 1] for part in parts):
                 return None
     except TooSlow:
@@ -226,3 +227,7 @@ def time_of(id_: UUID) -> datetime | None:
 
 
 __all__ = ["GATHER", "Source", "source", "time_of", "uncovered"]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

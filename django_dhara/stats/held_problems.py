@@ -80,7 +80,7 @@ def of_backend(execute: Execute, backend: str) -> Held:
 _PAUSED_KEYS = f"""/* dhara:stats_paused_keys */
 SELECT name, value FROM dhara_override
 WHERE backend = %(backend)s AND NOT is_function AND name = ANY (%(names)s::text[]) AND {PAUSED}
-LIMIT {limits.MOST_KEYS}
+LIMIT {limits.MAX_KEYS}
 """
 
 

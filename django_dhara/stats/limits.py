@@ -14,9 +14,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
@@ -33,7 +34,7 @@ from django_dhara.tasks import registry
 #: The keys and the tasks that `detail` returns by default.
 KEYS, TASKS = 50, 20
 #: The most paused functions; keys of each kind to choose from; and rows of a table that are searched.
-MOST_PAUSES, MOST_KEYS, MOST_ROWS = 1_000, 20_000, 200_000
+MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 
 #: full: all slots are taken, or a rate has no token.
 Status = Literal["open", "full", "throttled", "paused"]
@@ -154,16 +155,16 @@ _MARKED = f"""
     SELECT name, value, rank
     FROM (SELECT name, value, number, {PAUSED} AS is_paused FROM dhara_override
           WHERE backend = %(backend)s AND NOT is_function AND name = ANY (%(names)s::text[]) AND value <> ''
-          LIMIT {MOST_ROWS}) AS override
+          LIMIT {MAX_ROWS}) AS override
     CROSS JOIN LATERAL (VALUES (0, is_paused), (3, number IS NOT NULL)) AS mark(rank, holds) WHERE holds
     UNION ALL
     SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2),
            CASE WHEN throttled_until > statement_timestamp() THEN 1 ELSE 4 END
-    FROM (SELECT key, throttled_until FROM dhara_limit_key WHERE backend = %(backend)s LIMIT {MOST_ROWS}) AS used
+    FROM (SELECT key, throttled_until FROM dhara_limit_key WHERE backend = %(backend)s LIMIT {MAX_ROWS}) AS used
     WHERE strpos(key, E'\\t') > 0
     UNION ALL
     SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2), 2
-    FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MOST_ROWS}) AS task) AS use"""
+    FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use"""
 _PAUSED, _THROTTLED, _RUNNING, _CHANGED, _USED = range(5)
 _COUNTS = f"""/* dhara:stats_limits */
 SELECT name, rank, count(*) FROM ({_MARKED}) AS marked WHERE rank < {_USED} GROUP BY name, rank
@@ -203,7 +204,7 @@ def _changes(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, C
 
 _FUNCTIONS = f"""/* dhara:stats_paused_functions */
 SELECT name, paused_at, paused_until, reason FROM dhara_override
-WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MOST_PAUSES}
+WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MAX_PAUSES}
 """
 
 
@@ -265,7 +266,7 @@ def detail(
         limit,
         _keys(execute, limit, shown, is_partial=is_partial),
         len(values),
-        not value and bool(values) and (is_partial or len(values) >= MOST_KEYS),
+        not value and bool(values) and (is_partial or len(values) >= MAX_KEYS),
         _holders(execute, limit, value, tasks),
         _waiters(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
         [each for each in _paused_functions(execute, backend, lanes) if each.function in limit.functions],
@@ -284,7 +285,7 @@ def _by_value(name: str, lanes: Sequence[Backlog]) -> dict[str, list[Line]]:
 
 _VALUES = f"""/* dhara:stats_limit_keys */
 SELECT value, min(rank) FROM ({_MARKED}) AS marked WHERE name = ANY (%(names)s::text[])
-GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MOST_KEYS}
+GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MAX_KEYS}
 """
 
 
@@ -308,7 +309,7 @@ def _keys(execute: Execute, limit: LimitSeen, lines: dict[str, list[Line]], *, i
 
 _HOLDING = f"""/* dhara:stats_slots */
 SELECT id, function, queue, split_part(key, E'\\t', 2) AS value, coalesce(attempted_at, run_at) AS since, worker_id
-FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MOST_ROWS}) AS task) AS use
+FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use
 CROSS JOIN LATERAL (
     SELECT function, queue, attempted_at, run_at, worker_id FROM dhara_task WHERE id = use.id OFFSET 0) AS task
 WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(most)s
@@ -324,3 +325,7 @@ def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most:
     values = {line: value for value, own in lines.items() for line in own}
     found = limit_backlog.oldest(execute, backend, values, most)
     return [TaskSeen(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

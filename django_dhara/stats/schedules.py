@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.events import topics
@@ -23,7 +24,7 @@ SKIPPED_SLOTS = 3
 #: Only events of so many seconds count for topics without subscribers.
 UNHEARD_SECONDS = 86_400
 #: The number of next slots, and the most functions and topics that are read.
-NEXT, MOST = 3, 1000
+NEXT, MAX_ROWS = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
 
@@ -134,7 +135,7 @@ FROM (
     WHERE {_IN_BACKEND} AND paused_at IS NULL AND (%(name)s::text IS NULL OR name = %(name)s)) AS seen
 CROSS JOIN LATERAL (VALUES ('late', status = 'LATE', due_at), ('skipping', skipped >= {SKIPPED_SLOTS}, last_slot),
                            ('dead', died_at IS NOT NULL, died_at)) AS rule(reason, holds, since)
-WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIMIT {MOST}
+WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIMIT {MAX_ROWS}
 """
 
 
@@ -194,7 +195,7 @@ WITH RECURSIVE known AS (
 )
 SELECT known.backend, known.topic, last.published_at, last.tasks <> '{{}}' AS was_heard,
        last.published_at > statement_timestamp() - interval '{UNHEARD_SECONDS} seconds' AS is_recent
-FROM (SELECT * FROM known LIMIT {MOST}) AS known CROSS JOIN LATERAL (
+FROM (SELECT * FROM known LIMIT {MAX_ROWS}) AS known CROSS JOIN LATERAL (
     SELECT published_at, tasks FROM dhara_event AS event
     WHERE (event.backend, event.topic) = (known.backend, known.topic)
     ORDER BY event.backend DESC, event.topic DESC, published_at DESC, id DESC LIMIT 1) AS last
@@ -245,3 +246,7 @@ def agenda(alias: str, backend: str | None) -> Agenda | None:
             troubled(execute, backend),
             unheard(execute, backend),
         )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -13,7 +13,7 @@ When = Literal["succeeded", "dead", "ended"]
 WHEN = ("succeeded", "dead", "ended")
 
 #: More upstreams than these become a set.
-MOST_DIRECT = 10
+MAX_DIRECT = 10
 
 
 @dataclass(slots=True, eq=False)
@@ -65,7 +65,7 @@ def after_of(given: object) -> After:
 
 def of_ids(ids: Iterable[str]) -> After:
     tasks = tuple(dict.fromkeys(ids))
-    return After(tasks) if len(tasks) <= MOST_DIRECT else After(sets=(TaskSet(tasks),))
+    return After(tasks) if len(tasks) <= MAX_DIRECT else After(sets=(TaskSet(tasks),))
 
 
 def _flattened(given: Any) -> Iterator[str | TaskSet]:

@@ -11,7 +11,7 @@ from django_dhara.compat import DjangoTask
 from django_dhara.errors import ArgumentsError
 
 #: For each function. One with `**kwargs` may have any number of forms.
-MOST_FORMS = 100
+MAX_FORMS = 100
 
 
 class _Shape(NamedTuple):
@@ -44,7 +44,7 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
         shown = _without_context(shape.signature) if task.takes_context else shape.signature
         hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
         raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
-    if len(shape.forms) < MOST_FORMS:
+    if len(shape.forms) < MAX_FORMS:
         shape.forms.add(form)
 
 

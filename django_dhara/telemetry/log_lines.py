@@ -14,18 +14,19 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.encoding.payload import plain
 
 #: Longer fields are cut. The whole text of an error is in the database.
-MOST_CHARACTERS = 500
+MAX_CHARACTERS = 500
 #: Seconds between the first and the second line about one thing. The pause doubles with each line, up to the second
 #: number. A thing that has not come up for twice its pause counts as new.
 PAUSE_SECONDS, LONGEST_SECONDS = 10.0, 600.0
 #: The most things that are remembered. Beyond that the oldest is forgotten and counts as new.
-MOST_REASONS = 1000
+MAX_REASONS = 1000
 
 
 class Repeats:
@@ -61,7 +62,7 @@ class Repeats:
 
     def _remember(self, key: Hashable, reason: _Reason) -> None:
         self._known.pop(key, None)
-        if len(self._known) >= MOST_REASONS:
+        if len(self._known) >= MAX_REASONS:
             del self._known[next(iter(self._known))]
         self._known[key] = reason
 
@@ -138,7 +139,7 @@ def field(value: Any) -> Any:
     if value is None or isinstance(value, (bool, int, float)):
         return value
     text = str(value) if isinstance(value, (str, UUID)) else one_line(value)
-    return plain(text if len(text) <= MOST_CHARACTERS else f"{text[:MOST_CHARACTERS]}…")
+    return plain(text if len(text) <= MAX_CHARACTERS else f"{text[:MAX_CHARACTERS]}…")
 
 
 def one_line(error: object) -> str:
@@ -403,3 +404,7 @@ ARGUMENTS_HIDDEN = Event(
 
 #: By the name of the constant.
 EVENTS: dict[str, Event] = {name: value for name, value in globals().items() if isinstance(value, Event)}
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -21,7 +21,7 @@ from django_dhara.tasks.rows import NewTask, Row
 
 #: If a task is enqueued all the time, somebody may always hold it, so that it never starts. So many seconds past its
 #: time, another one takes its key, and it is free. The time doubles while the queue does not keep up.
-PATIENCE_SECONDS = 10.0
+MAX_WAIT_SECONDS = 10.0
 
 
 class Twin(NamedTuple):
@@ -134,7 +134,7 @@ def taking_parameters(takings: Sequence[Taking], seen: dict[bytes, Twin]) -> dic
 
 
 def _patience(before: Twin | None) -> float:
-    return 2 * before.patience if before and before.is_waiting else PATIENCE_SECONDS
+    return 2 * before.patience if before and before.is_waiting else MAX_WAIT_SECONDS
 
 
 _REPLACE = f"""/* dhara:replace */

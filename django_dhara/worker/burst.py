@@ -6,7 +6,7 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara import lifecycle
+from django_dhara import _moved, lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Due, Wanted
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 #: How long a burst waits before it fails: for a database that is away or not migrated, and for tasks that others have
 #: locked. It also waits so long for a token. Nobody watches a burst, so it must not wait for ever.
-PATIENCE_SECONDS = 10.0
+MAX_WAIT_SECONDS = 10.0
 #: Between two checks of locked tasks.
 LOOK_SECONDS = 0.05
 #: The most locked tasks that the message names.
-MOST_NAMED = 5
+MAX_NAMED = 5
 
 
 class Burst:
@@ -51,17 +51,21 @@ class Burst:
             self._intake.wake()
         if not self._claimed.is_ready or not demand.kinds <= self._claim_scope.found_none_of:
             return False
-        if self._intake.notes and self._intake.taker.goes_on(demand.left_out, PATIENCE_SECONDS):
+        if self._intake.notes and self._intake.taker.goes_on(demand.left_out, MAX_WAIT_SECONDS):
             return False
-        found = lifecycle.due(execute, self._alias, self._wanted, limit=MOST_NAMED, unknown=demand.left_out)
+        found = lifecycle.due(execute, self._alias, self._wanted, limit=MAX_NAMED, unknown=demand.left_out)
         self.is_over = not found
-        self._gives_up_at = min(self._gives_up_at, monotonic() + PATIENCE_SECONDS)
+        self._gives_up_at = min(self._gives_up_at, monotonic() + MAX_WAIT_SECONDS)
         if found and monotonic() >= self._gives_up_at:
-            self._fail(f"tasks that are due have been locked by others for {PATIENCE_SECONDS:g} s: {_listed(found)}")
+            self._fail(f"tasks that are due have been locked by others for {MAX_WAIT_SECONDS:g} s: {_listed(found)}")
         self._claim_scope.forget()
         return bool(found)
 
 
 def _listed(found: list[Due]) -> str:
     named = ", ".join(f"{task.id} ({task.function})" for task in found)
-    return f"{named}, maybe more" if len(found) == MOST_NAMED else named
+    return f"{named}, maybe more" if len(found) == MAX_NAMED else named
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

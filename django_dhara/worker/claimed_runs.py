@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, overdue, stacks
@@ -36,12 +37,12 @@ if TYPE_CHECKING:
 #: Tasks that no thread has started after this many seconds return to the queue: another worker may be idle.
 STALE_SECONDS = 0.25
 #: With this many outcomes that the database has not accepted yet, nothing more is claimed.
-MOST_ENDINGS = 3000
+MAX_ENDINGS = 3000
 
 
 def most_runs(options: Options) -> int:
     """How many runs a worker can hold: each kind of function has its slots and its prefetch."""
-    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MOST_ENDINGS
+    return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
 
 
 class ClaimedRuns:
@@ -193,7 +194,7 @@ class ClaimedRuns:
         coroutines = self._async_prefetch.room(len(self._open_async))
         limit, no_room, kinds = self._kind_share.choose(plain, coroutines)
         waits = (not plain and self._prefetch.has_room_soon) or (not coroutines and self._async_prefetch.has_room_soon)
-        if waits or self._signal_thread.is_full or len(self.endings) >= MOST_ENDINGS:
+        if waits or self._signal_thread.is_full or len(self.endings) >= MAX_ENDINGS:
             limit = 0
         if at_most is not None:
             limit = min(limit, at_most)
@@ -435,3 +436,7 @@ class ClaimedRuns:
         self._plain.close()
         self._loop.close()
         self._signal_thread.close(timeout=2.0)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_dhara import lifecycle
+from django_dhara import _moved, lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.schema import can_hold
 from django_dhara.database.session import BUSY_SECONDS, Busy
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: The most leases that one statement renews.
-MOST_RENEWED = 10_000
+MAX_RENEWED = 10_000
 #: No task has a lease with this number, so a settle with it is refused.
 NO_LEASE = -1
 
@@ -45,7 +45,7 @@ class Leases:
     ) -> None:
         self._worker, self._claimed, self._options = worker, hand, options
         self._on_lost, self._register = on_lost, register
-        self._batch_size = BatchSize(MOST_RENEWED)
+        self._batch_size = BatchSize(MAX_RENEWED)
         #: When to check again, by the monotonic clock.
         self.due_at = 0.0
         self._heartbeat_at = 0.0
@@ -110,3 +110,7 @@ class Leases:
         self._lose(runs, answer.refused)
         if not answer.registered:
             self._register(execute)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -13,8 +13,9 @@ from contextlib import AbstractContextManager, nullcontext
 from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
-from typing import Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from django_dhara import _moved
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.run.executors import Fail, start_thread
@@ -25,7 +26,7 @@ Job = Callable[[Execute], Iterable[T]]
 #: If no second session can be opened, the control loop settles alone for this many seconds.
 WITHOUT_SECONDS = 5.0
 #: The current job and the next one, so that the thread does not wait for the control loop.
-MOST_JOBS = 2
+MAX_JOBS = 2
 
 
 class Done(NamedTuple, Generic[T]):
@@ -62,7 +63,7 @@ class SettleThread(Generic[T]):
     @property
     def is_free(self) -> bool:
         """Can it take a job now?"""
-        return self._pending < MOST_JOBS and monotonic() >= self._without_session_until
+        return self._pending < MAX_JOBS and monotonic() >= self._without_session_until
 
     @property
     def has_done(self) -> bool:
@@ -111,3 +112,7 @@ class SettleThread(Generic[T]):
             self._without_session_until = monotonic() + WITHOUT_SECONDS
             return False
         return True
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

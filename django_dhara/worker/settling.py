@@ -16,7 +16,7 @@ from uuid import UUID
 
 import psycopg
 
-from django_dhara import lifecycle, stats
+from django_dhara import _moved, lifecycle, stats
 from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
@@ -43,7 +43,7 @@ FLUSH_SECONDS = 0.005
 AGAIN_SECONDS, REFUSED_SECONDS = 0.1, 1.0
 #: The most runs and bytes in one statement. PostgreSQL accepts no value above 1 GB, and a statement has to finish
 #: within its deadline.
-MOST_RUNS, MOST_BYTES = 1000, 4_000_000
+MAX_RUNS, MAX_BYTES = 1000, 4_000_000
 #: From this many outcomes on the settle thread writes them: their statement takes ten times as long as passing them on.
 CLERK_RUNS = 100
 
@@ -85,7 +85,7 @@ class Settler:
         #: The jobs of the settle thread, the oldest first: when each began, and its runs.
         self._jobs: deque[tuple[float, list[Run]]] = deque()
         self._in_settle_thread: set[Run] = set()
-        self._batch_size = BatchSize(MOST_RUNS)
+        self._batch_size = BatchSize(MAX_RUNS)
         self._settle_at = 0.0
         self._settled = self._failed = 0
         #: Is each run logged? Checked once for each batch.
@@ -106,7 +106,7 @@ class Settler:
             return inf
         if self._jobs and not at_once and (remaining < CLERK_RUNS or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + AGAIN_SECONDS)  # the settle thread may be waiting for a lock
-        waits = self._claimed.is_busy and len(self._claimed.endings) < MOST_RUNS and not at_once
+        waits = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
         return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if waits else 0.0)
 
     def count(self) -> tuple[int, int]:
@@ -245,7 +245,7 @@ class Settler:
             self._claimed.tell(raised.forget)
 
 
-def batch(endings: dict[Run, Ending], now: float, without: Collection[Run] = (), most: int = MOST_RUNS) -> list[Run]:
+def batch(endings: dict[Run, Ending], now: float, without: Collection[Run] = (), most: int = MAX_RUNS) -> list[Run]:
     """The runs whose outcomes fit into one statement, the oldest first.
 
     Args:
@@ -258,7 +258,7 @@ def batch(endings: dict[Run, Ending], now: float, without: Collection[Run] = (),
         if run.refused_until > now or run in without:
             continue
         size += _bytes(ending)
-        if chosen and (size > MOST_BYTES or len(chosen) >= most):
+        if chosen and (size > MAX_BYTES or len(chosen) >= most):
             break
         chosen.append(run)
     return chosen
@@ -311,3 +311,7 @@ def _write_minimal(
         return lifecycle.settle(execute, worker, [minimal], max_interrupted=max_interrupted)[0]
     except UNSTORABLE as second_error:
         return second_error
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

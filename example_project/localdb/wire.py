@@ -14,7 +14,7 @@ NO_DATABASE = "3D000"
 DATABASE_EXISTS = "42P04"
 
 _VERSION_3 = 196608
-_PATIENCE_S = 5
+_TIMEOUT_SECONDS = 5
 
 
 def ask(path: Path, user: str, database: str, sql: str = "") -> str:
@@ -23,7 +23,7 @@ def ask(path: Path, user: str, database: str, sql: str = "") -> str:
     Raises OSError when nobody answers within five seconds.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
-        line.settimeout(_PATIENCE_S)
+        line.settimeout(_TIMEOUT_SECONDS)
         line.connect(str(path))
         line.sendall(_login(user, database))
         error = _until_ready(line)

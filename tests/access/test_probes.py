@@ -215,7 +215,7 @@ def test_questions_do_not_fill_the_memory():
     recent = probes.Recent()
     for number in range(1000):
         recent.get(Wanted(str(number)), list)
-    assert len(recent._known) <= probes.MOST_QUESTIONS
+    assert len(recent._known) <= probes.MAX_QUESTIONS
 
 
 # ------------------------------------------------------------------------------------------------------------- workers

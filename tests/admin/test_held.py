@@ -101,7 +101,7 @@ def test_the_pages_work_on_the_old_tables(client):
 
 @pytest.fixture
 def small_bounds(monkeypatch):
-    monkeypatch.setattr(flow, "MOST_READ", 30)
+    monkeypatch.setattr(flow, "MAX_READ", 30)
     monkeypatch.setattr(flow, "SAMPLE", 3)
 
 
@@ -124,7 +124,7 @@ def test_tasks_side_by_side_are_one_box_from_wherever_one_looks(client, small_bo
 def test_counts_that_may_be_too_low_say_so(client, small_bounds, monkeypatch):
     pairs = batch([total.bind(each) for each in enqueue_many([echo.bind()] * 40)], then=charge.bind())
     assert [said for _, said, _ in drawn(client, pairs)] == ["0 of 3+ done", "0 of 40+ done", "Held"]
-    monkeypatch.setattr(flow, "MOST_COUNTED", 20)
+    monkeypatch.setattr(flow, "MAX_COUNTED", 20)
     assert drawn(client, batch([echo.bind()] * 40, then=charge.bind()))[0][1].endswith("+ done")
 
 

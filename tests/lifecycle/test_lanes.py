@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.lifecycle import Claimed, ClaimView, Wanted
-from django_dhara.lifecycle.claim import LATE_SECONDS, MOST_LANES, WHOLE
+from django_dhara.lifecycle.claim import LATE_SECONDS, MAX_LANES, WHOLE
 from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
 from django_dhara.worker import Worker, claim_scope
@@ -120,7 +120,7 @@ def test_a_look_for_commands_only_changes_no_view(execute):
 
 
 def test_places_of_too_many_lanes_are_not_remembered(execute):
-    fill(MOST_LANES, queue="'q' || n")
+    fill(MAX_LANES, queue="'q' || n")
     assert not look(execute).view.is_whole
     fill(11, queue="'r' || n")
     assert look(execute).view == ClaimView()

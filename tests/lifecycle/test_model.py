@@ -37,7 +37,7 @@ from tests.support.verbs import PLAIN_ARROWS, PURE, told
 
 STEPS = times(3000)
 #: Steps in one story, and unfinished tasks in it: so few that the same ones meet again and again.
-LENGTH, MOST_OPEN = 50, 5
+LENGTH, MAX_OPEN = 50, 5
 #: Seconds: longer than any test takes. Leases and delays are that long; when time passes, they are over.
 LONG, PASSING = 1000.0, 1500.0
 DELAYED = ("fail", "time out", "snooze", "hand back")
@@ -156,7 +156,7 @@ class Stories(RuleBasedStateMachine):
         self.sql("SELECT setseed(%(seed)s)", seed=seed / 10)  # by which the server's random() repeats a story
         self.enqueue_several(calls, rolls_back=False)
 
-    @precondition(lambda self: len(self.in_states(State.PENDING, State.RUNNING)) < MOST_OPEN)
+    @precondition(lambda self: len(self.in_states(State.PENDING, State.RUNNING)) < MAX_OPEN)
     @rule(calls=st.lists(calls, min_size=1, max_size=2), rolls_back=rolls_back)
     def enqueue(self, calls, rolls_back):
         self.enqueue_several(calls, rolls_back)

@@ -209,7 +209,7 @@ def test_a_limit_that_has_lost_its_per_counts_the_old_keys_together():
 
 def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypatch):
     monkeypatch.setattr(fairness, "SLICE", 3)
-    monkeypatch.setattr(fairness, "MOST_LINES", 4)
+    monkeypatch.setattr(fairness, "MAX_LINES", 4)
     enqueue_many(mail.bind(f"a@{number}") for number in range(12) for _ in range(20))
     taker = Taker(Wanted("default"), 1)
     assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12

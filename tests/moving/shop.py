@@ -16,7 +16,7 @@ import pytest
 from tests.support.processes import until
 
 ROOT = Path(__file__).resolve().parents[2]
-PATIENCE = 60
+TIMEOUT = 60
 
 MANAGE = "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
 SETTINGS = """
@@ -58,13 +58,13 @@ class Process:
 
     def output(self):
         """What it has printed, once it has ended well."""
-        assert self.child.wait(PATIENCE) == 0, self.log.read_text()
+        assert self.child.wait(TIMEOUT) == 0, self.log.read_text()
         return self.log.read_text()
 
-    def stop(self, how=signal.SIGTERM, patience=PATIENCE):
+    def stop(self, how=signal.SIGTERM, timeout=TIMEOUT):
         assert self.child.poll() is None, self.log.read_text()
         self.child.send_signal(how)
-        self.child.wait(patience)
+        self.child.wait(timeout)
 
     def kill(self):
         if self.child.poll() is None:
@@ -125,7 +125,7 @@ class Shop:
 
     def wait_until_held(self):
         query = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
-        until(lambda: self.sql(query).fetchall(), PATIENCE)
+        until(lambda: self.sql(query).fetchall(), TIMEOUT)
 
     def let_go(self):
         self.sql("SELECT pg_advisory_unlock_all()")
@@ -136,7 +136,7 @@ class Shop:
         ]
 
     def wait_for(self, orders):
-        until(lambda: {*orders} <= {*self.receipts()}, PATIENCE)
+        until(lambda: {*orders} <= {*self.receipts()}, TIMEOUT)
 
     def unfinished_in_dhara(self):
         return self.sql("SELECT count(*) FROM dhara_task WHERE finished_at IS NULL").fetchone()[0]

@@ -6,7 +6,7 @@ from subprocess import TimeoutExpired
 
 import pytest
 
-from tests.moving.shop import PATIENCE, needs
+from tests.moving.shop import TIMEOUT, needs
 from tests.support.processes import until
 
 pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
@@ -64,11 +64,11 @@ def orders(shop):
 def serve(shop, release, count, previous=None):
     """Replace the web process, as a rolling deploy does, and wait for `count` further orders."""
     web = shop.python(release, WEB)
-    until(lambda: "serving" in web.log.read_text(), PATIENCE)
+    until(lambda: "serving" in web.log.read_text(), TIMEOUT)
     if previous:
         previous.stop()
     goal = orders(shop) + count
-    until(lambda: orders(shop) >= goal, PATIENCE)
+    until(lambda: orders(shop) >= goal, TIMEOUT)
     return web
 
 
@@ -88,8 +88,8 @@ def switch(shop, beat):
 
 def drain(shop, theirs):
     count, scheduled = shop.command("unacked"), shop.step("inspect scheduled")
-    until(lambda: count().output() == "0 0\n", PATIENCE)
-    assert scheduled.child.wait(PATIENCE) in (0, os.EX_UNAVAILABLE)  # it gives a worker only a second to answer
+    until(lambda: count().output() == "0 0\n", TIMEOUT)
+    assert scheduled.child.wait(TIMEOUT) in (0, os.EX_UNAVAILABLE)  # it gives a worker only a second to answer
     stop_celery(theirs)
 
 
@@ -97,7 +97,7 @@ def stop_celery(worker):
     """On a busy machine, Celery's worker can hang in its warm shutdown. It runs none of our code, and its queue is
     empty. If killing it did lose a task, a receipt would be missing at the end."""
     with suppress(TimeoutExpired):
-        worker.stop(patience=10)
+        worker.stop(timeout=10)
     worker.kill()
 
 
@@ -107,7 +107,7 @@ def go_back(shop, ours):
     assert "2 schedules and 1 task back" in shop.step("--undo").output()
     shop.sql("UPDATE django_celery_beat_clockedschedule SET clocked_time = now()")
     burst, beat = shop.command("--burst"), shop.step("beat")
-    until(lambda: burst().output() and not shop.unfinished_in_dhara(), PATIENCE)
+    until(lambda: burst().output() and not shop.unfinished_in_dhara(), TIMEOUT)
     shop.wait_for([AFTER])
     beat.stop()
 

@@ -123,7 +123,7 @@ def test_jobs_with_a_lock_wait_under_the_limit_and_are_not_merged(theirs, locked
 
 
 def test_every_row_that_stays_can_be_named(theirs, monkeypatch):
-    monkeypatch.setattr(report, "MOST_KEPT", 11)
+    monkeypatch.setattr(report, "MAX_KEPT", 11)
     for _ in range(13):
         add(JOBS, task_name="gone")
     assert "9, 10 and 3 more" in dhara_import("procrastinate")

@@ -26,7 +26,7 @@ SECONDS = float(os.environ.get("FAULT_SECONDS", "600"))
 OLDER, NEWER, RAISED, LOWERED = 6, 3, 5, 2
 #: The number in the code of each worker, in the order of their starts.
 CODES = (OLDER, OLDER, NEWER, NEWER)
-PATIENCE = 60
+TIMEOUT = 60
 
 AUDIT = """
 CREATE SCHEMA audit;
@@ -72,7 +72,7 @@ class Trial:
 
     def wait_for(self, statement, *values):
         try:
-            until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), PATIENCE)
+            until(lambda: self.crew.database.value(f"SELECT {statement} FROM pg_sleep(0.04)", *values), TIMEOUT)
         except AssertionError as error:
             left = self.crew.database.rows("SELECT to_json(task) FROM dhara_task AS task WHERE finished_at IS NULL")
             error.add_note(f"{len(left)} tasks are left: {left[:5]}")
@@ -160,7 +160,7 @@ class Trial:
         self.crew.database = standby.database
         connections["pair"].close()
         for worker in self.workers:
-            worker.says("has lost the database", "is connected to the database again", seconds=PATIENCE)
+            worker.says("has lost the database", "is connected to the database again", seconds=TIMEOUT)
         gate.touch()
         self.drain()
         self.hits.update(["failover"])

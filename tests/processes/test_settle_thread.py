@@ -15,7 +15,7 @@ INSERT = """
 #: What became of all tasks.
 ENDED = "SELECT DISTINCT state, failures + lost + interrupted FROM dhara_task"
 #: The settles of one statement are of one transaction.
-MOST_AT_ONCE = "SELECT max(n) FROM (SELECT count(*) AS n FROM dhara_task GROUP BY xmin::text) AS batch"
+MAX_AT_ONCE = "SELECT max(n) FROM (SELECT count(*) AS n FROM dhara_task GROUP BY xmin::text) AS batch"
 
 END_A_SETTLE = """
     SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
@@ -54,7 +54,7 @@ def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, dat
         until(lambda: database.rows("SELECT pg_stat_clear_snapshot()") and database.sessions("dhara settle%"))
     all_completed_once(database, worker)
     assert len(database.sessions("dhara settle%")) == 1
-    assert database.value(MOST_AT_ONCE) >= 50  # the locks may end in the middle of a statement
+    assert database.value(MAX_AT_ONCE) >= 50  # the locks may end in the middle of a statement
     assert worker.stop() == 0
     until(lambda: not database.sessions("dhara settle%"))
     quiet = crew.start()

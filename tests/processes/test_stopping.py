@@ -317,7 +317,7 @@ def test_a_burst_waits_for_a_task_that_is_locked_while_it_looks(crew, database):
 
 def test_a_burst_fails_where_a_task_stays_locked(database, monkeypatch, caplog):
     task = database.add("count", "locked")
-    monkeypatch.setattr("django_dhara.worker.burst.PATIENCE_SECONDS", 0.3)
+    monkeypatch.setattr("django_dhara.worker.burst.MAX_WAIT_SECONDS", 0.3)
     with psycopg.connect(**database.parameters) as other:
         other.execute("SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
         backend = task_backends["default"]

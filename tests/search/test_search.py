@@ -336,7 +336,7 @@ def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_t
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(results, "WINDOWS", (window,))
         for module in (results, sources):
-            patch.setattr(module, "PATIENCE", 60.0)  # a busy machine stands still for a second
+            patch.setattr(module, "TIMEOUT_SECONDS", 60.0)  # a busy machine stands still for a second
         for gather in (3, 1000):
             patch.setattr(sources, "GATHER", gather)
             patch.setattr(results, "GATHER", gather)
@@ -445,7 +445,7 @@ def test_a_search_of_payloads_that_takes_too_long_looks_through_fewer_rows(db, m
                 cursor.execute("SELECT pg_sleep(2)")
         return slow(alias, *others)
 
-    monkeypatch.setattr(results, "PATIENCE", 0.1)
+    monkeypatch.setattr(results, "TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr(results, "_keys", _keys)
     page = search.page("default", parse("payload.order_id:1"))
     assert (len(page.ids), page.looked.rows) == (1, 200)

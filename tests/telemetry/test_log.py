@@ -305,9 +305,9 @@ def test_what_has_not_come_up_for_long_is_new():
 
 def test_reasons_do_not_fill_the_memory():
     repeats = Repeats(10, 600)
-    for number in range(3 * log_lines.MOST_REASONS):
+    for number in range(3 * log_lines.MAX_REASONS):
         repeats.due(number)
-    assert len(repeats._known) == log_lines.MOST_REASONS
+    assert len(repeats._known) == log_lines.MAX_REASONS
     assert repeats.due(0) == 0
 
 

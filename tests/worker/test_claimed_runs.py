@@ -12,7 +12,7 @@ from django_dhara import task
 from django_dhara.compat import task_backends
 from django_dhara.errors import TaskTimeout
 from django_dhara.run import overdue
-from django_dhara.worker.claimed_runs import MOST_ENDINGS, ClaimedRuns
+from django_dhara.worker.claimed_runs import MAX_ENDINGS, ClaimedRuns
 from django_dhara.worker.lease_backup_process import Renewer
 from django_dhara.worker.reports import Reports
 from django_dhara.worker.waker import Waker
@@ -74,7 +74,7 @@ def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
 
 
 def test_the_lease_backup_sees_all_runs_while_outcomes_wait_for_the_database(runs, take):
-    take(MOST_ENDINGS - 1)
+    take(MAX_ENDINGS - 1)
     take(1010)
     gather_all(runs)
     seen = Renewer({"memory": runs._lease_backup._shared_runs.file})._runs()

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.db import connections
@@ -20,6 +20,7 @@ from django.db.models import BooleanField, F, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Left, Length, Now, Right
 
+from django_dhara import _moved
 from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
@@ -286,6 +287,5 @@ def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     return Sample(task, attempt, pieces, payload)
 
 
-# Earlier names, which stay importable.
-PATIENCE = TIMEOUT_SECONDS
-MOST = MAX_COUNTED
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlencode
 
 from django import forms
@@ -20,6 +20,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from django_dhara import _moved
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.event_pages import event_data
 from django_dhara.admin.event_pages.event_data import COUNTED, TASKS, TopicRow
@@ -286,5 +287,5 @@ def _parent(site: str | None, id_: Any) -> SafeString | str:
     return format_html('<a href="{}">{}</a>', address, _("by a task")) if address else ""
 
 
-# Earlier names, which stay importable.
-REPLAY_PATIENCE = REPLAY_TIMEOUT_SECONDS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

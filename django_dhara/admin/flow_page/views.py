@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.contrib import messages
@@ -16,6 +16,7 @@ from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_dhara import _moved
 from django_dhara.admin import databases, links
 from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_of
@@ -118,7 +119,7 @@ class FlowAdmin(TaskActionsAdmin):
             "media": _MEDIA,
             "trail": self.trail((task.function, self.page_of(task.pk))),
             "now": databases.now(task.database),
-            "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MOST_READ else REFRESH,
+            "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MAX_READ else REFRESH,
             "states": boxes.badges(counts, is_partial=graph.is_partial),
             "buttons": [
                 (verb, links.to(site, f"task_flow_{verb.name}", task.pk)) for verb in verbs if self.may(request, verb)
@@ -177,5 +178,5 @@ def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
     return ((id_, name(function), name(error or "")) for id_, function, error in rows)
 
 
-# Earlier names, which stay importable.
-PATIENCE = TIMEOUT_SECONDS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

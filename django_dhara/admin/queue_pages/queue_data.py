@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, unquote
 
 from django.conf import settings
@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.models import F
 from django.utils.module_loading import import_string
 
-from django_dhara import conf, stats
+from django_dhara import _moved, conf, stats
 from django_dhara.admin import audit
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
@@ -208,5 +208,5 @@ def _ever_paused(database: str) -> dict[Name, datetime | None]:
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}
 
 
-# Earlier names, which stay importable.
-MOST = MAX_QUEUES
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -22,7 +22,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, override
 
-from django_dhara import search
+from django_dhara import _moved, search
 from django_dhara.admin import databases, links
 from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import ReadOnlyAdmin
@@ -63,7 +63,7 @@ def told(found: search.Found) -> str:
         return grouped(found.number)
     if found.estimate and found.estimate > found.number:
         return _("about %s") % grouped(found.estimate)
-    if found.number >= search.MOST:
+    if found.number >= search.MAX_COUNTED:
         return _("more than %s") % grouped(found.number)
     return _("at least %s") % grouped(found.number) if found.number else _("an unknown number")
 
@@ -369,6 +369,5 @@ def facts(change: Any) -> Any:
         yield _("Ended"), exact(change.finished_at)
 
 
-# Earlier names, which stay importable.
-PATIENCE = TIMEOUT_SECONDS
-MOST_LEFT = MAX_REMAINING
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_dhara import _moved
 from django_dhara.admin.text import grouped, visible
 
 #: The maximum number of values in a tree, items in a list or object, levels, and characters in a string and a key.
@@ -115,5 +116,5 @@ def _cut(text: str, length: int) -> str:
     return visible(text if len(text) <= length else text[:length] + "…")
 
 
-# Earlier names, which stay importable.
-MOST = MAX_VALUES
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

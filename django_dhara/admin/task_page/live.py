@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import transaction
@@ -12,6 +12,7 @@ from django.db.models import TextField
 from django.db.models.functions import Cast, Left, Length, Now
 from django.utils.translation import gettext as _
 
+from django_dhara import _moved
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, grouped, visible
 from django_dhara.models import Command, Task
@@ -183,5 +184,5 @@ def _silence() -> str:
     )
 
 
-# Earlier names, which stay importable.
-PATIENCE_SECONDS = STACK_TIMEOUT_SECONDS
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
 
 #: The largest `max_attempts`.
-MOST_ATTEMPTS = 10_000
+MAX_ATTEMPTS = 10_000
 #: Until a rejected task runs again.
 REQUEUE_SECONDS = 1.0
 _DELAY = "_dhara_retry_delay"
@@ -28,7 +28,7 @@ def max_attempts(task: Task) -> int:
         return 1
     retries = (task.retry_kwargs or {}).get("max_retries")
     retries = task.max_retries if retries is None else retries
-    return MOST_ATTEMPTS if retries is None else int(min(max(retries, 0) + 1, MOST_ATTEMPTS))
+    return MAX_ATTEMPTS if retries is None else int(min(max(retries, 0) + 1, MAX_ATTEMPTS))
 
 
 def retrying(task: Task) -> Callable[..., Any]:

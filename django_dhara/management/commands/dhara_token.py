@@ -13,7 +13,7 @@ from django_dhara.management import flags
 from django_dhara.models import Token
 
 #: The most tokens in the list, the newest first.
-_MOST = 1000
+_MAX_ROWS = 1000
 
 
 class Command(flags.Command):
@@ -67,7 +67,7 @@ class Command(flags.Command):
         self.stdout.write(secret)
 
     def _list(self, given: dict[str, Any]) -> None:
-        rows = Token.objects.using(tokens.alias()).order_by("-pk").annotate(now=Now())[:_MOST]
+        rows = Token.objects.using(tokens.alias()).order_by("-pk").annotate(now=Now())[:_MAX_ROWS]
         for row in rows:
             queues = ",".join(row.queues) or "all queues"
             used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"

@@ -12,9 +12,9 @@ Kind = Literal["schedule", "task", "needless", "stays"]
 MOVED: tuple[Kind, ...] = ("schedule", "task")
 
 #: More entries, or more ids of one entry, are not kept in memory: they are written in several parts.
-MOST_KEPT = 1000
+MAX_KEPT = 1000
 #: How many rows an entry names, unless all are asked for.
-MOST_NAMED = 10
+MAX_NAMED = 10
 
 
 class Report:
@@ -35,9 +35,9 @@ class Report:
         self.totals[kind] += 1
         self._counts[entry] += 1
         rows = self._rows[entry]
-        if kind not in MOVED and (self._names_all or len(rows) < MOST_NAMED):
+        if kind not in MOVED and (self._names_all or len(rows) < MAX_NAMED):
             rows.append(str(row))
-        if max(len(self._counts), len(rows)) >= MOST_KEPT:
+        if max(len(self._counts), len(rows)) >= MAX_KEPT:
             self.flush()
 
     def flush(self) -> None:

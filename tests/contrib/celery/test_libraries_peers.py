@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.moving.shop import PATIENCE, needs
+from tests.moving.shop import TIMEOUT, needs
 from tests.support.moving import redis_url, shop  # noqa: F401
 from tests.support.processes import until
 
@@ -70,7 +70,7 @@ fail.delay()
 
 def start_worker(shop, *flags):
     worker = shop.start("new", "python", "manage.py", "dhara_worker", *flags)
-    until(lambda: worker.child.poll() is not None or "delivered mail" in worker.log.read_text(), PATIENCE)
+    until(lambda: worker.child.poll() is not None or "delivered mail" in worker.log.read_text(), TIMEOUT)
     assert worker.child.poll() is None
     return worker
 
@@ -79,7 +79,7 @@ def expect_mails_and_error(worker):
     def logged(pattern):
         return sorted(re.findall(pattern, worker.log.read_text()))
 
-    until(lambda: len(logged("delivered mail")) >= 5 and logged("Sentry got"), PATIENCE)
+    until(lambda: len(logged("delivered mail")) >= 5 and logged("Sentry got"), TIMEOUT)
     worker.stop()
     assert logged(r"refused mail (\d)") == ["0", "2", "4"]
     assert logged(r"delivered mail (\d)") == ["0", "1", "2", "3", "4"]
@@ -92,7 +92,7 @@ def test_libraries_work_with_the_stand_in(shop, redis_url):
     modules = MODULES | {"__init__": STAND_IN}
     shop.release("new", "import shop" + SETTINGS + TENANTS_AND_LOCKS.format(redis_url), modules.pop("tasks"), **modules)
     doomed = shop.python("new", f"{MIGRATE}{MAIL_AND_FAIL}\nfrom shop.scenes import *\ndie_before_the_commit()")
-    assert doomed.child.wait(PATIENCE) == -signal.SIGKILL, doomed.log.read_text()
+    assert doomed.child.wait(TIMEOUT) == -signal.SIGKILL, doomed.log.read_text()
     worker = start_worker(shop)
     scenes = "tenants(), locks(), lock_of_a_dead_process(), progress(), logging_context(), health()"
     explicit = "try: import sentry_sdk.integrations.celery\nexcept Exception as error: print(error)"

@@ -8,11 +8,12 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from fnmatch import translate
 from types import SimpleNamespace
-from typing import Any, Never
+from typing import TYPE_CHECKING, Any, Never
 
 from django.db.models import Q
 from django.db.models.functions import Now
 
+from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
@@ -26,7 +27,7 @@ from django_dhara.tasks import registry
 #: An answer by the name of each worker; None if there is no worker.
 Answers = dict[str, Any] | None
 #: The longest list of `scheduled()` and of `revoked()`.
-MOST_SCHEDULED = 10_000
+MAX_SCHEDULED = 10_000
 #: How far `revoked()` looks back. Celery's workers remember an id for as long.
 REVOKED_PERIOD = timedelta(hours=3)
 #: In place of a value that may be a secret.
@@ -190,7 +191,7 @@ def _queues(worker: Any) -> list[dict[str, str]]:
 
 def _scheduled(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
     rows = _lookup.rows().scheduled().filter(backend=worker.backend)
-    found = [*rows.trusted()[:MOST_SCHEDULED], *rows.suspects()[:MOST_SCHEDULED]][:MOST_SCHEDULED]  # each has an index
+    found = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]  # each has an index
     return [
         {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _described(row, worker, safe)}
         for row in found
@@ -215,7 +216,7 @@ def _revoked() -> list[str]:
     stopping = rows.running().filter(cancel_requested_at__isnull=False)
     ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
     ended = ended.filter(Q(reason__isnull=True) | Q(reason=EXPIRED))
-    return list(dict.fromkeys(map(_id_of, [*stopping, *ended[:MOST_SCHEDULED]])))[:MOST_SCHEDULED]
+    return list(dict.fromkeys(map(_id_of, [*stopping, *ended[:MAX_SCHEDULED]])))[:MAX_SCHEDULED]
 
 
 def _id_of(row: Any) -> str:
@@ -271,3 +272,7 @@ class Control:
     ) -> list[dict[str, Any]]:
         answers = self.inspect(destination, timeout, **options).ping() or {}
         return [{name: answer} for name, answer in answers.items()]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

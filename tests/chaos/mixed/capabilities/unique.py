@@ -11,7 +11,7 @@ from tests.chaos.mixed.evidence import grouped
 from tests.chaos.mixed.records import note
 
 #: So many seconds past the time of a task, a second one may join it.
-PATIENCE = 10.0
+MAX_WAIT_SECONDS = 10.0
 
 
 @function(unique=Unique("key"))
@@ -87,7 +87,7 @@ def one_task_waits(e):
 
 def _stands_for_calls(version, now):
     is_expired = version.expires_at is not None and version.expires_at <= now
-    return version.state in ("PENDING", "HELD") and not is_expired and now < version.run_at + PATIENCE
+    return version.state in ("PENDING", "HELD") and not is_expired and now < version.run_at + MAX_WAIT_SECONDS
 
 
 @rule("unique")

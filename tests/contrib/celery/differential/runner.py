@@ -17,7 +17,7 @@ from django.conf import settings
 from tests.contrib.celery.differential import tasks
 from tests.contrib.celery.differential.project import is_idle, name_in_celery, plain, read
 
-PATIENCE = 120
+TIMEOUT = 120
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 CASES = {}
 
@@ -104,7 +104,7 @@ def attempt(function, *args, **kwargs):
 
 
 def until(condition):
-    end = monotonic() + PATIENCE
+    end = monotonic() + TIMEOUT
     while not condition():
         assert monotonic() < end
         sleep(0.05)

@@ -19,7 +19,7 @@ from shop.models import Tenant
 
 from tests.support.processes import until
 
-PATIENCE = 60
+TIMEOUT = 60
 
 
 def tenants():
@@ -29,10 +29,10 @@ def tenants():
         calls = [tasks.schema.s(), tasks.schema_of_retry.s(first=True), tasks.schema_of_replacement.s()]
         results = [each.delay() for each in calls]
         steps, mapped = chain(tasks.schema.s(), tasks.schema.s()).delay(), tasks.schema.map([1]).delay()
-    assert (found := [each.get(PATIENCE) for each in results]) == [["acme"]] * 3, found
-    assert steps.get(PATIENCE) == [["acme"], "acme"]
-    assert mapped.get(PATIENCE) == [[1, "acme"]]
-    assert tasks.schema.delay().get(PATIENCE) == ["public"]
+    assert (found := [each.get(TIMEOUT) for each in results]) == [["acme"]] * 3, found
+    assert steps.get(TIMEOUT) == [["acme"], "acme"]
+    assert mapped.get(TIMEOUT) == [[1, "acme"]]
+    assert tasks.schema.delay().get(TIMEOUT) == ["public"]
 
 
 def is_accepted(task, number, **options):
@@ -47,16 +47,16 @@ def locks():
             assert is_accepted(task, 1)
             assert not is_accepted(task, 1)
             transaction.set_rollback(True)
-        assert task.delay(1).get(PATIENCE) == 1
+        assert task.delay(1).get(TIMEOUT) == 1
 
         with transaction.atomic():
             waiting = task.apply_async([2], countdown=999)
         assert not is_accepted(task, 2)
         waiting.revoke()
-        assert task.delay(2).get(PATIENCE) == 2
+        assert task.delay(2).get(TIMEOUT) == 2
 
         task.apply_async([3], expires=-1)
-        until(lambda task=task: is_accepted(task, 3), PATIENCE)
+        until(lambda task=task: is_accepted(task, 3), TIMEOUT)
 
 
 def seconds_left(number):
@@ -82,16 +82,16 @@ def progress():
 
     connection.cursor().execute("SELECT pg_advisory_lock(1)")
     result = tasks.halfway.delay()
-    until(lambda: shown()["progress"]["percent"] == 50, PATIENCE)
+    until(lambda: shown()["progress"]["percent"] == 50, TIMEOUT)
     connection.cursor().execute("SELECT pg_advisory_unlock(1)")
-    result.get(PATIENCE)
+    result.get(TIMEOUT)
     assert (shown()["success"], shown()["result"]) == (True, "done")
 
 
 def logging_context():
     set_guid("g1")
     with structlog.contextvars.bound_contextvars(request_id="r1"):
-        assert tasks.request_id.delay().get(PATIENCE) == ["r1", "g1"]
+        assert tasks.request_id.delay().get(TIMEOUT) == ["r1", "g1"]
 
 
 def health():
