@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+from collections import defaultdict
 from contextlib import contextmanager
 from zlib import crc32
 
@@ -36,15 +37,24 @@ LONG_FILES = (
     "tests/test_admin_tasks.py",
     "tests/test_interleavings.py",
 )
+#: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
+QUICK_CASES = 5
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Processes take time to start, so these are tests for CI; those marked `promise` run everywhere."""
+def pytest_collection_modifyitems(config, items):
+    """Leave the tests that take long to CI. Those marked `promise` run everywhere."""
+    cases = defaultdict(list)
     for item in items:
         is_long = item.nodeid.startswith(LONG_FILES) and not item.get_closest_marker("fast")
         if is_long or STARTERS & set(item.fixturenames):
             item.add_marker("thorough")
+        elif not item.get_closest_marker("thorough") and not item.get_closest_marker("slow"):
+            cases[item.nodeid.partition("[")[0]].append(item)
+    if config.args == config.getini("testpaths"):
+        for group in cases.values():
+            for item in sorted(group, key=lambda case: crc32(case.nodeid.encode()))[QUICK_CASES:]:
+                item.add_marker("thorough")
 
 
 @pytest.hookimpl(specname="pytest_collection_modifyitems", trylast=True)

@@ -29,7 +29,7 @@ def index(product):
 def write(version, failure):
     if failure and (version, "failed") not in WRITTEN:
         WRITTEN.append((version, "failed"))
-        raise Retry(delay=3600) if failure == "retry" else Discard("no")
+        raise Retry(after=3600) if failure == "retry" else Discard("no")
     WRITTEN.append(version)
 
 
