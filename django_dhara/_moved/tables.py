@@ -387,11 +387,14 @@ RENAMED: dict[str, dict[str, tuple[str, str]]] = {
 #: For the fingerprints of errors: the functions and classes of a module that came from other modules.
 ARRIVED = {
     "api.event_schemas": {"api.planned": "Consequence Event Events NewEvent OfTopic Published Topic Topics"},
+    "contrib.celery.canvas._flows": {"contrib.celery.canvas": "chain chord enqueue_whole group"},
+    "contrib.celery.canvas._signature": {"contrib.celery.canvas": "Signature maybe_signature signature"},
     "database.isolation": {"enqueue": "SerializationFailure isolation_explained"},
     "database.link_sql": {"dependencies.links": "has_link"},
     "database.schema": {"lifecycle.held": "can_hold if_present"},
     "database.sql": {"dependencies.links": "chunks"},
     "database.times": {"timing": "utc"},
+    "encoding.ids": {"enqueue_rows": "new_id new_id_as_text"},
     "lifecycle.claim_one": {"lifecycle.take": "Terms"},
     "lifecycle.expire": {"lifecycle.release": "Decided expire"},
     "lifecycle.wait_again": {"lifecycle.release": "wait_again wait_for_revived"},
@@ -403,4 +406,5 @@ ARRIVED = {
     },
     "tasks.calls": {"operations": "checked_calls enqueue_many id_of with_upstreams"},
     "tasks.options": {"backend": "check_queue", "limits": "TaskLimits"},
+    "tasks.rows": {"enqueue_rows": "Row new_task", "lifecycle.insert": "NewTask"},
 }
