@@ -1,6 +1,6 @@
 """Events: `publish()` enqueues a task for each subscriber of a topic.
 
-topics.py  all of it, except for the followers of a task's end, which `lifecycle/followers.py` inserts
+topics.py  topics and subscriptions; `lifecycle/followers.py` inserts the tasks that `@on(task)` triggers
 """
 
 from typing import TYPE_CHECKING

@@ -5,8 +5,8 @@
 
     publish("order.placed", order_id=order.pk)
 
-`publish` enqueues the tasks in the caller's transaction. `@on(charge_card, "dead")` subscribes to the end of a task,
-whoever enqueued it.
+`publish` enqueues the tasks in the caller's transaction. `@on(charge_card, "dead")` subscribes to the end of a task, no
+matter where it was enqueued.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ if TYPE_CHECKING:
     from django_dhara.models import Event
     from django_dhara.results import TaskResult
 
-#: In characters: the name is part of an index.
+#: In characters. The length is limited because the name is indexed.
 MAX_TOPIC_LENGTH = 255
-#: How long an event is shown that is not kept.
+#: How long an event stays visible if its topic has no `keep`.
 SHOWN = timedelta(days=1)
-#: The longest time that events are kept.
+#: The maximum value of `keep`.
 LONGEST = timedelta(days=3650)
 
 End = Literal["succeeded", "dead", "canceled", "ended"]
-#: The states in which a task has ended so.
+#: The final states for each value of `when`.
 ENDS: dict[str, tuple[State, ...]] = {
     "succeeded": (State.COMPLETED,),
     "dead": (State.DEAD,),
@@ -62,7 +62,7 @@ ENDS: dict[str, tuple[State, ...]] = {
 }
 
 
-#: The topics whose events are kept, by name: who publishes by the name alone keeps them, too.
+#: The topics declared with `keep`, by name, so that `keep` also applies when `publish()` is given only the name.
 _kept: dict[str, Topic] = {}
 
 
@@ -134,7 +134,7 @@ def subscribers(topic: str | Topic) -> list[Task]:
 
 
 def names() -> list[str]:
-    """The topics that somebody subscribes to."""
+    """The names of all topics that have subscribers."""
     _discover()
     return sorted(_subscribers)
 
@@ -172,7 +172,7 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
     receivers = subscribers(topic)  # first, because it imports the modules that declare topics
     topic = _topic(topic)
     backend = task_backends[topic.backend]
-    if hasattr(backend, "publish"):  # one for tests, which has no tables
+    if hasattr(backend, "publish"):  # a test backend, which has no tables
         return list(backend.publish(topic.name, receivers, arguments))
     return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
 
@@ -187,7 +187,7 @@ def write_event(
     """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
     backend = our_backend(alias)
     database = backend.settings.database
-    is_kept = keep or not receivers  # else the arguments are those of the tasks
+    is_kept = keep or not receivers  # otherwise only the tasks store the arguments
     text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if is_kept else None
     with transaction.atomic(using=database):
         results = [result for calls in _by_backend(receivers, arguments) for result in enqueue_many(calls)]
@@ -212,13 +212,14 @@ VALUES (%(id)s, %(backend)s, %(topic)s, %(payload)s, %(parent)s, %(tasks)s, stat
 """
 
 
-#: Events that a replay enqueues in one transaction.
+#: How many events a replay enqueues per transaction.
 BATCH = 500
-#: Pause between two looks at the transactions that a replay waits for.
+#: How often a replay checks whether the transactions that it waits for have ended.
 LOOK_SECONDS = 0.2
-#: A new transaction id: all transactions that have written something have older ones.
+#: Gets a new transaction id. Every transaction that has already written something has an older one.
 _NEWEST = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
-#: Each of them holds a lock on its id until its changes are visible. Other databases of the server do not matter.
+#: Whether an older transaction is still open. Each holds a lock on its own id until its changes are visible.
+#: Transactions in the server's other databases are ignored.
 _ARE_OPEN = """/* dhara:replay */
 SELECT EXISTS (
     SELECT FROM pg_locks AS lock JOIN pg_stat_activity AS session USING (pid)
@@ -275,7 +276,7 @@ def _wait_for_others(execute: sql.Execute, until: float) -> None:
 
 def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:
     with transaction.atomic(using=missing.db):
-        # The lock makes another replay wait, which then finds the subscriber in the row.
+        # A concurrent replay waits for this lock, and then sees that the subscriber already has the event.
         events = list(missing.select_for_update(no_key=True).order_by("published_at", "id")[:BATCH])
         results = enqueue_many(subscriber.bind(**event.payload["kwargs"]) for event in events)
         for event, result in zip(events, results, strict=True):

@@ -1,23 +1,25 @@
 """Flows: tasks that wait for other tasks.
 
     operations.py  `chain()`, `batch()` and `Flow`
-    inputs.py      results as arguments
-    links.py       the rows that say which task waits for which
+    inputs.py      passes the results of other tasks as arguments
+    links.py       the rows that record which task waits for which
     link_tasks.py  inserts the links of new tasks
     release.py     held -> pending or canceled: the statement that ends a wait
-    advance.py     marks links and releases tasks when their upstreams have ended
-    follow_up.py   does that after the commit of an enqueue or of an operator's change
-    sweep.py       does it for ends that no process has followed up
+    advance.py     updates links and releases tasks when their upstreams have ended
+    follow_up.py   advances flows after an enqueue or an operator's change has committed
+    sweep.py       periodically advances the flows that were missed
     cycles.py      finds parts that wait for their own step
     wait.py        `result.wait()`
     explain.py     describes what a task waits for
 
-A task that waits is HELD, and has a link to each upstream. Many upstreams become the *parts* of a set, so that n tasks
-after m others need n + m links. What a running task adds with `context.add()` becomes its parts in the same way.
+A waiting task is HELD and has a *link* to each task that it waits for, its *upstreams*. The waiting task is the link's
+*owner*. A large group of upstreams becomes the *parts* of a set, so that n tasks that wait for m others need n + m
+links. Tasks that a running task (a *step*) adds with `context.add()` become its parts in the same way.
 
-After a task has ended, a statement of its own marks its links, and another one judges their owners. Of two last
-upstreams that end at the same moment, the one that is marked later sees both. Nothing is counted, so there is no row
-that all of them wait for. This is only the quick way: if a worker dies in between, the sweep does the same.
+When a task ends, one statement records the outcome on the links to it, and a second statement releases or cancels their
+owners. If the last two upstreams end at the same moment, the one that is recorded later sees both. There is no counter,
+so they do not contend for one row. This is only the fast path: if a worker dies in between, the sweep does the same
+work.
 """
 
 from typing import TYPE_CHECKING

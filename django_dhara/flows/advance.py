@@ -1,4 +1,4 @@
-"""What follows when tasks have ended: links are marked, and those who wait are released or canceled."""
+"""Advances flows after tasks have ended: updates their links, and releases or cancels the waiting tasks."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from django_dhara.flows.cycles import parts_in_cycles
 from django_dhara.flows.release import break_cycles, release
 from django_dhara.lifecycle.expire import Decided
 
-#: Tasks in one statement.
+#: The maximum number of tasks per statement.
 BATCH = 1000
 
 
 class Advance:
-    """Work that is done one statement at a time, since a cancellation can reach any number of tasks.
+    """The remaining work, done one statement at a time because a cancellation can spread to any number of tasks.
 
-    It is true while there is more to do.
+    The object is truthy while there is more to do.
 
     Args:
         ended: tasks and sets that may have ended.
@@ -29,16 +29,16 @@ class Advance:
 
     def __init__(self, ended: Iterable[UUID] = (), waiters: Iterable[UUID] = ()) -> None:
         self.ended, self.waiters = set(ended), set(waiters)
-        #: Sets and tasks of which a part has succeeded. They matter only if it was the last one.
+        #: Sets and tasks that have a newly succeeded part. Their status changes only if it was their last open part.
         self.progressed: set[UUID] = set()
-        #: What `run` has not returned yet, because a later statement has failed.
+        #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
         self.decided: list[Decided] = []
 
     def __bool__(self) -> bool:
         return bool(self.ended or self.progressed or self.waiters or self.decided)
 
     def step(self, execute: Execute) -> list[Decided]:
-        """Run one statement. If it fails, the sweep makes up for it."""
+        """Run the next statement. If it fails, the sweep does the work later."""
         if self.waiters:
             decided = release(execute, _pop(self.waiters))
             self.ended.update(task.id for task in decided if task.reason)
@@ -50,14 +50,14 @@ class Advance:
         return []
 
     def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
-        """Like `links.mark`, and keep what follows for the next steps."""
+        """Call `links.mark`, and queue the resulting work for the next steps."""
         marked = links.mark(execute, ids, just_ended=just_ended, if_done=if_done)
         self.ended.update(marked.wholes, ids if marked.has_more else ())
         self.progressed.update(marked.progressed)
         self.waiters.update(marked.waiters)
 
     def break_cycles(self, execute: Execute, ids: list[UUID]) -> None:
-        """Cancel the parts in cycles that these tasks wait for, and keep what follows for the next steps."""
+        """Cancel the parts in any cycle that these tasks wait for, and queue the resulting work for the next steps."""
         if ids and (parts := parts_in_cycles(execute, ids)):
             canceled = break_cycles(execute, parts)
             self.decided += canceled

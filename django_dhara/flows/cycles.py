@@ -1,7 +1,7 @@
 """Finds parts that wait for their own step.
 
-`context.add()` refuses such a part, but two open transactions can each add one half of a cycle, and neither sees the
-other half. So each looks again after its commit, and the sweep does it for a process that dies before that.
+`context.add()` rejects such a part, but two concurrent transactions can each add one half of a cycle without seeing the
+other half. Each therefore checks again after it commits, and the sweep checks in case the process dies first.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from django_dhara.database.link_sql import NOT_COMPLETED
 from django_dhara.database.sql import Execute, array
 from django_dhara.models import AWAITING
 
-#: The most links that one search reads, the nearest first.
+#: The maximum number of links that one search reads, nearest first.
 MAX_LINKS = 50_000
 
-#: The links that hold up the row `node`.
+#: The links that the row `node` is still waiting for.
 _UNMET = f"""LATERAL (
         SELECT upstream_id, kind FROM dhara_link
         WHERE {NOT_COMPLETED} AND owner_id = node.id
           AND (kind = 'PART' OR (SELECT {AWAITING} FROM dhara_task WHERE id = node.id)) OFFSET 0) AS link"""
-#: What the held ones among these parts wait for, directly or through others.
+#: Everything that the given parts wait for, directly or indirectly. Only parts that are still waiting are followed.
 _EDGES = f"""/* dhara:part_edges */
 WITH RECURSIVE node(id) AS (
     SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -38,7 +38,7 @@ SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNME
 
 
 def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
-    """The parts in all cycles that these tasks are in or wait for."""
+    """Return the parts in every cycle that these tasks belong to or wait for."""
     rows = execute(_EDGES, {"id": array(ids)})
     leading_in = _reaching_a_cycle([(owner, upstream) for owner, upstream, _ in rows])
     cycles = set(_reaching_a_cycle([(upstream, owner) for owner, upstream in leading_in]))
@@ -46,7 +46,7 @@ def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
 
 
 def _reaching_a_cycle(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
-    """The edges that remain when all paths that come to an end are removed."""
+    """Return the edges that are in a cycle or lead to one, by removing all dead ends."""
     sorter: TopologicalSorter[UUID] = TopologicalSorter()
     for start, end in edges:
         sorter.add(start, end)

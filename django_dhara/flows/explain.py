@@ -1,4 +1,4 @@
-"""What a held task waits for, in words."""
+"""Describes why a held task is waiting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django_dhara.humanize import capped, grouped, isolated, span
 from django_dhara.limits.explain import obstacles
 from django_dhara.models import Queue, Task
 
-#: The most upstreams that are counted.
+#: Counting stops after this many upstreams.
 MAX_COUNTED = 200_000
 
 #: Failed links come first, so that they are among those counted.
@@ -38,7 +38,10 @@ LEFT JOIN LATERAL (
 
 
 def waits_for(database: str, id_: UUID) -> str | None:
-    """Such as "2 of 3 done, shop.tasks.charge is dead". None if the task is not HELD. Names are `humanize.isolated`."""
+    """Describe why a task is waiting, such as "2 of 3 done, shop.tasks.charge is dead".
+
+    Returns None if the task is not HELD. Names in the text are wrapped with `humanize.isolated`.
+    """
     rows = Task.objects.using(database).held().filter(id=id_).annotate(now=Now())
     task = rows.values("backend", "function", "queue", "line", "awaits", "run_at", "now").first()
     if task is None:
@@ -58,7 +61,7 @@ def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:
 
 
 def of_counts(total: int, done: int, dead: int, function: str) -> str:
-    """How far the upstreams of a task are. `function` is that of a dead one."""
+    """Describe the progress of a task's upstreams. `function` is the function of one dead upstream."""
     if total < MAX_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}
     else:

@@ -1,4 +1,4 @@
-"""What follows when a change of tasks has committed: workers are woken, signals are sent, flows go on."""
+"""The work after a change to tasks has committed: wakes workers, sends signals and advances flows."""
 
 from __future__ import annotations
 
@@ -18,12 +18,17 @@ from django_dhara.signals import announce, is_heard, task_canceled
 from django_dhara.states import NOT_NEEDED
 from django_dhara.tasks.backends import backend_class, wake
 
-#: A caller spends at most so long on the tasks that wait. The sweep does the rest.
+#: The longest time that a caller spends releasing and canceling waiting tasks. The sweep does the rest.
 FOLLOW_SECONDS = 2.0
 
 
 def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = (), parts: Sequence[UUID] = ()) -> None:
-    """Release or cancel what waits; the arguments are those of `Advance`, and new parts that may close a cycle."""
+    """Release or cancel waiting tasks.
+
+    Args:
+        ended, waiters: as for `Advance`.
+        parts: newly added parts, which are checked for cycles.
+    """
     advance = Advance(ended, waiters)
     if (advance or parts) and can_hold(sql.on(database)):
         advance.break_cycles(sql.on(database), list(parts))
@@ -34,12 +39,12 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
 
 
 def announce_decided(database: str, decided: Iterable[Decided]) -> None:
-    """Send `task_canceled` for the canceled ones, except for those that waited for a failure that did not come."""
+    """Send `task_canceled` for the canceled tasks, except for failure handlers that were not needed."""
     announce_canceled(database, [task.id for task in decided if task.reason not in (None, NOT_NEEDED)])
 
 
 def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
-    """Send `task_canceled` for tasks that were waiting, which no worker will settle."""
+    """Send `task_canceled` for tasks that were canceled while waiting, since no worker will send it for them."""
     if ids and is_heard(task_canceled, logging.INFO):
         announce_all(task_canceled, database, ids)
 

@@ -1,4 +1,4 @@
-"""Results as arguments. The payload has `{"result of": id}` in their place until the task runs."""
+"""Passes task results as arguments. Until the task runs, its payload has the placeholder `{"result of": id}`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
     most, strict = options.max_payload_bytes, options.strict_json
     try:
         return payload.encode(call.args, call.kwargs, max_bytes=most, strict=strict), ()
-    except PayloadTypeError:  # most calls have no results, and do not pay for the search
+    except PayloadTypeError:  # search for results only now, so that ordinary calls stay fast
         ids: dict[str, None] = {}
         args, kwargs = _marked([call.args, call.kwargs], ids, {}, MAX_DEPTH + 1)
         if not ids:
@@ -40,7 +40,7 @@ def encode(call: Call, options: Options) -> tuple[payload.Encoded, tuple[str, ..
 
 
 def _marked(value: Any, ids: dict[str, None], seen: dict[int, Any], depth: int) -> Any:
-    """A copy with marks in place of results. `seen` has the copies so far, so that each container is searched once."""
+    """Copy `value`, replacing results with placeholders. `seen` caches the copies, so each container is read once."""
     if isinstance(value, TaskResult):  # type: ignore[misc]  # a plain class at run time
         ids[value.id] = None
         return {MARK: value.id}
@@ -57,18 +57,18 @@ def _marked(value: Any, ids: dict[str, None], seen: dict[int, Any], depth: int) 
 
 
 def form_of(text: str) -> str | None:
-    """How the task with this payload gets its inputs: as "values" or as "results". None: it has none."""
+    """Return how the task with this payload receives its inputs: "values", "results", or None if it has none."""
     return json.loads(text).get("inputs") if '"inputs"' in text else None
 
 
 def filled(arguments: Sequence[Any], results: Mapping[str, Any], form: str) -> Any:
-    """A copy of the arguments with each input in the place of its mark.
+    """Return a copy of the arguments with each placeholder replaced by its input.
 
     Args:
-        results: by the id in the mark; None for a task that is gone.
+        results: the results by the id in the placeholder, with None for a deleted task.
 
     Raises:
-        Discard: such a task is needed, or a value that could not be stored.
+        Discard: an input task was deleted, or a return value is needed that could not be stored.
     """
     if gone := next((id_ for id_, result in results.items() if result is None), None):
         raise Discard(f"The result of task {gone} is an argument of this task, but that task was deleted.")
@@ -89,7 +89,7 @@ def _filled(value: Any, results: Mapping[str, Any], convert: Callable[[Any], Any
 
 
 def read(database: str, task: UUID) -> dict[str, Any]:
-    """Read the `results` for `filled`."""
+    """Read a task's inputs, in the form that `filled` takes as `results`."""
     from django_dhara.models import Link, Task
 
     links = Link.objects.using(database).filter(status__in=Link.Status.values, owner_id=task, argument__isnull=False)

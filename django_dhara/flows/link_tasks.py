@@ -23,8 +23,8 @@ from django_dhara.tasks.after import After, TaskSet
 if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
 
-#: Until the commit nobody sees the new links. So both statements lock what could be deleted meanwhile. Tasks
-#: that have not ended are not locked: claims would pass over them. A pin protects those.
+#: Other transactions cannot see the new links until the commit, so both statements lock the rows that could be deleted
+#: in the meantime. Unfinished tasks are not locked, because claims would skip them. A pin protects those instead.
 _IS_LINKED = "/* dhara:linked_set */ SELECT true FROM dhara_link WHERE upstream_id = %(id)s::uuid LIMIT 1 FOR KEY SHARE"
 _MISSING = """/* dhara:missing */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
@@ -52,7 +52,7 @@ def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
     sets = {each: each.id for row in rows if row.after for each in row.after.sets if each.members}
     for each, id_ in sets.items():
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
-            sets[each] = each.id = str(uuid4())  # the sweep may be deleting what is left under its old id
+            sets[each] = each.id = str(uuid4())  # use a new id: the sweep may be deleting the old id's links
             new += [NewLink(sets[each], member, "PART") for member in each.members]
     new += [link for row in rows for link in _links_of(row, sets)]
     upstreams = list(dict.fromkeys(link.upstream for link in new if not link.is_set))
@@ -69,15 +69,15 @@ def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
 
 
 def _links_of(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
-    """Inputs come first: of two links to the same task the first is kept."""
+    """Yield a task's links. Inputs come first, because only the first of two links to the same task is kept."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
         yield from (NewLink(row.id, id_, "AFTER") for id_ in row.after.tasks)
         yield from (NewLink(row.id, sets[each], "AFTER", is_set=True) for each in row.after.sets if each.members)
 
 
-#: It takes no lock. Claims would pass over the row, so a run that freezes before its commit would block the next one.
-#: If such a run commits after all, its parts are further ones, as after any retry.
+#: Checks the lease without locking the row. Claims skip locked rows, so a run that froze before its commit would block
+#: the next run. If such a run does commit later, its parts are added to the others, as after any retry.
 _FENCE = """/* dhara:fence */
 SELECT cancel_requested_at IS NOT NULL FROM dhara_task
 WHERE id = %(id)s AND lease = %(lease)s AND coalesce(state = 'RUNNING', false)
@@ -95,7 +95,7 @@ CYCLE = "context.add(): a part cannot wait for its own step, or for a task after
 
 
 def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> None:
-    """Make tasks the parts of a running one. Call it in the transaction that has enqueued them; see `Context.add`."""
+    """Add tasks as parts of a running task. Call this in the transaction that enqueued them; see `Context.add`."""
     execute = sql.on(database)
     found = execute(_FENCE, {"id": step, "lease": lease})
     if not found:
@@ -116,7 +116,7 @@ WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = 
 
 
 def _look_at_commit(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()) -> None:
-    """Upstreams that end before the commit do not see the new links. So the enqueue looks for those itself."""
+    """Check for finished upstreams after the commit, since one that ends before it cannot see the new links."""
     transaction.on_commit(partial(_look, database, owners, without_links, parts), using=database, robust=True)
 
 

@@ -1,7 +1,7 @@
 """The statements on `dhara_link`.
 
-`OFFSET 0` keeps a lateral subquery apart, so that it is one lookup in an index for each row, whatever the statistics of
-a table that grows by a million rows at once say.
+`OFFSET 0` stops the planner from flattening a lateral subquery. That guarantees one index lookup per row even if the
+statistics are stale, as they are when the table has just grown by a million rows.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from django_dhara.database.link_sql import CANCELED, COMPLETED, DEAD, OPEN, has_
 from django_dhara.database.sql import CHUNK, Execute, array, chunks
 from django_dhara.states import DISCARDED, NOT_NEEDED
 
-#: Who waits for a result listens here for the id of its task.
+#: The channel on which `result.wait()` listens for the id of its task.
 CHANNEL = "dhara ended"
 
 
-#: Usually no link at all says that something has failed. One look then saves two for each task. After a large revive
-#: that look walks over many dead index entries, so a statement about few tasks does without it.
+#: Usually no link at all records a failure, so this one check saves two lookups per task. After a large revive the
+#: check has to scan many dead index entries, so a statement for only a few tasks skips it.
 ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
     SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
 #: SQL: was the row `task` canceled, discarded or deleted?
@@ -51,10 +51,13 @@ def insert(execute: Execute, links: Sequence[NewLink]) -> None:
 
 
 class Marked(NamedTuple):
-    """What to look at after `mark`: sets and tasks whose parts have changed, and tasks whose wait may be over.
+    """The result of `mark`: what has to be checked next.
 
-    `has_more`: there were too many links for one statement.
-    `progressed`: sets and tasks whose changed parts have all succeeded. They are not among `wholes`.
+    Attributes:
+        wholes: sets and tasks that have a part whose status changed to something other than success.
+        waiters: tasks whose wait may be over.
+        has_more: there were too many links for one statement.
+        progressed: sets and tasks whose changed parts all succeeded. They are not in `wholes`.
     """
 
     wholes: set[UUID]
@@ -67,12 +70,14 @@ _NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
                              AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0)
                         THEN {COMPLETED} ELSE judged.status END"""
 
-#: - `node`: those of the tasks and sets that somebody waits for.
-#: - `judged`: their status, with their parts. A task that was deleted or discarded counts as canceled.
-#: - `locked`: their links that say something else. As a part of a task, a handler that was not needed counts as done.
-#: - `told`: processes that wait for a result. The owner of their link is the smallest id, so `node` sees it.
+#: - `node`: the given tasks and sets that have a link pointing to them.
+#: - `judged`: their status, taking their parts into account. A deleted or discarded task counts as canceled.
+#: - `locked`: the links whose status is out of date. A handler that was not needed counts as done if it is a task's
+#: part.
+#: - `told`: notifies callers of `result.wait()`. Their link has the smallest possible owner id, so `node` finds it.
 #:
-#: A set that has a dead member keeps its status when its last member ends. Those who wait for it are returned as well.
+#: A set with a dead member keeps its status when its last member ends, so no link changes. The tasks that wait for such
+#: a set are returned anyway.
 _MARK = f"""/* dhara:mark */
 WITH node AS MATERIALIZED (
     SELECT given.id, link.kind = 'WATCH' AS is_watched, {has_link("given.id", "PART", OPEN)} AS has_open,
@@ -120,11 +125,12 @@ WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.ha
 
 
 def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> Marked:
-    """Write on the links to these tasks or sets how they have ended, or that they have not.
+    """Update the links to these tasks or sets with their current status.
 
     Args:
-        just_ended: False returns only the owners of links that have changed.
-        if_done: skip those that still have open parts. It spares a large set a search for failures after each success.
+        just_ended: if False, return only the owners of links that have changed.
+        if_done: skip tasks and sets that still have open parts. This avoids searching a large set for failures after
+            each success.
     """
     rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
     return Marked(

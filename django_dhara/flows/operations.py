@@ -1,6 +1,6 @@
-"""Tasks that start after others: the two most common forms, and a handle for a whole flow.
+"""`chain()` and `batch()`, the two most common kinds of flow, and `Flow`, which acts on a whole flow.
 
-Both forms are short for `using(after=...)`, which builds any graph.
+Both functions are shortcuts for `using(after=...)`, which can build any graph.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
 
 
 def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
-    """Insert all tasks, and then their links: a call with a key may turn out to be a task that exists already."""
+    """Insert all tasks first and their links afterward, because a call with a key may resolve to an existing task."""
     from django_dhara.flows.link_tasks import Waiter, connect
 
     first, *others = filled = [stage for stage in stages if stage]
@@ -94,7 +94,7 @@ def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> Tas
         return enqueue_many([closing], after=members, when=when)[0]
 
 
-#: The tasks that links connect with one of them, in either direction.
+#: All tasks and sets that are connected to the given task by links, in either direction.
 _WALK = f"""/* dhara:flow */
 WITH RECURSIVE node(id) AS (
     SELECT %(id)s::uuid
@@ -109,9 +109,9 @@ SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task W
 """
 _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
-#: Sets are nodes, too.
+#: This includes sets, whose state is NULL.
 _NODES = f"{_WALK} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
-#: A task that has begun to wait for a set since the flow was read is not among the nodes, and keeps its link.
+#: A task that started waiting for a set after the flow was read is not among the nodes, so it keeps its link.
 _UNLINK = f"""/* dhara:unlink */
 DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(
     SELECT link.* FROM unnest(%(id)s::uuid[]) AS given(id) CROSS JOIN LATERAL (
@@ -157,7 +157,8 @@ class Flow:
     def _cancel(self, *, keeps_locks: bool) -> int:
         seen: set[UUID] = set()
         count = 0
-        # Those that wait come first, so that none starts because of the others' end. A step may add parts meanwhile.
+        # Cancel waiting tasks first, so that none starts because its upstream was canceled. Repeat, because a running
+        # step may add parts in the meantime.
         while ids := [id_ for id_, state in self._states() if state not in FINAL and id_ not in seen]:
             if seen and keeps_locks:
                 lock_more(self._database, ids, "NO KEY UPDATE")
@@ -206,7 +207,7 @@ class Flow:
         return list(states)
 
     def _unlink(self, nodes: list[UUID]) -> bool:
-        """Delete the links within the flow. False: a new task waits for one of its sets, or is about to."""
+        """Delete the flow's internal links. Returns False if a new task waits for one of its sets, or is about to."""
         execute, given = sql.on(self._database), {"id": sql.array(nodes)}
         for seconds in PAUSES:
             sleep(seconds)
@@ -216,7 +217,7 @@ class Flow:
         return False
 
     def _delete(self, ids: list[UUID]) -> bool:
-        """Returns whether all of them are gone."""
+        """Delete the tasks. Returns whether all of them were deleted."""
         return [*_change_each("delete", ids, database=self._database).values()].count("deleted") == len(ids)
 
     @property
@@ -228,7 +229,7 @@ class Flow:
 
 
 def count(database: str, member: UUID) -> dict[str, int]:
-    """The number of tasks in each state that occurs in a flow."""
+    """Count a flow's tasks by state. States without tasks are omitted."""
     return dict(_read(database, _COUNTS, member))
 
 
@@ -241,6 +242,6 @@ def _read(database: str, statement: str, member: UUID) -> Sequence[Any]:
 
 def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, Answer]:
     """Change the tasks of a flow as an operator would."""
-    from django_dhara.operate.tasks import change_each  # operators' changes release flows, so they import this package
+    from django_dhara.operate.tasks import change_each  # imported late: that module imports this package
 
     return change_each(verb, ids, database=database)

@@ -1,4 +1,4 @@
-"""The end of a wait: a task is released or canceled because of the tasks that it waits for."""
+"""Releases or cancels a waiting task, depending on how its upstreams ended."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
 def _first(condition: str, statuses: str, answer: str = "true") -> str:
-    """SQL that searches the row `failed` and its failed parts, by their present states. It stops at the first match."""
+    """Return SQL that finds the first match among the row `failed` and its failed parts, using current states."""
     return f"""(
         WITH RECURSIVE node(id, is_set) AS (
             SELECT failed.upstream_id, failed.is_set
@@ -39,17 +39,17 @@ _CAUSE = _first(
 _HAS_DEAD = _first("task.state = 'DEAD'", _FAILED)
 _IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED)
 
-#: A release clears `awaits`, so a handler notes in its metadata what it has waited for; see `wait_again`.
+#: A release clears `awaits`, so a failure handler's `when="dead"` is saved in its metadata; see `wait_again`.
 _NOTE_DEAD = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
             '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
 
-#: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` looks at
-#:   their rows, once for all who wait for them.
-#: - `judged`: for each waiter whether it starts, or else why it never will.
-#: - `locked`: the state is checked again under the lock, so a task is released once. The UPDATE finds the row by its
-#:   `ctid`, which saves a lookup and leaves a row that has changed meanwhile to the sweep.
+#: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` checks
+#:   their task rows, once per upstream rather than once per waiter.
+#: - `judged`: whether each waiter starts, or else the reason why it never will.
+#: - `locked`: the state is checked again under the lock, so a task is released only once. The UPDATE finds the row by
+#:   its `ctid`, which saves a lookup. A row that has changed in the meantime is left to the sweep.
 #:
-#: `run_at` becomes now: with an older one the task would stand before the place at which claims begin.
+#: A past `run_at` is set to now. Otherwise the task would sort before the position from which claims scan the index.
 _RELEASE = f"""/* dhara:release */
 WITH waiter AS MATERIALIZED (
     SELECT id, awaits FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND coalesce({AWAITING}, false)
@@ -99,7 +99,7 @@ SELECT * FROM decided
 
 
 def release(execute: Execute, ids: Sequence[UUID]) -> list[Decided]:
-    """held -> pending or canceled, for those of these tasks whose wait is over. A limited task joins its line."""
+    """held -> pending or canceled, for the given tasks whose wait is over. A limited task stays HELD for its limits."""
     return decide(execute, _RELEASE, id=array(ids))
 
 

@@ -1,7 +1,7 @@
-"""The sweep: it looks at every link that is not COMPLETED, and then at every task that waits for others.
+"""The sweep checks every link that is not COMPLETED, and then every task that waits for other tasks.
 
-So it finds what a worker left undone when it died, what a worker of the first release has ended, and rows that somebody
-has deleted by hand. It goes in slices, and one worker at a time continues where the last one stopped.
+It catches work that a dead worker left unfinished, tasks that a worker of the first release ended, and rows that were
+deleted by hand. It runs in slices: one worker at a time continues where the previous one stopped.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from django_dhara.flows.advance import Advance
 from django_dhara.lifecycle.expire import Decided
 from django_dhara.models import AWAITING
 
-#: Rows of one slice.
+#: The number of rows per slice.
 SLICE = 2000
 
-#: The status, owner and upstream of the last link. After the links: COMPLETED, and the last task as the owner.
+#: The sweep's cursor: the status, owner and upstream of the last link checked. Once the links are done, the status is
+#: COMPLETED and the owner is the last task checked.
 Place = list[Any]
 _NOBODY = str(UUID(int=0))
 START: Place = [0, _NOBODY, _NOBODY]
@@ -29,7 +30,7 @@ _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
 #: Is there anything to sweep?
 HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
 
-#: A link is an orphan if its owner is no task, and no set that anybody waits for.
+#: Deletes orphaned links too: those whose owner is neither a task nor a set that something waits for.
 _LINKS = f"""/* dhara:sweep_links */
 WITH slice AS MATERIALIZED (
     {_UNFINISHED.format("AND (status, owner_id, upstream_id) > (%(status)s, %(owner)s::uuid, %(upstream)s::uuid)")}
@@ -52,7 +53,7 @@ _WAITERS = f"/* dhara:sweep_waiters */ {_AWAITING.format('AND id > %(owner)s::uu
 
 
 def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | None:
-    """Look at one slice, and add what follows to `advance`. Returns the next place; None after the last slice."""
+    """Check one slice and add the resulting work to `advance`. Returns the next cursor, or None at the end."""
     given = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
     if given["status"] < COMPLETED:
         rows = execute(_LINKS, given)
@@ -67,7 +68,7 @@ def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | Non
 
 
 def sweep_all(execute: Execute) -> list[Decided]:
-    """Do a whole sweep at once, and all that follows from it."""
+    """Run a complete sweep, and all the releases and cancellations that result from it."""
     advance = Advance()
     place: Place | None = START
     while place:
@@ -75,7 +76,7 @@ def sweep_all(execute: Execute) -> list[Decided]:
     return advance.run(execute)
 
 
-#: A time that is too far ahead comes from a clock that was set back since.
+#: A `due_at` too far in the future means that the clock was set back, so it counts as due.
 _BEGIN_TURN = """/* dhara:sweep_turn */
 INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
 ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at
@@ -88,11 +89,11 @@ UPDATE dhara_sweep SET place = %(place)s::jsonb, due_at = statement_timestamp() 
 
 
 def begin_turn(execute: Execute, seconds: float) -> Place | None:
-    """Return where to continue, and keep other workers from it for `seconds`. None: no slice is due."""
+    """Reserve the next slice for `seconds`, and return its cursor. Returns None if no slice is due."""
     rows = execute(_BEGIN_TURN, {"seconds": seconds})
     return json.loads(rows[0][0] or "null") or START if rows else None
 
 
 def end_turn(execute: Execute, place: Place | None, seconds: float) -> None:
-    """Let any worker continue at `place` in `seconds`."""
+    """Save the cursor, and let any worker continue from it after `seconds`."""
     execute(_END_TURN, {"place": place and json.dumps(place), "seconds": seconds})

@@ -1,4 +1,4 @@
-"""`result.wait()`: a session of its own listens for the end of a task, and polls in case it hears nothing."""
+"""`result.wait()`: listens for a task's end on a dedicated connection, and polls in case no notification arrives."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 #: The first pause between two polls. It doubles up to POLL_SECONDS.
 FIRST_POLL_SECONDS = 0.05
-#: A statement gets at least so long, even if the timeout is over. It is also the longest pause in an outage.
+#: The minimum time allowed for a statement, even after the timeout. Also the longest pause during an outage.
 LEAST_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
 
-#: The first part that is not done, among those that such links lead to.
+#: Finds the first part in the given `states`, following only the given `links`.
 _FIRST_PART = f"""(
     WITH RECURSIVE part(id) AS (
         SELECT %(id)s::uuid
@@ -50,7 +50,7 @@ _UNDONE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART} LI
 
 
 class Part(NamedTuple):
-    """A part that has not succeeded, or not yet. A deleted one has no state."""
+    """A part that has failed or has not finished. `state` is None if the part was deleted."""
 
     id: str
     state: str | None
@@ -61,7 +61,7 @@ class Part(NamedTuple):
 
 
 class Watch:
-    """One wait for one task. Create it on the thread whose transaction may have enqueued the task."""
+    """One call to `result.wait()`. Create it on the thread whose transaction may have enqueued the task."""
 
     def __init__(self, backend: DharaBackend, task: str, seconds: float) -> None:
         self._alias, self._options, self._task = backend.alias, backend.settings, task
@@ -72,7 +72,7 @@ class Watch:
         self._last_seen = ""
 
     def wait(self) -> None:
-        """Return when the task has ended, with its parts. It outlasts an outage of the database."""
+        """Block until the task and its parts have ended. A database outage does not interrupt the wait."""
         pause = FIRST_POLL_SECONDS
         with closing(self._session):
             while not self._is_abandoned.is_set() and not self._has_ended():
@@ -82,7 +82,7 @@ class Watch:
                 pause = min(pause * 2, max(self._options.poll_seconds, FIRST_POLL_SECONDS))
 
     async def await_(self) -> None:
-        """Wait on a thread of its own: in a shared pool, long waits would keep others from their timeouts."""
+        """Wait on a dedicated thread. In a shared pool, long waits would make other waits miss their timeouts."""
         thread = ThreadPoolExecutor(1, "dhara-wait")
         try:
             await asyncio.wrap_future(thread.submit(self.wait))
@@ -91,7 +91,7 @@ class Watch:
             thread.shutdown(wait=False)
 
     def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
-        """A part of the task that has failed, or else one that has not ended. By default on Django's connection."""
+        """Return a failed part of the task, or else an unfinished one. Uses Django's connection by default."""
         execute = execute or sql.on(self._options.database)
         rows = execute(_UNDONE_PART, {"id": self._task}) if can_hold(execute) else ()
         return Part(*rows[0]) if rows else None
@@ -122,7 +122,7 @@ class Watch:
         raise TaskResultDoesNotExist(self._task)
 
     def _subscribe(self) -> None:
-        """Ask for a notification. The wake-up makes workers claim, by which they learn that there are links."""
+        """Request a notification. Also wake the workers, because a claim is how they learn that links exist."""
         execute = self._session.execute
         has_ended, queue = self._read()
         if not has_ended and self._options.notify and not self._session.is_pooled and can_hold(execute):

@@ -2,15 +2,15 @@
 
 options.py       `Limit` and `Rate`
 operations.py    `set()`, `reset()`, `pause()` and `resume()`
-keys.py          the keys of a task; tasks with the same keys wait in one line
+keys.py          a task's limit keys, and the terms "line" and "lane"
 rules.py         the limits that the code declares, and which of them apply
-overrides.py     the numbers and pauses that people have set
-capacity.py      counts how many more tasks each key lets start
-fairness.py      chooses the lines that come next
+overrides.py     the numbers and pauses that are set at run time
+capacity.py      counts how many more tasks may start under each key
+fairness.py      the round-robin order in which a worker serves the waiting tasks
 claim.py         held -> running: the statement that starts limited tasks
-claimer.py       a worker's way through all of this
+claimer.py       finds and claims limited tasks for one worker
 rate_tokens.py   `Rate.take()` and `throttle()`, for running functions
-token_waiter.py  reserves the token that a function waits for, and returns it
+token_waiter.py  reserves a token for a waiting function, and returns it if it is not used
 explain.py       describes what a task waits for
 """
 

@@ -1,7 +1,7 @@
-"""How many more tasks each key lets start.
+"""Counts how many more tasks may start under each limit key.
 
-Slots are counted from the running tasks each time, so none can leak. A rate is a bucket of tokens: its row has their
-number at one moment, and the rest follows from the database's clock.
+A limit's used slots are counted from the running tasks each time, so a slot cannot leak. A rate is a token bucket: its
+row stores the number of tokens at one moment, and the current number is computed from the database's clock.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ from django_dhara.limits.keys import key_of, keys_of, split
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
-#: Without `burst`, a rate has the tokens of so many seconds. A worker also loses nothing if it is that late.
+#: Without `burst`, a bucket holds this many seconds' worth of tokens. A worker can also be this late without losing
+#: tokens.
 SLACK_SECONDS = 0.05
 
-#: The tokens of the row `known` now; needs `per_second` and `capacity`. `least` ignores NULL, so a new row is full.
+#: The current number of tokens in the row `known`. The query must provide `per_second` and `capacity`. `least` ignores
+#: NULL, so a new bucket is full.
 TOKENS = """least(capacity, known.tokens
                   + per_second * greatest(extract(epoch FROM statement_timestamp() - known.counted_at)::float8, 0))"""
 #: A row is deleted an hour after its bucket is full again, which is assumed to take ten years at most.
 KEPT_UNTIL = """greatest(known.kept_until, statement_timestamp() + make_interval(
         secs => 3600 + least(coalesce((capacity - least(known.tokens - 1, 0)) / per_second, 0), 3e8)))"""
-#: The overrides of keys, of their limits and of a function, as one text that `take` can compare.
+#: The overrides of the given keys, their limits and a function, as one string, so that `take` can detect a change.
 OVERRIDES = f"""
     SELECT coalesce(json_agg(json_build_array(is_function, name, value, number, {PAUSED},
                                               extract(epoch FROM paused_until), reason) ORDER BY id), '[]')::text
@@ -39,12 +41,12 @@ OVERRIDES = f"""
         WHERE backend = %(backend)s AND is_function = asked.is_function AND name = asked.name AND value = asked.value
         OFFSET 0) AS override
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
-#: The tasks that have a slot. One that is PENDING counts, too: a worker of the first release could start it. The order
-#: asks for a plain index scan, which marks the entries of ended tasks so that the next scan skips them.
+#: The tasks that occupy a slot. A PENDING task counts too, because a worker of the first release could start it. ORDER
+#: BY leads to a plain index scan, which marks the index entries of finished tasks so that the next scan skips them.
 HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
-#: Stamps and counts must come from one snapshot.
+#: A single statement, because the keys' versions (`stamp`) and the task counts must come from the same snapshot.
 _READ = f"""/* dhara:room */
 SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
        (SELECT string_agg(line, '') FROM ({HOLDERS}) AS task),
@@ -68,7 +70,7 @@ WHERE backend = %(backend)s AND key = ANY (ARRAY(
 
 
 class Pause(NamedTuple):
-    """A pause that lasts for so many more seconds, which may be infinite."""
+    """A pause and its remaining time. `seconds` is infinite if the pause has no end."""
 
     seconds: float
     reason: str
@@ -76,14 +78,14 @@ class Pause(NamedTuple):
 
 @dataclass(slots=True)
 class Room:
-    """The state of one key."""
+    """The current state of one limit key."""
 
     rule: Rule
-    #: The number in force: the key's own, or its limit's, or that of the code.
+    #: The number that applies: the key's override, or else the limit's override, or else the number in the code.
     number: int | None
     running: int
     pause: Pause | None
-    #: None: the key has no row.
+    #: The version of the key's row, or None if the key has no row yet.
     stamp: str | None = None
     tokens: float = inf
     throttled_seconds: float = 0.0
@@ -94,7 +96,7 @@ class Room:
 
     @property
     def capacity(self) -> float | None:
-        """The most tokens of a rate: its burst, and less than one more for a worker that comes late."""
+        """The bucket size of a rate: its burst, plus a fraction of a token to make up for a late worker."""
         if self.per_second is None:
             return None
         slack = self.per_second * SLACK_SECONDS
@@ -102,7 +104,7 @@ class Room:
 
     @property
     def closed_seconds(self) -> float:
-        """How much longer it is paused or throttled."""
+        """The seconds until the key is neither paused nor throttled."""
         return max(self.pause.seconds if self.pause else 0.0, self.throttled_seconds)
 
     @property
@@ -116,17 +118,17 @@ class Room:
 
     @property
     def opens_in(self) -> float:
-        """The seconds until a task may start. Infinite if time alone does not help."""
+        """The seconds until a task may start. Infinite if the key must wait for a free slot or to be resumed."""
         if self.per_second is not None:
             return max(self.closed_seconds, (1 - self.tokens) / self.per_second)
         return self.closed_seconds or (0.0 if self.free else inf)
 
 
 class Rooms(dict[str, Room]):
-    """The state of keys, read at one moment. Keys of limits that have no rule are left out.
+    """The state of several keys, all read at the same moment. Keys of limits that have no rule are left out.
 
     Args:
-        function: the path of the function whose tasks have them, which may be paused.
+        function: the path of the task function. Its pause, if it has one, is read too.
     """
 
     def __init__(
@@ -138,7 +140,7 @@ class Rooms(dict[str, Room]):
         [[self._now, self._overrides, holders, rows]] = execute(_READ, self._asked)
         #: The pause of the function.
         self.pause: Pause | None = None
-        #: Keys whose tokens were counted in the future: the server's clock was set back.
+        #: Keys whose `counted_at` is in the future, because the server's clock was set back.
         self._ahead: list[str] = []
         numbers, pauses = self._read_overrides()
         counts, rows = Counter(keys_of(holders or "")), json.loads(rows or "{}")
@@ -167,29 +169,29 @@ class Rooms(dict[str, Room]):
                 self._ahead.append(key)
 
     def share_out(self, lines: Sequence[str], most: int) -> dict[str, int]:
-        """Give the lines one task each in turn, while their keys have room, and `most` in all."""
+        """Distribute up to `most` starts among the lines, round-robin, until their keys run out of capacity."""
         free = {key: room.free for key, room in self.items()}
         shares: dict[str, int] = {}
         waiting = [] if self.pause else [(line, [key for key in keys_of(line) if key in free]) for line in lines]
-        for line, keys in waiting:  # a line that got one is appended for another turn
+        for line, keys in waiting:  # a line that gets a start is appended again for the next round
             if most and all(free[key] >= 1 for key in keys):
                 shares[line], most = shares.get(line, 0) + 1, most - 1
                 for key in keys:
                     free[key] -= 1
                 if self.is_fifo(line):
-                    free[keys[0]] += 1  # of all lines with this key, only the one with its oldest task can use it
+                    free[keys[0]] += 1  # only the line with this key's oldest task will really use the slot
                 else:
                     waiting.append((line, keys))
         return shares
 
     def use(self, line: str, count: int) -> None:
-        """Count tasks that were taken."""
+        """Subtract `count` claimed tasks from the capacity of the line's keys."""
         for room in filter(None, map(self.get, keys_of(line))):
             room.running += count
             room.tokens -= count
 
     def full_keys(self, line: str) -> list[str]:
-        """The keys that hold this line up."""
+        """Return the line's keys that have no capacity left."""
         return [key for key in keys_of(line) if key in self and not self[key].free]
 
     def is_counted(self, key: str) -> bool:
@@ -200,7 +202,7 @@ class Rooms(dict[str, Room]):
         return room is not None and room.rule.fifo
 
     def create_missing(self, execute: Execute, keys: Sequence[str]) -> None:
-        """Insert the rows that these keys lack. If somebody was faster, the row does not get the expected stamp.
+        """Insert the missing rows of these keys. A row that another process inserts first gets a different version.
 
         Args:
             keys: sorted, so that two workers do not deadlock.
@@ -212,12 +214,12 @@ class Rooms(dict[str, Room]):
                 self[key].stamp = str(stamp)
 
     def rewind(self, execute: Execute) -> None:
-        """If the clock was set back, let rates earn tokens from now on, and not only when it has caught up."""
+        """If the clock was set back, let rates earn tokens from now on instead of waiting for it to catch up."""
         if self._ahead:
             execute(_REWIND, {**self._asked, "key": array(self._ahead)})
 
     def parameters(self, keys: Sequence[str]) -> dict[str, Any]:
-        """What `take` needs to check that all of this is still true, and to use these keys."""
+        """Return the parameters with which `take` checks that this state is still current and updates the keys."""
         rooms = [self[key] for key in keys]
         return {
             **self._asked,

@@ -1,9 +1,10 @@
-"""The claim of tasks under limits: HELD -> RUNNING, if their keys have room.
+"""Claims limited tasks (HELD -> RUNNING) if their keys have capacity.
 
-A worker reads how much room the keys have (`limits/capacity.py`), decides how many tasks each line gets, and takes them
-with one statement. That statement needs the stamp that was read of each key, and gives the key a new one. So of two
-workers that have seen the same free slot, one takes it. Nothing else uses up room, so a count can only have fallen
-since it was read. No lock is held between two statements: a worker that is frozen there stops nobody.
+A worker reads the keys' capacity (`limits/capacity.py`), decides how many tasks to start from each line, and claims
+them with one statement. This uses optimistic locking: the statement requires each key's version (`stamp`) to be
+unchanged since the read, and then writes a new version. If two workers see the same free slot, only one gets it.
+Nothing else uses up capacity, so the number of used slots can only have fallen since the read. No lock is held between
+statements, so a worker that freezes there blocks no other worker.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Rooms
 from django_dhara.limits.keys import Lane, keys_of
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 
-#: What was read is valid for so long. It must be less than the time for which an unused key keeps its row.
+#: How long the capacity that a worker has read stays valid. It must be shorter than the lifetime of an unused key's
+#: row.
 VALID_SECONDS = 60
 
 #: NULL for a task that is not a suspect.
@@ -33,14 +35,15 @@ _MAY_START = f"""run_at <= statement_timestamp()
 _IN_THIS_LINE = """backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
         AND priority = %(priority)s AND line = share.line"""
 
-#: - `locked`: the keys that nobody has changed since they were read.
-#: - `share`: the lines all of whose keys are locked, if no override has changed.
-#: - `candidate`: their first tasks. With `fifo` that is the oldest task of the key, if it is in this line and due.
-#: - `chosen`: the same, with no more suspects than the worker has room for.
-#: - `stamped`: the keys that were used.
+#: - `locked`: the keys that have not changed since they were read.
+#: - `share`: the lines whose keys are all locked, provided that no override has changed.
+#: - `candidate`: the first tasks of those lines. With `fifo`, the key's oldest task, if it is in this line and due.
+#: - `chosen`: the candidates, with no more suspects than the worker can accept.
+#: - `stamped`: gives each used key a new version and subtracts its tokens.
 #:
-#: The planner cannot see into `coalesce` and `(SELECT 'HELD')`, which leaves it only the right index. The rows are
-#: returned without their contents: the server could not commit while it waits to send much to a frozen worker.
+#: `coalesce` and `(SELECT 'HELD')` hide conditions from the planner, so that it can only choose the right index. The
+#: rows are returned without their contents, because the server cannot commit while it is blocked sending a large result
+#: to a frozen worker.
 _TAKE = f"""/* dhara:take */
 WITH given AS MATERIALIZED (
     SELECT * FROM unnest(%(key)s::text[], %(stamp)s::uuid[], %(per_second)s::float8[], %(capacity)s::float8[])
@@ -98,17 +101,17 @@ SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {",
 
 
 class Taken(NamedTuple):
-    """The claims, without their contents; and the lines for which what was read is out of date."""
+    """The claimed tasks, without their contents, and the lines that were skipped because the read was out of date."""
 
     claims: list[Claim]
     missed: set[str]
 
 
 def take(execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Rooms, terms: Terms) -> Taken:
-    """held -> running: claim the first tasks of lines.
+    """held -> running: claim the first tasks of the given lines.
 
     Args:
-        shares: the most tasks of each line, from `rooms.share_out()`.
+        shares: the maximum number of tasks to claim from each line, from `share_out()`.
     """
     used = sorted({key for line in shares for key in keys_of(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used)
@@ -135,5 +138,5 @@ RETURNING 1
 
 
 def hold_again(execute: Execute, backend: str, *, limit: int) -> int:
-    """pending -> held, for tasks with a line. Until then each of them counts as running. Returns their number."""
+    """pending -> held: correct limited tasks that are PENDING and so occupy a slot. Returns how many there were."""
     return len(execute(_HOLD_AGAIN, {"backend": backend, "limit": limit}))

@@ -1,8 +1,8 @@
-"""Takes tasks that wait under limits, for one worker: find the lanes, choose lines, read their room, take.
+"""Claims limited tasks for one worker: finds the lanes, chooses lines, reads their capacity and claims tasks.
 
-A look finds what others have changed: new tasks, freed slots, other numbers. It happens at each poll and wake-up, but
-less often if there are so many lines that looking would keep the database busy. A worker that has no limits in its code
-does not look until the sweep tells it that there are lines.
+A scan (`look()`) picks up changes made by other processes: new tasks, freed slots and changed limits. The worker scans
+on every poll and wake-up, but less often if there are enough lines for scanning to keep the database busy. A worker
+whose code declares no limits does not scan until the sweep reports that limited tasks are waiting.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from django_dhara.limits.keys import Lane, keys_of, split
 from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
 
-#: The most tasks of one statement. Their rows fit into the buffers of a socket; see `limits/claim.py`.
+#: The maximum number of tasks per claim, chosen so that the result fits into the socket buffers; see `limits/claim.py`.
 MAX_TASKS = 250
-#: The least time from one look to the next, as a multiple of what it cost: for a wake-up, and for a poll.
+#: The minimum interval between scans, as a multiple of the last scan's duration: after a wake-up, and when polling.
 WOKEN_RATIO, POLL_RATIO = 4.0, 25.0
-#: A higher cost does not count: the worker may have been frozen meanwhile.
+#: A scan's measured duration is capped at this, because the worker may have been frozen during the scan.
 MAX_COST_SECONDS = 0.2
-#: A search that finds nothing gives way to the worker's other duties after so many seconds.
+#: A search that finds no task stops after this many seconds, so that the worker can do its other work.
 SEARCH_SECONDS = 0.02
 
 _FIRST = f"""(SELECT queue, function, priority FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
          ORDER BY queue, function, priority LIMIT 1)"""
 #: The first lane of a backend.
 FIRST_LANE = _FIRST.format("true")
-#: It jumps from lane to lane. The columns are compared one by one for the reason given in `lifecycle/lanes.py`.
+#: Lists the lanes with a loose index scan. The columns are compared one by one; `lifecycle/lanes.py` explains why.
 _LANES = f"""/* dhara:held_lanes */
 WITH RECURSIVE lane AS (
     {FIRST_LANE}
@@ -57,26 +57,26 @@ WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AN
 
 
 def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
-    """The lanes in which tasks wait, each with whether its queue is paused."""
+    """Return the lanes that have waiting tasks, each mapped to whether its queue is paused."""
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
 class Taker:
-    """What one worker knows of the lines in its queues. All times are those of the monotonic clock."""
+    """Tracks the limited tasks that wait in one worker's queues, and claims them. Times use the monotonic clock."""
 
     def __init__(self, wanted: Wanted, poll_seconds: float) -> None:
         self._wanted, self._poll_seconds = wanted, poll_seconds
-        #: Were there lines at the last look, or has somebody seen one since?
+        #: Whether limited tasks were waiting at the last scan, or have been reported since.
         self.has_lines = False
         self._turns: dict[Lane, Turns] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keeps_rules_until = 0.0
-        #: When the last look began, and the seconds that it took, with its walks.
+        #: When the last scan began, and how many seconds it took, including the index scans for lines.
         self._looked_at = self._cost = 0.0
         self._wakes_at = 0.0
-        #: While looks are expensive, a wake-up first finds the lines of the newest tasks.
+        #: When full scans are slow, a wake-up first checks only the lines of the newest tasks.
         self._seeks_newest = False
-        #: How many lines to try at once. It grows while they are all held up.
+        #: How many lines to try at once. The number grows as long as every line that is tried is blocked.
         self._reach = 0
 
     @property
@@ -92,32 +92,32 @@ class Taker:
         return min(woken, self._looked_at + max(self._poll_seconds, cost * POLL_RATIO))
 
     def due_at(self, left_out: Collection[str]) -> float:
-        """When there is a line to try, other than those of the functions `left_out`."""
+        """Return when the next line can be tried, ignoring the functions in `left_out`."""
         return min((each.due_at for lane, each in self._turns.items() if lane.function not in left_out), default=inf)
 
     def goes_on(self, left_out: Collection[str], seconds: float) -> bool:
-        """For a worker that is about to end: is a look due, or could a line open within `seconds`?"""
+        """Return whether the worker should not exit yet: a scan is due, or a task may start within `seconds`."""
         times = [turns.opens_at for lane, turns in self._turns.items() if lane.function not in left_out]
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
-        """Keep the rules that are known for a while. After an outage their workers seem dead until they are back."""
+        """Keep the current rules for `seconds`: after an outage, the workers that declared them seem dead at first."""
         self._keeps_rules_until = monotonic() + seconds if self._rules else 0.0
 
     def wake(self) -> None:
-        """Look again soon."""
+        """Schedule a scan soon."""
         self._wakes_at, self._seeks_newest = 0.0, self._cost > SEARCH_SECONDS
 
     def free(self, line: str) -> None:
-        """A run of this line was settled."""
+        """Unblock the lines that share a key with `line`, after one of its runs has been settled."""
         for key in keys_of(line):
             for turns in self._turns.values():
                 turns.free(key)
             if (rule := self._rules.get(split(key)[0])) and rule.fifo:
-                self.wake()  # the next task may be in a line that had none to give, and was forgotten
+                self.wake()  # the key's next task may be in a line that was dropped because it could not start one
 
     def look(self, execute: Execute) -> None:
-        """Read which lanes there are, and the rules."""
+        """Scan for lanes with waiting tasks, and reload the rules."""
         if self._seeks_newest:
             self._add_newest(execute)
             if monotonic() < self.look_at:
@@ -178,18 +178,18 @@ class Taker:
         counts = Counter(claim.line or "" for claim in taken.claims)
         for line, count in counts.items():
             rooms.use(line, count)
-        # A line that had less than its share is empty, for all we know.
+        # A line that returned fewer tasks than requested is assumed to be empty, and is dropped.
         waiting = [line for line in lines if line not in shares or line in taken.missed]
         served = [line for line in turns.served([*filter(counts.get, shares)]) if counts[line] == shares[line]]
         _put_back(turns, rooms, waiting + served)
         if taken.missed:
             turns.skip_ahead()
-        for claim in taken.claims:  # a limit has no rule here before its module is imported; `admit` has to see that
+        for claim in taken.claims:  # drop the keys without a rule (module not imported yet), so that `admit` notices
             claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
         return taken.claims
 
     def _gives_way(self, turns: Turns, rooms: Rooms) -> bool:
-        """Pass keys that have room on to the lanes that come before this one. Returns whether one waited for them."""
+        """Unblock higher-ranked lanes that wait for keys which now have capacity. Returns whether there were any."""
         before = [other for other in self._turns.values() if _rank(other) < _rank(turns)]
         return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
 
@@ -198,12 +198,12 @@ class Taker:
 
 
 def _rank(turns: Turns) -> tuple[int, float]:
-    """Of the lanes with the highest priority, the one that has waited longest comes first."""
+    """The sort key for lanes: highest priority first, then the lane that has waited longest."""
     return -turns.lane.priority, turns.served_at
 
 
 def _put_back(turns: Turns, rooms: Rooms, lines: list[str]) -> None:
-    """A line that waits for a key of its own is set aside. A key of all lines closes the lane."""
+    """Return lines to the rotation. A full key with `per` blocks only its lines; one without blocks the whole lane."""
     if rooms.pause:
         turns.close("", rooms.pause.seconds)
     for line in lines:

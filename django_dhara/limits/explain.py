@@ -1,4 +1,4 @@
-"""What a task in a line waits for, in words."""
+"""Describes why a limited task is waiting."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from django_dhara.limits.keys import keys_of, split
 
 
 def obstacles(execute: Execute, backend: str, function: str, line: str) -> list[str]:
-    """What keeps the tasks of this line from starting now. Empty: its limits have room."""
+    """Return the reasons why the tasks of this line cannot start now. Empty if no limit or pause blocks them."""
     rooms = Rooms(execute, backend, rules.in_force(execute, backend), keys_of(line), function)
     paused = [of_pause(isolated(function), rooms.pause)] if rooms.pause else []
     return [*paused, *(of_key(key, rooms[key]) for key in rooms.full_keys(line))]
 
 
 def of_key(key: str, room: Room) -> str:
-    """Why a key has no room."""
+    """Describe why no task can start under this key."""
     name, value = split(key)
     shown = _("%(limit)s for %(key)s") % {"limit": isolated(name), "key": isolated(value)} if value else isolated(name)
     if room.pause:

@@ -1,7 +1,8 @@
-"""The order in which a worker serves the lines of one lane. It is only a plan: `take` checks everything again.
+"""The order in which a worker serves the lines of one lane. This is only a plan: `take` checks everything again.
 
-Lines take turns, so a long one does not hold up a short one. A line whose key is full is set aside and keeps its turn.
-It returns when a task of this worker frees the key, when the key's time has come, or after the next look.
+Lines are served round-robin, so a long line does not delay a short one. A line whose key is full is set aside but keeps
+its position. It comes back when one of this worker's tasks frees the key, when the key's waiting time is over, or after
+the next scan.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from django_dhara.database.sql import Execute
 from django_dhara.limits.keys import Lane, keys_of
 from django_dhara.models import IN_LINE
 
-#: Lines that one statement finds, and about the most that are remembered. A later walk finds the others again.
+#: How many lines one query returns, and roughly how many are kept in memory. A later index scan finds the rest.
 SLICE, MAX_LINES = 2500, 20_000
-#: If more keys than one slice are set aside, the slices are tried again one by one, with this pause.
+#: If more than `SLICE` keys are blocked, they are retried one slice at a time, at this interval.
 RETRY_SECONDS = 2.5
 
 _FIRST = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
           AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
-#: It jumps along the index from the first task of a line to the first of the next, and reads none in between.
+#: A loose index scan: it reads the first task of each line and skips all the others.
 _WALK = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
     ({_FIRST.format(">= %(start)s")})
@@ -36,44 +37,45 @@ SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT 
 
 
 class Turns:
-    """The lines of a lane that may have a task to start. All times are those of the monotonic clock."""
+    """The round-robin order of a lane's lines that may have a task to start. Times use the monotonic clock."""
 
     def __init__(self, backend: str, lane: Lane) -> None:
         self._backend, self.lane = backend, lane
-        #: When a task of this lane was taken last.
+        #: When a task was last claimed from this lane.
         self.served_at = 0.0
-        #: A heap of lines, each with the number of its turn.
+        #: A heap of (position, line) pairs.
         self._next: list[tuple[int, str]] = []
         self._tickets = count(1)
-        #: Lines by the key that holds them up, and a heap of the times at which such keys open.
+        #: The blocked lines, by the key that blocks them, and a heap of the times at which those keys have capacity
+        #: again.
         self._aside: dict[str, list[str]] = {}
         self._openings: list[tuple[float, str]] = []
-        #: When to try the first of them again, without a sign that they have room.
+        #: When to retry the next slice of blocked keys even if nothing indicates that they have capacity.
         self._retry_at = inf
-        #: The turns of all these lines, and of those that are being tried.
+        #: The positions of the queued and blocked lines, and of the lines that are being tried right now.
         self._known: dict[str, int] = {}
         self._popped: dict[str, int] = {}
-        #: The line at which the walk continues; None: it has reached the end.
+        #: The line at which the index scan continues, or None if the scan has finished.
         self._start: str | None = ""
-        #: Should another walk follow? A line may have appeared behind this one.
+        #: Whether to scan again afterward, because a new line may have appeared in the part that was already scanned.
         self._walks_again = False
-        #: A key that all lines have is full, or the function is paused.
+        #: What blocks the whole lane, and until when: a full key that all lines share, or "" if the function is paused.
         self._closed_by, self._closed_until = "", 0.0
 
     @property
     def due_at(self) -> float:
-        """When there is something to try."""
+        """When the worker should next try this lane."""
         return min(self.opens_at, max(self._closed_until, self._retry_at))
 
     @property
     def opens_at(self) -> float:
-        """The same, without keys that are only tried again."""
+        """Like `due_at`, but ignoring the periodic retries of blocked keys."""
         if self._next or self._start is not None:
             return self._closed_until
         return max(self._closed_until, self._openings[0][0]) if self._openings else inf
 
     def look_again(self) -> None:
-        """Assume that anything has changed."""
+        """Assume that anything may have changed: rescan the lines and retry the blocked keys."""
         self._closed_until, self._walks_again, self._start = 0.0, bool(self._start), self._start or ""
         self._retry_at = 0.0 if len(self._aside) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
 
@@ -88,7 +90,7 @@ class Turns:
             self.free(heappop(self._openings)[1])
 
     def free(self, key: str) -> bool:
-        """The key may have room again. Returns whether a line was waiting for it."""
+        """Unblock the lines that wait for `key`, which may have capacity again. Returns whether there were any."""
         lines = self._aside.pop(key, ())
         for line in lines:
             heappush(self._next, (self._known[line], line))
@@ -98,7 +100,7 @@ class Turns:
         return True
 
     def walk(self, execute: Execute) -> float:
-        """Find more lines, if a walk is under way. Returns the seconds until the first that is not due yet."""
+        """Continue the index scan for lines, if one is in progress. Returns the seconds until a future line is due."""
         if self._start is None or len(self._next) >= MAX_LINES:
             return inf
         found = execute(_WALK, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE})
@@ -111,7 +113,7 @@ class Turns:
         return min((due_in for due_in, _ in found if due_in > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """A line that is not known yet gets the last turn. One from `pop` keeps its turn, unless it was served."""
+        """Add a new line at the back. A line from `pop` keeps its position unless it was served."""
         if line not in self._known:
             heappush(self._next, (self._remember(line), line))
 
@@ -120,7 +122,7 @@ class Turns:
         return self._known[line]
 
     def pop(self, most: int) -> list[str]:
-        """Remove the next lines. Those that are not added or set aside again are forgotten until the next walk."""
+        """Remove and return the next lines. Unless added or set aside again, they are dropped until the next scan."""
         self._free_what_is_due()
         self._popped = {}
         while self._next and len(self._popped) < most:
@@ -132,13 +134,13 @@ class Turns:
         return list(self._popped)
 
     def served(self, lines: list[str]) -> list[str]:
-        """These lines from `pop` have had their turn. Returns those that leave room for lines that have had none."""
+        """Mark lines from `pop` as served. Returns those that can be added back without crowding out unserved lines."""
         for line in lines:
             del self._popped[line]
         return lines[: max(MAX_LINES - 1 - len(self._next) - len(self._popped), 0)]
 
     def set_aside(self, line: str, key: str, seconds: float) -> None:
-        """The line waits for this key, which opens in `seconds`."""
+        """Block the line until `key` has capacity again, which is expected in `seconds`."""
         if len(self._known) - len(self._next) < MAX_LINES:
             if key not in self._aside and seconds < inf:
                 heappush(self._openings, (monotonic() + seconds, key))
@@ -146,11 +148,11 @@ class Turns:
             self._remember(line)
 
     def close(self, key: str, seconds: float) -> None:
-        """All lines wait for this key, which opens in `seconds`."""
+        """Block the whole lane until `key` has capacity again, which is expected in `seconds`."""
         self._closed_by, self._closed_until = key, monotonic() + seconds
 
     def skip_ahead(self) -> None:
-        """Another worker serves the same lines right now: continue somewhere else."""
+        """Skip a random number of lines, to avoid colliding with another worker that is serving the same ones."""
         for _ in range(random.randint(0, len(self._next))):
             _, line = heappop(self._next)
             heappush(self._next, (self._remember(line), line))

@@ -1,7 +1,8 @@
-"""Keys and lines.
+"""Limit keys, lines and lanes.
 
-A key is the name of a limit, and after a tab the value of its `per`, if it has one. The column `line` has the keys of a
-task, each with a line feed after it. Tasks with the same keys wait in one line: if the first cannot start, none can.
+A *key* is the name of a limit, followed by a tab and the value of its `per` if it has one. A *line* consists of the
+waiting tasks that have the same keys: if the first of them cannot start, none can. The column `line` stores a task's
+keys, each followed by a line feed. A *lane* consists of the lines of one function in one queue at one priority.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
     from django_dhara.tasks import Task
 
-#: A line is part of an index entry, which PostgreSQL limits to about 2,700 bytes. A longer value ends in a hash.
+#: The column `line` is indexed, and PostgreSQL limits an index entry to about 2,700 bytes. A value that is too long is
+#: therefore truncated and given a hash as a suffix.
 MAX_VALUE_BYTES, MAX_LINE_BYTES = 100, 1200
 
 
@@ -34,7 +36,7 @@ def key_of(name: str, value: str = "") -> str:
 
 
 def split(key: str) -> tuple[str, str]:
-    """The name of a key's limit, and its value."""
+    """Split a key into the name of its limit and its `per` value."""
     name, _, value = key.partition("\t")
     return name, value
 
@@ -44,7 +46,7 @@ def keys_of(line: str) -> list[str]:
 
 
 def value_of(given: object) -> str:
-    """The text that stands for a value in a key. 7 and "7" are the same, and so are a value and its text."""
+    """Convert a `per` value to its text in a key. 7 and "7" give the same text, and so does converting twice."""
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
         text = json.dumps(text)
@@ -55,10 +57,11 @@ def value_of(given: object) -> str:
 
 
 def line_of(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, before: str = "") -> str:
-    """The line of a call. It calls the project's code if a `per` is a callable.
+    """Return the `line` column for a call. If a `per` is a callable, this runs the project's code.
 
     Args:
-        before: its line so far. Keys of other limits stay in it: other workers may have those, and would add them.
+        before: the task's current `line`. Keys of limits that this process does not know are kept, because other
+            workers may have those limits and would add the keys again.
     """
     keys = {limit.name: key_of(limit.name, _value(task, limit, args, kwargs)) for limit in task.limits}
     others = [key for key in keys_of(before) if split(key)[0] not in keys]
@@ -79,7 +82,7 @@ def _value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Mapping[str
 
 
 def covers(line: str | None, limits: Sequence[AnyLimit]) -> bool:
-    """Does the line have a key for each limit? That of a limit with `fifo`, which is the first, must come first."""
+    """Return whether `line` has a key for each limit. The key of a `fifo` limit, always `limits[0]`, must be first."""
     if not line:
         return False
     found = [(name, bool(value)) for name, value in map(split, keys_of(line))]

@@ -1,9 +1,9 @@
-"""How many tasks run at once, and how often they start, over all workers.
+"""`Limit` and `Rate`: how many tasks run at once, and how often they start, across all workers.
 
     @task(limits=[Limit(20), Limit(1, per="customer_id"), Rate(100, seconds=60, per="account_id")])
     def sync(customer_id, account_id): ...
 
-The functions of this module change a limit while workers run. They take effect with the caller's transaction.
+The functions in `limits/operations.py` change a limit while workers run. They take effect when the caller commits.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Per = str | Callable[..., Any] | None
 
 
 class AnyLimit(LimitOption):
-    """What `Limit` and `Rate` have in common."""
+    """The base class of `Limit` and `Rate`."""
 
     seconds: float | None = None
     burst: int | None = None
@@ -57,7 +57,7 @@ class AnyLimit(LimitOption):
 
     @staticmethod
     def of_task(task: DjangoTask, given: Sequence[AnyLimit]) -> TaskLimits:
-        """See the function `of_task`. A task reaches it through the first of its limits."""
+        """Call the module's `of_task()`. A task calls this on its first limit, so it need not import this module."""
         return of_task(task, given)
 
     line_of = staticmethod(line_of)
@@ -153,7 +153,7 @@ class Rate(AnyLimit):
             while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
                 await asyncio.sleep(seconds)
         except (Exception, asyncio.CancelledError):
-            await sync_to_async(waits.close)()  # on the same thread, so after a `next()` that is still running
+            await sync_to_async(waits.close)()  # runs on the same thread, so it waits for a `next()` in progress
             raise
 
     def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Generator[float, None, None]:
@@ -176,7 +176,7 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     """Check the value of `@task(limits=...)`.
 
     Raises:
-        ValueError: it does not fit the function.
+        ValueError: the limits conflict with each other or with the function's parameters.
     """
     limits = [_named(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
     names = [limit.name for limit in limits]

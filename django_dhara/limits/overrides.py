@@ -1,4 +1,4 @@
-"""Numbers and pauses that people or programs set. They win over the code until they are taken back."""
+"""Numbers and pauses that are set at run time. They override the code until they are reset or resumed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_REASON_LENGTH = 500
 
 
 class Subject(NamedTuple):
-    """What is overridden: a limit, one of its keys, or a function."""
+    """The target of an override: a limit, one of its keys, or a function."""
 
     database: str
     backend: str
@@ -51,17 +51,17 @@ UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = '' WHE
 
 
 def set_number(subject: Subject, number: int) -> bool:
-    """Returns False if it had this number already."""
+    """Override the subject's number. Returns False if it already had this number."""
     return _write(subject, _SET, number=number)
 
 
 def reset(subject: Subject) -> bool:
-    """Take a number back. Returns False if none was set."""
+    """Remove the override of the subject's number. Returns False if there was none."""
     return _write(subject, _RESET)
 
 
 def pause(subject: Subject, reason: str = "", until: datetime | timedelta | float | None = None) -> bool:
-    """Returns False if it was paused already. It then gets the new reason and end.
+    """Pause the subject. If it is already paused, update the reason and the end time, and return False.
 
     Raises:
         ValueError: `reason` or `until` is not valid.
@@ -79,7 +79,7 @@ def pause(subject: Subject, reason: str = "", until: datetime | timedelta | floa
 
 
 def resume(subject: Subject) -> bool:
-    """Returns False if it was not paused."""
+    """Resume the subject. Returns False if it was not paused."""
     return _write(subject, _RESUME)
 
 

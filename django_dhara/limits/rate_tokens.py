@@ -1,7 +1,7 @@
-"""What a running function does to a key: take a token of a rate, or hold the key back after a 429.
+"""Lets a running function take a token from a rate, or throttle a key, for example after an HTTP 429 response.
 
-Both commit at once, also inside a transaction. The other system has seen the call even if that is rolled back, and a
-lock on the key's row would stop all its tasks.
+Both operations commit immediately, even inside a transaction. The external service has seen the call even if the
+transaction is rolled back, and holding a lock on the key's row would block all of the key's tasks.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.limits.options import AnyLimit, Rate
 
-#: How often `take()` looks whether a pause has ended, and declares its rate for the admin.
+#: How often `take()` checks whether a pause has ended, and how often it records its rate for the admin to show.
 LOOK_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
 #: False while `testing.run_all()` runs a function: tests do not wait for tokens.
 is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
@@ -43,12 +43,12 @@ _declared_at: dict[tuple[str, str], float] = {}
 
 
 def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[float, None, None]:
-    """Take a token. Yields seconds, which the caller has to sleep; it has the token when the iteration ends.
+    """Take a token. Yields the seconds that the caller must sleep. The caller has the token when the iteration ends.
 
-    A caller that is interrupted must close the generator, which returns the token that it has reserved.
+    If the caller is interrupted, it must close the generator so that the reserved token is returned.
 
     Raises:
-        TimeoutError: there will be none within `timeout` seconds.
+        TimeoutError: no token will be available within `timeout` seconds.
     """
     backend = task_backends[alias]
     if not isinstance(backend, backend_class()) or not is_enforced.get():
@@ -67,7 +67,7 @@ def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | N
         patience = max(ends - monotonic(), 0.0)
         with _outside_transaction(backend) as execute:
             rooms = Rooms(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
-            if closed := rooms[waiter.key].closed_seconds:  # also if that has happened while it waited for its token
+            if closed := rooms[waiter.key].closed_seconds:  # paused or throttled, perhaps after a token was reserved
                 seconds, waiter.token = min(closed, LOOK_SECONDS), None
             else:
                 seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, patience)
@@ -79,7 +79,7 @@ def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | N
 
 
 def _give_back(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
-    """An error of the database must not replace the exception that has interrupted the wait."""
+    """Return the reserved token. A database error is only logged, so that it does not hide the original exception."""
     if waiter.token is None:
         return
     try:
@@ -111,7 +111,7 @@ SET stamp = excluded.stamp, throttled_until = greatest(known.throttled_until, ex
 
 
 def throttle(alias: str, keys: Sequence[str], delay: Any) -> None:
-    """Let nothing with these keys start for `delay`; see `throttle_seconds`."""
+    """Prevent tasks with these keys from starting for `delay`; see `throttle_seconds`."""
     seconds = throttle_seconds(delay)
     backend = task_backends[alias]
     if isinstance(backend, backend_class()):
@@ -144,7 +144,7 @@ def _retry_after(header: str) -> float:
 
 
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
-    """The keys of a task's rates, or else of its limits; only those with `per`, if there are such."""
+    """Return the keys to throttle. Rates are preferred over other limits, and among those, the ones with `per`."""
     chosen = [limit for limit in limits if limit.seconds] or limits
     names = {limit.name for limit in [limit for limit in chosen if limit.per] or chosen}
     return [key for key in keys_of(line) if split(key)[0] in names]
@@ -152,7 +152,7 @@ def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
 
 @contextmanager
 def _outside_transaction(backend: DharaBackend) -> Iterator[sql.Execute]:
-    """Django's connection, or a new one if that is in a transaction. What a TestCase does stays in its transaction."""
+    """Use Django's connection, or a new one if it is in a transaction. In a `TestCase`, always use Django's."""
     options = backend.settings
     connection: Any = connections[options.database]
     if connection.get_autocommit() or any(getattr(each, "_from_testcase", False) for each in connection.atomic_blocks):

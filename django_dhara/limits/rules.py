@@ -1,7 +1,8 @@
-"""The rules of limits, and which of them are in force.
+"""The rules (parameters) of limits, and which rule applies when workers disagree.
 
-Each worker writes the rules of its code to `dhara_limit`. While workers disagree, the rule that came last holds for all
-of them, however often older workers restart. It holds as long as one of its workers lives, so a rollback undoes it.
+Each worker writes the rules that its code declares to `dhara_limit`. If workers declare different rules for a limit,
+the newest rule applies to all of them, even if older workers restart. A rule applies only while a worker that declared
+it is alive, so rolling back a deployment restores the previous rule.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class Rule(NamedTuple):
-    """What the code says of a limit; see `Limit` and `Rate`. A rate has `seconds`. `per` is only for display."""
+    """A limit's parameters as declared in code; see `Limit` and `Rate`. Only a rate has `seconds`.
+
+    `per` is used only for display.
+    """
 
     number: int | None
     seconds: float | None = None
@@ -29,7 +33,7 @@ class Rule(NamedTuple):
 
 
 class Declared(NamedTuple):
-    """A rule, the functions that have it, and whether a living worker has declared it."""
+    """A rule, the functions that use it, and whether a live worker has declared it."""
 
     rule: Rule
     functions: list[str]
@@ -49,7 +53,7 @@ def in_code(backend: str) -> dict[str, Declared]:
     return found
 
 
-#: A worker that was killed still counts for four leases, in which its successor starts.
+#: A killed worker counts as alive for four more lease periods, which gives its replacement time to start.
 _LIVING = """SELECT worker.id FROM jsonb_array_elements_text(known.workers) AS listed(id)
     JOIN dhara_worker AS worker ON worker.id = listed.id::uuid
     WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => 4 * lease_seconds)"""
@@ -68,7 +72,7 @@ SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVING}) TH
 
 
 def declare(execute: Execute, backend: str, limits: Mapping[str, Declared], workers: Iterable[UUID] = ()) -> None:
-    """Write down that the code of `workers` has these limits. Their rows are kept for a day from now."""
+    """Record that `workers` declare these limits. The rows are kept for a day from now."""
     rows = [{"name": name, "rule": each.rule._asdict(), "functions": each.functions} for name, each in limits.items()]
     execute(_DECLARE, {"backend": backend, "limits": json.dumps(rows), "workers": json.dumps([*map(str, workers)])})
 
@@ -80,7 +84,7 @@ FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DES
 
 
 def declared(execute: Execute, backend: str) -> dict[str, Declared]:
-    """All limits by name, each with its rule in force, or else with the last one that it had."""
+    """Return all declared limits by name, each with its current rule, or its last one if no live worker declares it."""
     return {
         name: Declared(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
         for name, rule, functions, is_live in execute(_NEWEST, {"backend": backend})
@@ -88,6 +92,6 @@ def declared(execute: Execute, backend: str) -> dict[str, Declared]:
 
 
 def in_force(execute: Execute, backend: str) -> dict[str, Rule]:
-    """The rules by name. This process's own code fills in for limits that no living worker has declared."""
+    """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
     own = {limit.name: rule_of(limit) for task in list(registry.limited.values()) for limit in task.limits}
     return own | {name: each.rule for name, each in declared(execute, backend).items() if each.is_live}

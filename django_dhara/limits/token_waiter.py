@@ -1,11 +1,11 @@
 """Reserves the tokens that callers of `Rate.take()` wait for, and returns those that are not used.
 
-A reservation makes the key's tokens fall below zero, so waiters are served in order. A process that is killed cannot
-return its token, so only the next few can be reserved. Further waiters sleep until the line has become shorter.
+A reservation takes the key's token count below zero, so waiters are served in order. A killed process cannot return its
+token, so only the next few tokens can be reserved. Other waiters sleep until there are fewer reservations.
 
-Only the last reserved token can go back into the bucket. Otherwise the next reservation would be due at the same time
-as the last one, and together they would exceed the rate. Any other token is kept for the next waiter in this process,
-or until those behind it have been returned, too.
+Only the most recently reserved token can go back into the bucket. Otherwise the next reservation would be due at the
+same time as the last one, and together they would exceed the rate. Any other unused token is kept for the next waiter
+in this process, or until the tokens reserved after it have been returned too.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ from django_dhara.database.sql import Execute
 from django_dhara.limits.capacity import KEPT_UNTIL, TOKENS, Rooms
 from django_dhara.signals import current_run
 
-#: A waiter can reserve a token that is due within so many seconds, or is among so many next ones. Each attempt draws up
-#: to twice that. With a fixed bound, those who are being served would always be the first to see room in the line.
+#: A waiter may reserve a token that is due within `AHEAD_SECONDS` or is among the next `AHEAD_TOKENS`. Each attempt
+#: multiplies this bound by a random factor between 1 and 2. With a fixed bound, the callers that were just served would
+#: always be the first to find a token to reserve, and the others would starve.
 AHEAD_SECONDS, AHEAD_TOKENS = 1.0, 2
 #: The shortest pause between two attempts.
 PAUSE_SECONDS = 0.05
-#: A waiter that finds no room sleeps for at least half of the line, so that many of them do not flood the database. It
-#: is back before the last reserved token is due. Only so many seconds of the line count, since tokens can be returned.
+#: A waiter that cannot reserve a token sleeps for at least half the time that the existing reservations cover, so that
+#: many waiters do not flood the database. It wakes before the last reserved token is due. That time is capped at this
+#: many seconds, because tokens can be returned.
 BACK_OFF_SECONDS = 4.0
 
 
 class Token(NamedTuple):
-    """A reserved token. `due` is the database's time in seconds since 1970, and `due_here` the monotonic time."""
+    """A reserved token and when it is due: `due` is Unix time on the database's clock, `due_here` is monotonic time."""
 
     due: float
     due_here: float
@@ -40,7 +42,7 @@ class Token(NamedTuple):
     per_second: float
 
 
-#: Tokens that were given back and could not go into their buckets yet, the earliest first.
+#: Unused tokens that could not be returned to their buckets yet, earliest first.
 _spare: list[Token] = []
 _lock = threading.Lock()
 
@@ -53,7 +55,7 @@ FROM (SELECT %(per_second)s::float8 AS per_second, %(capacity)s::float8 AS capac
 WHERE key = %(key)s AND backend = %(backend)s AND (1 - {TOKENS}) / per_second <= %(within)s::float8
 RETURNING greatest(-tokens / per_second, 0), {_LAST_DUE}
 """
-#: The key keeps its stamp, since a claim that has counted fewer tokens is still within the rate.
+#: This does not change the key's version (`stamp`): a claim that counted fewer tokens still stays within the rate.
 _RETURN = f"""/* dhara:return_token */
 UPDATE dhara_limit_key AS known SET tokens = known.tokens + 1
 WHERE key = %(key)s AND backend = %(backend)s AND abs({_LAST_DUE} - %(due)s::float8) * %(per_second)s::float8 < 0.5
@@ -62,7 +64,7 @@ RETURNING 1
 
 
 class Waiter:
-    """One call of `take()`."""
+    """The state of one call to `Rate.take()`."""
 
     def __init__(self, backend: str, key: str) -> None:
         self._backend, self.key = backend, key
@@ -72,7 +74,7 @@ class Waiter:
     def reserve(self, execute: Execute, rooms: Rooms, patience: float) -> float:
         """Try to reserve a token. Returns the seconds until it is due, or else until the next attempt.
 
-        If there will be no token within `patience` seconds, the result is larger than that.
+        A result greater than `patience` means that no token will be available within that many seconds.
         """
         room = rooms[self.key]
         assert room.per_second is not None
@@ -85,13 +87,13 @@ class Waiter:
         if room.opens_in > patience:
             return room.opens_in
         self._factor = _draw_factor()
-        if room.opens_in > left_in_run:  # wake up for the timeout, and after it only for a token that is free
+        if room.opens_in > left_in_run:  # wake at the run's timeout; once overdue, wait until a token is free
             return max(left_in_run or room.opens_in, PAUSE_SECONDS)
         back_off = min(room.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
         return max(room.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)
 
     def give_back(self, execute: Execute) -> None:
-        """Return the reserved token, and the spare ones before it."""
+        """Return the reserved token to the bucket, along with any spare tokens reserved just before it."""
         token, self.token = self.token, None
         assert token is not None
         with _lock:
@@ -126,7 +128,7 @@ def _draw_factor() -> float:
 
 
 def _seconds_left_in_run() -> float:
-    """The time until the calling function's next timeout, or 0 if it is overdue. A later token would not be used."""
+    """Return the seconds until the current run's next timeout, or 0 if overdue. A token due later would be wasted."""
     run = current_run.get()
     if run is None:
         return inf

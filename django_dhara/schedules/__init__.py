@@ -1,18 +1,18 @@
-"""Schedules: tasks that run again and again.
+"""Schedules: recurring tasks.
 
     options.py      `cron()` and `every()`
     operations.py   `set()`, `get()`, `remove()`, `pause()`, `resume()` and `run_now()`
-    cron_syntax.py  reads cron lines as people write them
+    cron_syntax.py  parses cron lines, including common variants
     times.py        calculates when a schedule is due
-    define.py       stores the schedules of the code, of the program and of the admin
-    owners.py       tells the schedules of the HTTP API from those of the program
+    define.py       stores schedules that are declared in code, set at run time or created in the admin
+    owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
     renames.py      keeps one schedule when a function is renamed
     change.py       the statements that pause, resume, run and remove a schedule
-    tick.py         takes the slots that are due, and enqueues their tasks
-    slots.py        what a task knows of its slot
+    tick.py         enqueues the tasks of the slots that are due
+    slots.py        stores a task's slot in its metadata
 
-Any worker ticks; none leads. A slot and its task are written by one statement, and the table of slots has each of them
-once.
+A *slot* is one time at which a schedule is due. Any worker can start due slots (a *tick*); there is no leader. One
+statement writes both a slot and its task, and the table of slots allows each slot only once.
 """
 
 from typing import TYPE_CHECKING

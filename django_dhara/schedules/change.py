@@ -1,7 +1,7 @@
-"""What people and programs ask of schedules: pause, resume, run now, remove.
+"""Pauses, resumes, runs and removes schedules.
 
-Each changes a schedule only if it is in the right state, and returns whether it has changed it. None of them, except
-`run_now`, starts a task.
+Each function changes a schedule only if it is in the right state, and returns whether it did. Only `run_now` starts a
+task.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _READ = f"""/* dhara:schedule */
 SELECT statement_timestamp(), {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
-#: A last task that has not ended stays the last one, since it keeps the next slot from starting.
+#: `last_task_id` is kept while that task is unfinished, because it must still prevent the next slot from overlapping.
 _BY_HAND = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
@@ -53,12 +53,12 @@ WHERE id = %(id)s AND NOT EXISTS (SELECT FROM dhara_task WHERE id = last_task_id
 
 
 def pause(execute: Execute, id_: int) -> bool:
-    """Start nothing until `resume`."""
+    """Pause a schedule, so that it starts no tasks until `resume`."""
     return bool(execute(_PAUSE, {"id": id_}))
 
 
 def resume(execute: Execute, id_: int) -> bool:
-    """Continue with the first slot from now."""
+    """Resume a paused schedule, starting with its next future slot."""
     found = _read(execute, id_)
     if found is None:
         return False
@@ -74,21 +74,22 @@ def remove(execute: Execute, id_: int) -> bool:
 
 
 def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Started | None:
-    """Start a task of this schedule now, even if it is paused or its last task has not ended. None: there is none.
+    """Start a task of this schedule now, even if it is paused or its last task has not ended.
 
-    Its slot is the current time. The slots of the schedule stay as they are, and so do their previous ones. If
-    the function is unique and an equal task is waiting, that task is returned instead. It needs a transaction.
+    The task's slot is the current time. The regular slots, and the `previous` slot that each of them sees, are not
+    affected. If the function is unique and an equal task is waiting, that task is returned instead. Returns None if the
+    schedule does not exist. Call this in a transaction.
     """
     found = _read(execute, id_)
     if found is None:
         return None
     now, schedule = found
-    with suppress(Exception):  # a site may not have imported the function, whose options the task gets
+    with suppress(Exception):  # the task needs the function's options, and a web process may not have imported it
         registry.resolve(schedule.function)
     slot = SlotOf(schedule.name, utc(now), schedule.last_slot)
     try:
         row = row_of(schedule, slot, options)
-    except Exception:  # noqa: BLE001 - if a `per` has raised it, the run fails with it, as that of a slot would
+    except Exception:  # noqa: BLE001 - if a `per` callable raised, let the run fail, as for a regular slot
         row = row_of(schedule, slot, options, line="")
     with isolation_explained():
         for existing in find_existing(execute, by_key([row])).values():

@@ -1,7 +1,7 @@
-"""Reads a cron line as people write it, and says what a misleading one means.
+"""Parses cron lines, including common variants, and explains lines that are often misread.
 
-A schedule stores only what `timing.cron_line` reads, so that workers of the previous release can run it. Other
-spellings, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
+A schedule stores only the syntax that `times.cron_line` accepts, so that workers of the previous release can run it.
+Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class Field(NamedTuple):
     """One of the five fields of a line."""
 
     label: str
-    #: Its values, in the order in which they come round.
+    #: The field's possible values, in order.
     cycle: range
-    #: The attribute of cronsim that has the values that a line selects.
+    #: The `CronSim` attribute that holds the values selected for this field.
     attribute: str
     #: The argument of `every()` that counts in the same unit, if there is one.
     unit: str = ""
@@ -89,7 +89,7 @@ def _abbreviated(field: Field, word: str) -> str:
 
 
 def _unwrapped(field: Field, term: str) -> str:
-    """Rewrite a range that passes the end of its field: `22-6` becomes `22-23,0-6`."""
+    """Rewrite a range that wraps around: `22-6` becomes `22-23,0-6`."""
     found = _RANGE.fullmatch(term)
     if found is None:
         return term
@@ -114,7 +114,7 @@ def _listed(values: list[int]) -> str:
 
 
 def _remedies(line: str) -> Iterator[str]:
-    """Say what to write for the syntax of other schedulers."""
+    """Suggest what to write instead if the line uses another scheduler's syntax."""
     parts = line.split()
     if line.lower().startswith("@every"):
         amounts = re.findall(r"([0-9]+(?:\.[0-9]+)?) ?([dhms])(?!(?<=m)[so])", line.lower())
@@ -129,7 +129,7 @@ def _remedies(line: str) -> Iterator[str]:
 
 
 def _shorter_lines(parts: list[str]) -> Iterator[str]:
-    """Other schedulers put seconds before the five fields, and a year or a command after them."""
+    """Suggest five-field lines. Other schedulers put seconds before the five fields, or a year or command after."""
     if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
         yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
         return
@@ -137,14 +137,14 @@ def _shorter_lines(parts: list[str]) -> Iterator[str]:
     if parts[5] != "?":
         readings["it ends with a year or a command"] = parts[:5]
     for condition, five in readings.items():
-        with suppress(ValueError):  # then these are not the five fields that were meant
+        with suppress(ValueError):  # this guess does not give a valid line, so do not suggest it
             yield f"If {condition}, write {cron_line(_rewritten(five))!r}"
     if "?" in parts:
         yield "Monday is day 1 of the week here, and day 2 in Quartz and AWS"
 
 
 def warnings_of(line: str) -> list[str]:
-    """Say what a valid line means, if that is probably not what its author expects."""
+    """Return warnings that explain a valid line, if it probably does not do what its author expects."""
     parts = cron_line(line).split()
     parsed = CronSim(" ".join(parts), BEGINNING)
     found = [
@@ -156,7 +156,7 @@ def warnings_of(line: str) -> list[str]:
 
 
 def _long_step(field: Field, text: str, parsed: CronSim) -> str:
-    """A step starts again with each cycle. The gaps of `*/7` are almost equal, but those of `*/45` are not."""
+    """Warn about a long step, which restarts in each cycle: `*/7` has almost equal gaps, but `*/45` does not."""
     found = _STEP.fullmatch(text)
     if found is None:
         return ""
@@ -170,7 +170,7 @@ def _long_step(field: Field, text: str, parsed: CronSim) -> str:
 
 
 def _every_minute(parts: list[str], parsed: CronSim) -> str:
-    """Every minute of a span of hours, as in `* 9-17 * * *`, is usually intended. That of single hours is not."""
+    """Warn about a line like `* 3 * * *`. With a range of hours, as in `* 9-17 * * *`, it is usually intended."""
     if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
         return ""
     once = " ".join(["0", *parts[1:]])

@@ -1,7 +1,7 @@
-"""Writes schedules: those of the code, of the program, and of the admin. Writing one never starts a task.
+"""Saves schedules that are declared in code, set at run time or created in the admin. Saving never starts a task.
 
-A schedule whose times stay the same keeps its next slot, so slots that were missed during a deploy still run. With new
-times it continues with the first slot from now.
+If a schedule's times are unchanged, it keeps its next slot, so slots that were missed during a deployment still run. If
+the times change, it continues with the first future slot.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from django_dhara import models
     from django_dhara.schedules.tick import Due
 
-#: In characters: the name is part of an index.
+#: In characters. The length is limited because the name is indexed.
 MAX_NAME_LENGTH = 255
 MAX_METADATA_BYTES = 100_000
 
 
 class Definition(NamedTuple):
-    """The columns of a schedule that its author decides."""
+    """The columns that define a schedule, as opposed to those that track its progress."""
 
     name: str
     source: str
@@ -82,12 +82,12 @@ def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, ma
     )
 
 
-#: Options of a call that a schedule stores, and the field of the task that has each.
+#: The task options that a schedule can store. Each is also the name of an attribute of the task.
 OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rare_options.NAMES)
 
 
 def _options(task: DjangoTask) -> dict[str, Any]:
-    """The options that differ from those of the function. The others follow the code."""
+    """Return the options that differ from the function's own. The rest are not stored, so they follow the code."""
     own = registry.known(task.module_path)
     _check_repeatable(task)
     if getattr(task, "unique", None) is not getattr(own, "unique", None):
@@ -96,7 +96,7 @@ def _options(task: DjangoTask) -> dict[str, Any]:
     if given["metadata"]:
         given["metadata"] = json.loads(payload.encode_metadata(given["metadata"], max_bytes=MAX_METADATA_BYTES))
     if isinstance(expires := getattr(task, "expires", None), timedelta):
-        # Workers of the previous release refuse an option that they do not know, but ignore this key of the metadata.
+        # Stored in the metadata, because workers of the previous release reject unknown options but ignore this key.
         given["metadata"] = {**(given["metadata"] or {}), OPTIONS_KEY: {"expires": expires.total_seconds()}}
     return {name: value for name, value in given.items() if value != getattr(own, name, None)}
 
@@ -123,7 +123,7 @@ def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
     """The recurrence of a stored schedule.
 
     Raises:
-        ValueError: another program has written something that is none.
+        ValueError: the stored values are invalid, for example because another program wrote them.
     """
     return Recurrence(
         line=row.cron,
@@ -176,7 +176,8 @@ _TIMES = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_
 _ALL = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMES)
 _SAME_TIMES = f"{_row('old', *_TIMES)} IS NOT DISTINCT FROM {_row('excluded', *_TIMES)}"
 
-#: An unchanged schedule is neither written nor locked. One that a worker could not start is tried again at once.
+#: An unchanged schedule is neither written nor locked. If a schedule that a worker could not start is changed, it is
+#: retried immediately.
 _DEFINE = f"""/* dhara:define */
 INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_ALL)}, next_slot, due_at, changed_at)
 SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _ALL)}, given.next_slot, given.due_at,
@@ -204,10 +205,10 @@ SELECT name, source FROM dhara_schedule WHERE backend = %(backend)s AND name = A
 
 
 def define(execute: Execute, backend: str, definitions: Sequence[Definition], *, by_api: bool = False) -> None:
-    """Write schedules of one source. For the source PROGRAM it needs a transaction.
+    """Save schedules that all have the same source. If that is PROGRAM, call this in a transaction.
 
     Args:
-        by_api: the HTTP API writes them, not the project's own code.
+        by_api: True if the schedules come from the HTTP API rather than from the project's own code.
 
     Raises:
         ScheduleError: one of the names belongs to a schedule of another source.
@@ -227,12 +228,12 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
 
 
 def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
-    """The first slot from now, and when it starts."""
+    """Return the schedule's next slot and its start time, which includes jitter."""
     return place(recurrence_of(given), given.name, now)
 
 
 def place(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
-    """The first slot after `now`, and when it starts."""
+    """Return the first slot after `now` and its start time, which includes jitter."""
     slot = recurrence.after(now)
     return slot, None if slot is None else slot + recurrence.delay(name, slot)
 
@@ -248,9 +249,10 @@ DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM ended)
 
 
 def write_declared(execute: Execute, backend: str) -> None:
-    """Write the schedules that the code declares, and end those that it no longer does. The last process to start wins.
+    """Save the schedules that the code declares, and delete those that it no longer declares.
 
-    Schedules of functions that this process does not have stay: a newer or older release may have them.
+    The last process to start wins. Schedules of functions that this process does not know are kept, because a newer or
+    older release may have them.
 
     Raises:
         ScheduleError: some schedules cannot be stored. All others were written.
@@ -267,7 +269,8 @@ def write_declared(execute: Execute, backend: str) -> None:
         define(execute, backend, definitions)
     except ScheduleError as error:
         problems.append(str(error))
-    # A refused schedule keeps its earlier row. The name itself may be what PostgreSQL cannot store.
+    # A rejected schedule keeps its existing row. Unprintable names are left out: PostgreSQL may be unable to store
+    # them.
     kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
     execute(_END, {"backend": backend, "function": registry.imported(backend), "name": kept})
     if problems:

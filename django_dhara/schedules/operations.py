@@ -1,9 +1,9 @@
-"""Schedules that the program makes, such as one for each customer. Those of a function stand on its decorator.
+"""Manages schedules at run time, such as one per customer. A fixed schedule belongs on the function's decorator.
 
     schedules.set(f"report-{org.pk}", cron(org.report_at), report.bind(org.pk))
     schedules.remove(f"report-{org.pk}")
 
-All of them take effect with the caller's transaction.
+All changes take effect when the caller's transaction commits.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def _changed(verb: str, name: str, alias: str) -> bool:
 
 
 def _id(name: str, backend: DharaBackend) -> int:
-    """The id of a schedule; 0, which none has, if there is no such schedule."""
+    """Return the schedule's id, or 0 if it does not exist. No row has the id 0."""
     from django_dhara.models import Schedule
 
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias, name=name)

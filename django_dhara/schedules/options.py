@@ -1,4 +1,4 @@
-"""`cron()` and `every()`: when a task runs again and again, and what happens if a run is late or long."""
+"""`cron()` and `every()`: when a recurring task runs, and what happens if a run is late or takes too long."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from django_dhara.errors import ScheduleError
 from django_dhara.schedules.cron_syntax import read_line, warnings_of
 from django_dhara.schedules.times import Cron, Interval, Timing
 
-#: Words for `missed`, and how many slots run late.
+#: The named values of `missed`, and how many missed slots each one runs.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
-#: With `missed="none"` a slot still runs if it is at most this late, as while workers restart.
+#: With `missed="none"`, a slot still runs if it is no later than this, for example because workers were restarting.
 PUNCTUAL = timedelta(seconds=60)
 SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=36_500)
 _EPOCH, _MOMENT = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
@@ -34,17 +34,17 @@ _EPOCH, _MOMENT = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 class Recurrence:
     """The times at which a task recurs. Create it with `cron()` or `every()`."""
 
-    #: The cron line; empty: an interval.
+    #: The cron line, or "" for an interval.
     line: str = ""
     interval: timedelta | None = None
-    #: The name of the time zone; empty: TIME_ZONE of the settings.
+    #: The name of the time zone, or "" for the TIME_ZONE setting.
     tz: str = ""
     #: No slot is before `start` or after `end`.
     start: datetime | None = None
     end: datetime | None = None
-    #: How many missed slots run late, the newest of them.
+    #: How many of the most recent missed slots still run.
     missed: int = 1
-    #: Does it run if its last task has not ended?
+    #: Whether a slot runs even if the schedule's previous task has not ended.
     overlaps: bool = False
     jitter: timedelta = timedelta()
     #: Tells several schedules of one function apart.
@@ -70,7 +70,7 @@ class Recurrence:
         return None if slot is None or (end is not None and slot > end) else slot
 
     def due(self, first: datetime, now: datetime) -> list[datetime]:
-        """The slots to run now, when `first` is the first one that has not run."""
+        """Return the slots to run now. `first` is the earliest slot that has not run."""
         second = self.after(first)
         slots = [first]
         if second is not None and second <= now:
@@ -79,18 +79,18 @@ class Recurrence:
         return slots if self.missed else [slot for slot in slots if now - slot <= PUNCTUAL + self.jitter]
 
     def upcoming(self, moment: datetime) -> Iterator[datetime]:
-        """All slots after `moment`, in their order."""
+        """Yield all slots after `moment`, in order."""
         slot = self.after(moment)
         while slot is not None:
             yield slot
             slot = self.after(slot)
 
     def warnings(self) -> list[str]:
-        """Sentences that say what the cron line means, if that is probably not what its author expects."""
+        """Return warnings that explain the cron line, if it probably does not do what its author expects."""
         return warnings_of(self.line) if self.line else []
 
     def delay(self, name: str, slot: datetime) -> timedelta:
-        """The jitter of a slot of the schedule `name`: the same in all processes."""
+        """Return the jitter for a slot of the schedule `name`. Every process computes the same value."""
         digest = blake2b(f"{name} {slot.timestamp()}".encode(), digest_size=8).digest()
         return self.jitter * (int.from_bytes(digest) / 2**64)
 
@@ -100,19 +100,19 @@ Times = Recurrence | str | timedelta | float
 
 
 class Options(TypedDict, total=False):
-    """What `cron()` and `every()` have in common."""
+    """The options that both `cron()` and `every()` accept."""
 
     #: Nothing runs before this time. `every()` counts from it; otherwise from midnight of 1 January 1970, UTC.
     start: datetime | None
     #: Nothing runs after this time.
     end: datetime | None
-    #: Slots that no worker could run in time, because none was there. "latest": the newest of them runs late. "none":
-    #: none does if it is more than a minute late. "all", or a number: so many run late, the newest 1,000 at most.
+    #: What to do with slots that were missed because no worker was running. "latest": run the newest one. "none": skip
+    #: any that is more than a minute late. "all" or a number: run that many of the newest, up to 1,000.
     missed: Literal["latest", "none", "all"] | int
-    #: "skip": a slot is left out if the last task of the schedule has not ended. "allow": it runs. Default: "skip"; if
-    #: several missed slots run, "allow".
+    #: What to do if the schedule's previous task has not ended: "skip" the slot, or "allow" it to run. The default is
+    #: "skip", or "allow" if `missed` runs more than one slot.
     overlap: Literal["skip", "allow"] | None
-    #: Each slot starts up to so many seconds late, so that not all schedules start at once.
+    #: A random delay of up to this many seconds for each slot, so that not all schedules start at once.
     jitter: float | timedelta
     #: Required if a function has several schedules.
     name: str
@@ -205,7 +205,7 @@ def _made(**named: Any) -> Recurrence:
 
 
 def _check_jitter(made: Recurrence) -> None:
-    """A slot that starts after the next one is due would count as missed."""
+    """Reject a jitter that could delay a slot until the next one is due, because it would then count as missed."""
     slots = pairwise(islice(made.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
     shortest = min((later - slot for slot, later in slots), default=LONGEST)
     if made.jitter >= shortest:
@@ -291,10 +291,10 @@ def _aware(when: datetime | None) -> datetime | None:
 
 
 def zone(name: str) -> tzinfo:
-    """The time zone with this name, in upper or lower case; empty: TIME_ZONE of the settings.
+    """Return the time zone with this name, ignoring case. An empty name means the TIME_ZONE setting.
 
     Raises:
-        ScheduleError: there is none.
+        ScheduleError: there is no such time zone.
     """
     with suppress(OSError, ValueError, LookupError):  # a folder, a path outside the database, an unknown name
         return ZoneInfo(name or settings.TIME_ZONE)

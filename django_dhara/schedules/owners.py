@@ -1,7 +1,7 @@
-"""Tells the schedules of the HTTP API from those of `schedules.set()`. Both have the source PROGRAM.
+"""Distinguishes schedules created through the HTTP API from those of `schedules.set()`. Both have the source PROGRAM.
 
-The column `by_api` is empty in rows that the previous release wrote, and its tables lack the column. The API may have
-made any of those rows, so they are neither protected from the API nor replaced by the code.
+The previous release's schema has no `by_api` column, so it is NULL in rows that were written by that release. Either
+side may have created such a row, so it is neither protected from the API nor replaced by a schedule declared in code.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SELECT true FROM pg_attribute WHERE attrelid = to_regclass('dhara_schedule') AND
 """
 _NAMED = "backend = %(backend)s AND name = ANY (%(name)s) AND source = 'PROGRAM'"
 
-#: The program can take a schedule over from the API, but not the other way around.
+#: `schedules.set()` can take over a schedule from the API, but not the other way around.
 _RECORD = f"""/* dhara:schedule_owner */
 UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_NAMED} AND (by_api IS NULL OR (by_api AND NOT %(by_api)s))
 """
@@ -44,7 +44,7 @@ SELECT name FROM removed
 
 
 def free_names(execute: Execute, backend: str, names: Sequence[str]) -> None:
-    """Remove the API's schedules with these names, which the code declares. A token must not keep them from running."""
+    """Delete API schedules whose names the code declares, so that an API client cannot block a declared schedule."""
     if names and execute(_HAS_COLUMN, {}):
         for (name,) in execute(_FREE, {"backend": backend, "name": list(names)}):
             log_lines.SCHEDULE_REPLACED.log(schedule=name)

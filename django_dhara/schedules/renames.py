@@ -1,8 +1,8 @@
 """Keeps one schedule when a function with a schedule in code is renamed with `aliases=`.
 
-The name of such a schedule contains the name of its function. So its row is renamed, and keeps its next slot, its pause
-and its history. A worker of the old release that starts later writes the former row again. New workers merge the two
-before they take a slot of either, so each slot still starts one task.
+The name of such a schedule contains the name of its function, so its row is renamed, keeping its next slot, its pause
+and its history. If a worker of the old release starts later, it recreates the old row. New workers merge the two rows
+before they start a slot of either, so each slot still starts only one task.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ WHERE id = (SELECT id FROM dhara_schedule WHERE id = %(id)s FOR UPDATE SKIP LOCK
 RETURNING id
 """
 
-#: - `former`: the row, unless a worker has taken a slot since the statement began. That slot would not be visible.
-#: - `current`: the row with the new name. There is none if the code no longer has this schedule, or if
-#:   a schedule of another source has its name. The former row is then only removed.
+#: - `former`: the row with the old name. It is skipped if a worker has started one of its slots since this statement
+#:   began, because that slot would not be visible here.
+#: - `current`: the row with the new name. There is none if the code no longer declares this schedule, or if a schedule
+#:   from another source has the name. In that case the former row is just deleted.
 #:
-#: The current row gets the slots of the former one, so it does not take them again. It also gets its pause, unless it
-#: has run since: the former row was then paused because it was a duplicate.
+#: The current row inherits the former row's slots, so that it does not run them again. It also inherits the pause,
+#: unless it has run since the pause began, which means that the former row was paused only for being a duplicate.
 _MERGE = """/* dhara:merge_schedules */
 WITH former AS MATERIALIZED (
     SELECT * FROM dhara_schedule
@@ -77,7 +78,7 @@ def declared_name(function: str, recurrence: Recurrence) -> str:
 
 
 def follow(execute: Execute, backend: str) -> set[str]:
-    """Rename, merge or end the schedules that code has declared under an alias. It waits for no lock.
+    """Rename, merge or delete the schedules that are stored under a function's alias. This never waits for a lock.
 
     Returns:
         The current names of the functions that had such a schedule.
@@ -100,7 +101,7 @@ def _schedules(task: object) -> Sequence[Recurrence]:
 
 
 def without_former(execute: Execute, backend: str, due: list[Due]) -> list[Due]:
-    """Follow renames before slots are taken. Returns the schedules that this cannot have changed."""
+    """Apply renames before slots are started. Returns the due schedules that no rename can have affected."""
     tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
     if not any(getattr(task, "aliases", None) for task in tasks.values()):
         return due

@@ -1,4 +1,4 @@
-"""What a task knows of its slot. It is stored in the task's metadata, under a key that callers cannot use."""
+"""Stores a scheduled task's slot in its metadata, under a reserved key that callers cannot use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.encoding.payload import SLOT_KEY
 class SlotOf(NamedTuple):
     """The slot of a task.
 
-    `previous` is the last slot of the schedule that had a task: what this run is about began there.
+    `previous` is the schedule's last slot that started a task, so this run covers the period since then.
     """
 
     schedule: str
@@ -32,7 +32,7 @@ def as_metadata(slot: SlotOf) -> dict[str, Any]:
 
 
 def slot_of(metadata: Any) -> SlotOf | None:
-    """The slot of the task with this metadata. None: no schedule has started it, or the value is malformed."""
+    """Return the slot stored in this metadata, or None if the task is not from a schedule or the value is invalid."""
     stored = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
     if not isinstance(stored, dict):
         return None

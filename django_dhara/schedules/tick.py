@@ -1,8 +1,8 @@
 """Takes the slots that are due, and inserts their tasks.
 
-A worker reads the schedules that are due, computes their next slots, and writes slots and tasks with one statement. It
-changes only schedules that still stand where they were read. So any number of workers may tick at once, and one that
-dies before the statement has changed nothing.
+A worker reads the due schedules, computes their next slots, and writes the slots and their tasks in one statement. That
+statement only touches schedules that have not changed since they were read. Any number of workers can therefore tick at
+once, and a worker that dies before the statement has changed nothing.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _NEXT = f"""/* dhara:next_slot */
 SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_MINE} AND due_at IS NOT NULL
                                ORDER BY due_at LIMIT 1)
 """
-#: In random order, so that several workers take different ones.
+#: In random order, so that concurrent workers pick different schedules.
 _DUE = f"""/* dhara:due_schedules */
 SELECT {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE {_IS_MINE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
@@ -72,7 +72,7 @@ def look(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple
     """Return the time of the database, and when the next schedule is due.
 
     Args:
-        unknown: paths of functions that this process does not have. It leaves their slots to others.
+        unknown: the paths of functions that this process does not have. Their slots are left to other workers.
     """
     [[now, due_at]] = execute(_NEXT, {"backend": backend, "unknown": list(unknown)})
     return now, due_at
@@ -84,8 +84,8 @@ def due(execute: Execute, backend: str, now: datetime, *, limit: int, unknown: C
     return [Due(*row) for row in execute(_DUE, given)]
 
 
-#: The longest time until a schedule that cannot start is tried again. At first the pauses are short, because another
-#: worker may be able to start it. They double with each try.
+#: The longest delay before a schedule that failed to start is retried. The delay starts short, because another worker
+#: may be able to start the schedule, and doubles with each attempt.
 BROKEN = timedelta(hours=1)
 
 
@@ -97,10 +97,10 @@ class Started(NamedTuple):
     queue: str
 
 
-#: The history of a schedule has all slots of so many days, and at least so many slots.
+#: A schedule's history keeps all slots of the last `HISTORY_DAYS` days, and at least `HISTORY_SLOTS` slots.
 HISTORY_DAYS, HISTORY_SLOTS = 7, 100
 
-#: Whether the task of the schedule's last slot, or one that was run by hand since, has not ended.
+#: Whether the schedule has an unfinished task: that of its last slot, or one started by hand since then.
 _IS_BUSY = """(
     EXISTS (SELECT FROM dhara_task WHERE id = schedule.last_task_id AND finished_at IS NULL)
     OR EXISTS (SELECT FROM dhara_slot AS slot
@@ -108,20 +108,20 @@ _IS_BUSY = """(
                  AND slot.task_id IS NOT NULL
                  AND (SELECT finished_at IS NULL FROM dhara_task WHERE id = slot.task_id)))"""
 
-#: An open transaction may be inserting the same unique key. No query can see that, so the statement gives up when it
-#: has to wait for a key. The setting ends with the statement.
+#: An open transaction may be inserting the same unique key. No query can detect that, so a short `lock_timeout` makes
+#: the statement give up instead of waiting. The setting lasts only for this statement.
 _TAKE_KEYS = twins.TAKE_KEYS.format(
     condition="task_id IN (SELECT task FROM wanted WHERE starts) AND set_config('lock_timeout', '5ms', true) <> ''"
 )
 _LOCK_TIMEOUT = "55P03"
 _INSERT_TASKS = insert_from(f"{CALLS} JOIN taken ON taken.task_id = call.id")
 
-#: - `held`: the schedules that still stand where they were read. A pause changes the revision, too. `may_start`: the
-#:   last tasks have ended, or need not.
-#: - `keyed`: the unique tasks that have got their key.
-#: - `taken`: the slots. The table has each of them once, whatever happens to the clock of the server.
-#: - `newest`: the last slot of each schedule that has a task.
-#: - `forgotten`: old slots.
+#: - `held`: locks the schedules that have not changed since they were read. A pause changes the revision too.
+#:   `may_start` is true if the previous tasks have ended or overlap is allowed.
+#: - `keyed`: the unique tasks that obtained their key.
+#: - `taken`: inserts the slots. The table allows each slot only once, even if the server's clock is set back.
+#: - `newest`: each schedule's latest slot that started a task.
+#: - `forgotten`: deletes old slots from the history.
 _TICK = f"""/* dhara:tick */
 WITH read AS MATERIALIZED (
     SELECT * FROM unnest(%(schedule)s::bigint[], %(revision)s::bigint[], %(first)s::timestamptz[],
@@ -172,19 +172,19 @@ SELECT id, function, queue FROM inserted
 UNION ALL SELECT NULL, NULL, NULL FROM (SELECT FROM held LIMIT 1) AS moved
 """
 
-#: How many unique schedules to try one by one, after a statement for many of them had to give up.
+#: How many unique schedules to retry one by one after the statement for the whole batch hit the lock timeout.
 MAX_SINGLE_TRIES = 10
 
 
 class Ticked(NamedTuple):
-    """The tasks that were started, and whether any schedule has moved on. None moves while it is locked."""
+    """The tasks that were started, and whether any schedule advanced. A locked schedule does not advance."""
 
     started: list[Started]
     has_moved: bool
 
 
 class _Move(NamedTuple):
-    """The slots of a schedule that are due with their tasks, and where it continues."""
+    """The planned update of one schedule: its due slots with their tasks, and its next slot."""
 
     schedule: Due
     rows: dict[datetime, Row]
@@ -208,7 +208,7 @@ def take_slots(
     """Like `tick`. A schedule stays due while an open transaction has changed it, or is enqueueing its unique task.
 
     Args:
-        schedules: each with the `line` for `RowBuilder.build`.
+        schedules: maps each schedule to the `line` argument for `RowBuilder.build`.
     """
     moves = [_move(schedule, line, options, utc(now)) for schedule, line in schedules.items()]
     if (ticked := _try_to_write(execute, backend, moves)) is not None:
@@ -227,7 +227,7 @@ def _move(schedule: Due, line: str | None, options: Options, now: datetime) -> _
             previous = slot
         return _Move(schedule, rows, *place(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
-        # Another program has written it, or the function has changed. The others in this batch must go on.
+        # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
         overdue = (now - utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
         pause = min(max(1.0, overdue), BROKEN.total_seconds())
@@ -235,7 +235,7 @@ def _move(schedule: Due, line: str | None, options: Options, now: datetime) -> _
 
 
 def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> Ticked | None:
-    """None: an open transaction has the key of one of these unique tasks, and nothing was written."""
+    """Write the slots. Returns None, and writes nothing, if an open transaction holds one of the unique keys."""
     keys = {twins.key_of(row) for move in moves for row in move.rows.values() if row.unique}
     known = twins.find(execute, None, list(keys), lock=False) if keys else {}
     try:
@@ -247,7 +247,7 @@ def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> Ticked 
 
 
 def _extend_twin(execute: Execute, move: _Move, known: dict[bytes, twins.Twin]) -> bool:
-    """A waiting task that covers a slot must not expire before the slot's own task would. False: try again later."""
+    """If a slot duplicates a waiting task, extend that task's expiry to the slot's. Returns False to retry later."""
     for row in move.rows.values():
         twin = known.get(row.twin_key or b"")
         if twin and twin.is_alive and twin.is_waiting and twin.expires:
@@ -282,17 +282,17 @@ def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes
 
 
 def _is_covered(slot: datetime, twin: twins.Twin | None, now: datetime) -> bool:
-    """Whether an equal task is waiting, or has started since the slot was due, as it does after a slot had to wait."""
+    """Whether an equal task is waiting, or has started since the slot was due (as happens if the slot was delayed)."""
     if twin is None:
         return False
     return twin.is_alive or (twin.started_at is not None and slot <= utc(twin.started_at) <= now)
 
 
 def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: str | None = None) -> Row:
-    """The row of a slot's task. Options that the schedule does not have follow the function.
+    """Build the row for a slot's task. Options that the schedule does not set come from the function.
 
     Raises:
-        InvalidTask, TypeError, ValueError: the stored options or arguments cannot be those of a task.
+        InvalidTask, TypeError, ValueError: the stored options or arguments are invalid.
     """
     encoded = payload.Encoded(*payload.decode(schedule.payload), schedule.payload)
     builder = RowBuilder(_task_of(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
@@ -300,7 +300,7 @@ def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: 
 
 
 def new_task(schedule: Due, slot: SlotOf, options: Options) -> NewTask:
-    """The columns of `row_of`."""
+    """Return the column values of the row that `row_of` builds."""
     return task_rows.new_task(row_of(schedule, slot, options))
 
 

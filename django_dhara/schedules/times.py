@@ -1,11 +1,11 @@
 """The slots of a schedule: the times at which it is due, by a cron line or at an interval.
 
-Time zones follow cron's rules. A fixed time, such as `30 2 * * *`, that is skipped when clocks go forward has its slot
-right after the change, and one that comes twice when they go back has one slot. If minute or hour begin with `*`, slots
-follow real time: none is in the skipped hour, and the repeated hour has them twice. After a change of more than three
-hours, such as a move across the date line, the new time counts: skipped times have no slot, repeated ones have two.
+Clock changes follow cron's rules. If a fixed time, such as `30 2 * * *`, is skipped when clocks go forward, its slot is
+right after the change. If it occurs twice when clocks go back, it has one slot. If the minute or hour field begins with
+`*`, slots follow real time: the skipped hour has none, and the repeated hour has them twice. After a change of more
+than three hours, such as a move across the date line, skipped times have no slot and repeated times have two.
 
-cronsim finds the times on a clock that never changes. What a time zone does to them is here.
+cronsim finds the matching wall-clock times as if clocks never changed. This module applies the time zone to them.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from typing import NamedTuple, Protocol
 from cronsim import CronSim, CronSimError
 
 SECOND = timedelta(seconds=1)
-#: What cron takes for a change of the clock, and not for a correction.
+#: The largest shift that cron treats as daylight saving time. A larger one counts as a correction of the clock.
 LONGEST_CHANGE = timedelta(hours=3)
 #: A cron line has no slot before or after these times. Python's calendar, which cronsim searches for 50 years, ends in
 #: the year 9999.
 BEGINNING, END_OF_TIME = datetime(1900, 1, 1, tzinfo=UTC), datetime(9900, 1, 1, tzinfo=UTC)
-#: On the wall. All times without a time zone are, here.
+#: A placeholder for "no wall-clock time". In this module, every naive datetime is a wall-clock time.
 NEVER = datetime.min  # noqa: DTZ901
-#: Shorter than the time between two changes of any clock.
+#: The step for finding clock changes. It is shorter than the time between two changes in any time zone.
 STRIDE = timedelta(days=5)
 
 NICKNAMES = {
@@ -49,17 +49,17 @@ class Timing(Protocol):
         """The first slot after `moment`, or None if there is none."""
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
-        """The last `most` slots after `after` and not after `until`, in their order."""
+        """Return up to `most` of the latest slots with `after < slot <= until`, oldest first."""
 
 
 class Interval:
-    """Slots at equal distances in real time.
+    """Slots at a fixed interval of real time.
 
     Args:
-        start: one of them.
+        start: any one slot; the others are counted from it.
 
     Raises:
-        ValueError: there is no distance.
+        ValueError: the interval is not positive.
     """
 
     def __init__(self, length: timedelta, start: datetime) -> None:
@@ -83,14 +83,14 @@ class Cron:
     """The slots of a cron line in a time zone.
 
     Raises:
-        ValueError: the line cannot be read, or no time fits it.
+        ValueError: the line is invalid or never matches.
     """
 
     def __init__(self, line: str, zone: tzinfo) -> None:
         self._line, self._zone = cron_line(line), zone
         minute, hour, *_ = self._line.split()
         self._is_fixed = not minute.startswith("*") and not hour.startswith("*")
-        #: Between these two is no slot, and the second is one. Schedules with the same line share it.
+        #: Caches the last lookup as (moment, first slot after it). Schedules with the same line and zone share it.
         self._known = (END_OF_TIME, END_OF_TIME)
 
     def after(self, moment: datetime) -> datetime | None:
@@ -103,7 +103,8 @@ class Cron:
         return slot
 
     def _after(self, moment: datetime) -> datetime | None:
-        # No time fits between these two, so a line that fits once in 28 years is searched once, not in each period.
+        # Nothing matches between `searched` and `wall`. Remembering this means that a line that matches once in 28
+        # years is searched once, not once per period.
         searched = wall = NEVER
         for period in _periods(self._zone, moment):
             past = period.first(self._is_fixed) - SECOND
@@ -120,7 +121,7 @@ class Cron:
         return None
 
     def newest(self, after: datetime, until: datetime, most: int) -> list[datetime]:
-        # Backwards, as a worker may have been away for a year.
+        # Search backward, because the workers may have been down for a year.
         found: list[datetime] = []
         searched = wall = NEVER
         walls: Iterator[datetime] = iter(())
@@ -142,24 +143,25 @@ class Cron:
 
 
 class Period(NamedTuple):
-    """A time without a change of the clock."""
+    """A span of time during which the UTC offset does not change."""
 
     start: datetime
     end: datetime
     offset: timedelta
-    #: What the clock on the wall shows at the start, and from which time on fixed times have not had their slots.
+    #: `shown` is the wall-clock time at `start`. `pending` is the earliest wall-clock time at which a fixed time has
+    #: not had its slot yet.
     shown: datetime
     pending: datetime
 
     def first(self, is_fixed: bool) -> datetime:
-        """The first time on the wall that has its slot in this period."""
+        """Return the earliest wall-clock time whose slot can be in this period."""
         return self.pending if is_fixed else self.shown
 
     def wall(self, moment: datetime) -> datetime:
         return (moment + self.offset).replace(tzinfo=None)
 
     def real(self, wall: datetime) -> datetime:
-        """The slot of a time on the wall. One that the clock has skipped is due at the start."""
+        """Convert a wall-clock time to its slot in UTC. A time that the clock skipped is due at the period's start."""
         return max((wall - self.offset).replace(tzinfo=UTC), self.start)
 
 
@@ -177,7 +179,7 @@ def _periods_back(zone: tzinfo, moment: datetime) -> Iterator[Period]:
 
 @lru_cache(maxsize=10_000)
 def _year(zone: tzinfo, year: int) -> tuple[Period, ...]:
-    """The periods of a year in UTC, which begins and ends one, too."""
+    """Split a UTC year into periods at each clock change."""
     starts, end = [datetime(year, 1, 1, tzinfo=UTC)], datetime(year + 1, 1, 1, tzinfo=UTC)
     while (change := _change(zone, starts[-1], end)) is not None:
         starts.append(change)
@@ -222,7 +224,7 @@ def cron_line(text: str, *, shown: str = "") -> str:
     if line.strip().startswith("@"):
         raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
     fields = line.split()
-    # cronsim takes six, the first for seconds. Elsewhere the sixth is a year.
+    # cronsim accepts six fields and reads the first as seconds, but other schedulers read the sixth as a year.
     if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
         raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
     return " ".join(fields)

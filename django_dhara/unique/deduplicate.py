@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 
 def new_ones(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
-    """Return the rows to insert. The others get the result of the task that waits.
+    """Return the rows to insert. Each row that duplicates an existing task is given that task's result instead.
 
-    It needs a transaction, which holds the keys and the existing tasks.
+    Call this in a transaction, which keeps the keys and the existing tasks locked.
 
     Args:
-        new_task: the values of a row's columns.
+        new_task: returns the column values for a row.
     """
     calls = by_key(rows)
     existing = find_existing(sql.on(database), calls, new_task)
@@ -44,18 +44,18 @@ def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
 
 
 def _chosen(equal: list[Row]) -> Row:
-    """Of equal calls, the one whose arguments the task gets."""
+    """Of several equal calls, return the one whose arguments are used: the last that replaces, or else the first."""
     return next((row for row in reversed(equal) if row.replaces), equal[0])
 
 
 def find_existing(
     execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
 ) -> dict[bytes, UUID]:
-    """Return the existing tasks that cover these calls, by key. The keys of all other calls are taken for new tasks."""
+    """Return the existing tasks that these calls duplicate, by key. The other keys are reserved for new tasks."""
     undecided, existing = {key: _chosen(calls[key]) for key in sorted(calls)}, {}
     while undecided:
         found = keys.find(execute, current_task.get(), [keys.key_of(row) for row in undecided.values()])
-        for key, twin in sorted(found.items()):  # every bulk locks in this order
+        for key, twin in sorted(found.items()):  # all bulk enqueues lock in this order, to avoid deadlocks
             if twin.is_alive and _covers(execute, twin, calls[key], new_task):
                 existing[key] = twin.task
                 del undecided[key]
@@ -66,7 +66,10 @@ def find_existing(
 
 
 def _covers(execute: sql.Execute, twin: keys.Twin, equal: list[Row], new_task: Callable[[Row], NewTask]) -> bool:
-    """Give a waiting task what the calls change. False: it no longer waits. A task that has started stays as it is."""
+    """Update a waiting task from its duplicate calls. Returns False if it stopped waiting in the meantime.
+
+    A task that had already started is left unchanged.
+    """
     if not twin.is_waiting:
         return True
     if twin.expires and not keys.extend(execute, twin.task, [*map(new_task, equal)]):
@@ -78,7 +81,7 @@ def _covers(execute: sql.Execute, twin: keys.Twin, equal: list[Row], new_task: C
 
 
 def extend_new(execute: sql.Execute, rows: Sequence[Row]) -> None:
-    """Give each unique task that a bulk has just inserted the latest expiry of the calls that it covers."""
+    """After a bulk insert, give each new unique task the latest expiry among the equal calls that it stands for."""
     for equal in by_key(rows).values():
         row = _chosen(equal)
         if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):
@@ -95,7 +98,7 @@ def _give_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID
 
 
 def duplicate(result: TaskResult) -> TaskResult:
-    """A copy of the result, for a further call that its task covers."""
+    """Return a copy of the result that is marked as a duplicate."""
     result = copy(result)
     object.__setattr__(result, "duplicate", True)
     object.__setattr__(result, "committed", False)

@@ -1,11 +1,12 @@
-"""Finds the task that a unique call would repeat; see `Unique`.
+"""Finds the existing task that a unique call would duplicate; see `Unique`.
 
-`dhara_unique` has the newest task of each key. An enqueue first looks whether that task still waits. If so, it locks
-the task until its own commit: claims pass over it, so a run that begins later sees what the caller has changed.
-Otherwise it takes the key for its own task, if nobody else has taken it since the look.
+`dhara_unique` maps each key to its newest task. An enqueue first checks whether that task is still waiting. If so, the
+enqueue locks the task until it commits. Claims skip locked tasks, so the run starts later and sees the caller's
+changes. Otherwise the enqueue assigns the key to its own new task, unless another transaction has done so since the
+check.
 
-No index and no constraint of the task table knows about keys. So retries, rescues and copies never meet one, and tasks
-that are not unique pay nothing.
+No index or constraint on the task table involves these keys. Retries, rescues and copies therefore never cause a
+conflict, and tasks that are not unique have no overhead.
 """
 
 from __future__ import annotations
@@ -19,16 +20,20 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.models import FIRST_KEY, LIMITED
 from django_dhara.tasks.rows import NewTask, Row
 
-#: If a task is enqueued all the time, somebody may always hold it, so that it never starts. So many seconds past its
-#: time, another one takes its key, and it is free. The time doubles while the queue does not keep up.
+#: If a task is enqueued constantly, some transaction may always have it locked, so that it never starts. Once it is
+#: overdue by this many seconds, a new task takes over its key, and enqueues stop locking the old one. The time doubles
+#: with each takeover while the queue is behind.
 MAX_WAIT_SECONDS = 10.0
 
 
 class Twin(NamedTuple):
-    """The newest task with a key.
+    """The newest task with a given key.
 
-    `is_alive`: it stands for further calls, and is locked now. `is_waiting`: it has not started. `expires`: it has
-    a time at which it expires.
+    Attributes:
+        is_alive: new calls count as duplicates of this task, and `find` has locked it if asked to.
+        is_waiting: the task has not started.
+        patience: how many seconds the task may be overdue before a new task takes over its key.
+        expires: the task has an expiry time.
     """
 
     key: bytes
@@ -40,9 +45,10 @@ class Twin(NamedTuple):
     started_at: datetime | None = None
 
 
-#: A task that was claimed and handed back has not started.
+#: A task that was claimed and then handed back still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
-#: It is overdue because its key is taken, not because enqueues hold it.
+#: A running task has the same first limit key. In that case the task is overdue because of its limit, and not because
+#: enqueues keep it locked.
 _IS_BEHIND_A_RUN = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
@@ -69,7 +75,7 @@ FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS t
 
 
 def key_of(row: Row) -> tuple[bytes, bool]:
-    """The key of a unique call, and whether a task with that key counts until it has ended."""
+    """Return a unique call's key, and whether a task with that key prevents duplicates until it has ended."""
     assert row.twin_key is not None
     assert row.unique is not None
     return row.twin_key, row.unique.until == "ended"
@@ -81,7 +87,7 @@ def find(
     """Return the newest task of each key that has one.
 
     Args:
-        parent: the task whose run enqueues. It does not meet itself.
+        parent: the running task that makes the call. A call never counts as a duplicate of its parent.
         keys: from `key_of`.
         lock: False for a worker, which has no transaction to protect and must not wait for one.
     """
@@ -90,8 +96,8 @@ def find(
     return {bytes(row[0]): Twin(bytes(row[0]), *row[1:]) for row in execute(statement, {"parent": parent, **given})}
 
 
-#: Keys are taken in their order, so that two bulks with common keys do not deadlock. Of several tasks with the same key
-#: that meet the condition, the first takes it. `taking_parameters` returns the parameters.
+#: Keys are written in sorted order, so that two bulk enqueues with common keys do not deadlock. If several tasks with
+#: the same key meet the condition, the first one gets the key. `taking_parameters` returns the parameters.
 TAKE_KEYS = """
 INSERT INTO dhara_unique AS known (key, task_id, patience, expires_at)
 SELECT DISTINCT ON (key) key, task_id, patience, statement_timestamp() + make_interval(secs => delay) + interval '1 day'
@@ -107,7 +113,7 @@ _TAKE = "/* dhara:take_keys */" + TAKE_KEYS.format(condition="true")
 
 
 class Taking(NamedTuple):
-    """A new task that takes its key. `delay`: the seconds until its time."""
+    """A request to assign a key to a new task. `delay` is the number of seconds until the task is due."""
 
     key: bytes
     task: str
@@ -115,10 +121,10 @@ class Taking(NamedTuple):
 
 
 def take(execute: Execute, takings: Sequence[Taking], seen: dict[bytes, Twin]) -> set[bytes]:
-    """Take keys for new tasks. Returns those that were taken; another transaction was faster with the others.
+    """Assign keys to new tasks. Returns the keys that were assigned; another transaction got the others first.
 
     Args:
-        seen: what `find` has returned.
+        seen: the result of `find`.
     """
     return {bytes(key) for key, _ in execute(_TAKE, taking_parameters(takings, seen))}
 
@@ -151,10 +157,10 @@ RETURNING id
 
 
 def replace(execute: Execute, twin: UUID, task: NewTask, max_wait: float | None) -> bool:
-    """Give a task that waits the arguments and the time of `task`. False: it has changed meanwhile.
+    """Give a waiting task the arguments and the scheduled time of `task`. Returns False if it no longer waits.
 
     Args:
-        max_wait: the longest time since the task was enqueued, in seconds.
+        max_wait: the task is scheduled at most this many seconds after it was first enqueued.
     """
     return bool(execute(_REPLACE, {**task._asdict(), "twin": twin, "max_wait": max_wait}))
 
@@ -170,7 +176,7 @@ RETURNING id
 
 
 def extend(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
-    """Keep a waiting task from expiring before any of the calls that it covers. A call without an expiry removes it.
+    """Postpone a waiting task's expiry to the latest one among `calls`. A call without an expiry removes it.
 
     Returns:
         False if the task no longer waits, or if another transaction has it locked and `wait` is False.
@@ -179,7 +185,7 @@ def extend(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool
     return bool(execute(_EXTEND.format(wait="" if wait else "SKIP LOCKED"), {**given, "twin": twin}))
 
 
-#: A start is remembered for at least so many seconds, for older tasks that still wait for a retry.
+#: A start is remembered for at least this many seconds, because older tasks may still be waiting for a retry.
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
 _HAS_STARTS = "/* dhara:has_unique_starts */ SELECT to_regclass('dhara_unique_start') IS NOT NULL"
@@ -195,19 +201,20 @@ RETURNING task_id
 
 
 def record_start(execute: Execute, key: bytes, task: UUID, *, seconds: float) -> bool:
-    """Record that a task with `Unique(replace=True)` starts. False: a newer task with its key has already started.
+    """Record the start of a task with `Unique(replace=True)`. Returns False if a newer equal task has already started.
 
-    `dhara_unique` cannot answer this: it has only the newest task, which may still wait, and callers keep it locked.
+    `dhara_unique` cannot be used for this: it has only the newest task, which may still be waiting, and enqueues keep
+    its rows locked.
 
     Args:
         seconds: for how long an older task could still be revived.
     """
-    if not execute(_HAS_STARTS, {})[0][0]:  # the tables of the previous release
+    if not execute(_HAS_STARTS, {})[0][0]:  # the previous release's schema lacks the table
         return True
     return bool(execute(_RECORD_START, {"key": key, "id": task, "seconds": max(seconds, MIN_REMEMBERED_SECONDS)}))
 
 
-#: A key whose task has not ended gets more time instead, so that it is not read again in each round.
+#: If a key's task has not ended, the key's expiry is postponed, so that it is not examined again in every round.
 _PRUNE = """/* dhara:prune_dhara_unique */
 WITH old AS MATERIALIZED (
     SELECT key, (SELECT greatest(run_at, statement_timestamp()) + interval '1 day' FROM dhara_task

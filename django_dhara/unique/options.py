@@ -1,4 +1,4 @@
-"""`Unique`: a call that finds its like waiting adds no task."""
+"""`Unique`: if an equal task is already waiting, no new one is added."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
 from django_dhara.tasks.options import UniqueOption
 
-#: Chosen arguments may be as long as all arguments.
+#: The size limit for the arguments in a key. They may be as large as a task's whole payload.
 MAX_BYTES = 50_000_000
 
 
@@ -61,7 +61,7 @@ class Unique(UniqueOption):
         """Check that the function has these parameters.
 
         Raises:
-            ValueError: names the one that it lacks, and those that it has.
+            ValueError: a parameter is missing. The message names it and lists the function's parameters.
         """
         names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIABLE]
         for name in self.arguments:
@@ -69,11 +69,11 @@ class Unique(UniqueOption):
                 raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
 
     def key(self, path: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """The key of a call: equal for calls that are alike.
+        """Return the key of a call. Calls that count as equal have the same key.
 
         Args:
-            path: of the function.
-            args: with a place for the context, if the function takes it.
+            path: the function's dotted path.
+            args: the positional arguments, including a placeholder for the context if the function takes one.
         """
         if not self.arguments:
             return blake2b(path.encode(), digest_size=16).digest()
