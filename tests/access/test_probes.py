@@ -1,4 +1,4 @@
-"""/livez, /readyz and what `dhara_health` asks: each answer has a reason, and nothing is open that need not be."""
+"""/livez, /readyz and the checks of `dhara_health`: each answer gives a reason, and only /livez is public."""
 
 import json
 
@@ -43,7 +43,7 @@ def reasons(findings):
 
 def test_livez_asks_nobody(settings):
     settings.DHARA = {}
-    response = Client().get("/dhara/livez")  # without the mark of a database, pytest-django allows no query
+    response = Client().get("/dhara/livez")  # without the db fixture, pytest-django fails on any query
     assert (response.status_code, response.json()["status"]) == (200, "ok")
     assert response["Cache-Control"] == "no-store"
 

@@ -1,4 +1,4 @@
-"""DHARA["REDACT"]: arguments are shown as the project's hook lets them be, and not at all where it does not work."""
+"""DHARA["REDACT"]: the project's hook decides how arguments are shown. If the hook fails, they are hidden."""
 
 import json
 import logging

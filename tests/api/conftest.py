@@ -1,4 +1,4 @@
-"""Callers of the API, and everything that it could change."""
+"""Fixtures for the tests of the API."""
 
 import pytest
 from django.core.cache import cache
@@ -14,5 +14,5 @@ def _no_failures_yet():
 
 @pytest.fixture
 def api(db):
-    """Somebody who may do everything."""
+    """A caller whose token has every scope."""
     return Api(a_secret())

@@ -1,4 +1,4 @@
-"""Who may call what: nobody without credentials, a token by its scopes and queues, a user by permissions and CSRF."""
+"""Access to the API. Tokens are limited by scopes and queues, and users by permissions and CSRF protection."""
 
 import logging
 import re
@@ -224,10 +224,10 @@ def test_a_cache_that_is_away_stops_nobody(db, monkeypatch):
     problem(Api("dht_" + "x" * 43).get("/queues"), 401)
 
 
-# What gets out
+# Logging and leaks
 
 
-#: What is logged of each call that changes something but enqueues nothing: that is told by `task.enqueued`.
+#: The log record of each write operation, except those that enqueue, which are logged as `task.enqueued`.
 LOGGED = {
     "cancel_task": ("api.changed", {"verb": "cancel", "answer": "canceled", "task_id": "pending"}),
     "retry_task": ("api.changed", {"verb": "revive", "answer": "revived", "task_id": "dead"}),
@@ -291,7 +291,7 @@ def test_no_token_gets_into_logs_answers_or_reports(db, caplog, monkeypatch, rf,
     with pytest.raises(RuntimeError, match="away") as raised:
         Api(secret, client=Client()).get("/tasks")
     request = rf.get("/dhara/api/v1/tasks", headers={"Authorization": f"Bearer {secret}"})
-    ours = raised.tb  # the frames of this test know it
+    ours = raised.tb  # skip this test's own frames, which contain the secret
     while not ours.tb_frame.f_globals["__name__"].startswith("django_dhara"):
         ours = ours.tb_next
     report = ExceptionReporter(request, raised.type, raised.value, ours)
@@ -346,7 +346,7 @@ def test_no_answer_is_kept_by_a_proxy_or_taken_for_a_page(api):
         assert response["X-Content-Type-Options"] == "nosniff"
 
 
-# The description
+# The OpenAPI document
 
 
 def test_the_description_may_be_opened_to_everybody(db, settings):

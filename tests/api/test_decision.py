@@ -27,10 +27,11 @@ from tests.support.rows import a_task
 
 #: The queues that the calls in `CALLS` touch, and one that they do not.
 OWN, FOREIGN = ("default", "mail", "paused"), ("other",)
-#: The call succeeds, but shows and changes nothing of the scene.
+#: The call succeeds, but neither shows nor changes any row of the `scene` fixture.
 EMPTY = "empty"
 
-#: For each route, the status for a token that is limited to `OWN`, and to `FOREIGN`. None: it succeeds.
+#: For each route, the expected status for a token limited to `OWN` and for one limited to `FOREIGN`. None means
+#: success.
 DECISIONS = {
     **dict.fromkeys(("enqueue_task", "enqueue_tasks", "set_schedule", "publish_event"), (None, 403)),
     **dict.fromkeys(("get_task", "cancel_task", "retry_task"), (None, 404)),
@@ -39,7 +40,7 @@ DECISIONS = {
     **dict.fromkeys(("pause_schedule", "resume_schedule", "pause_queue", "resume_queue"), (None, 404)),
     **dict.fromkeys(("list_tasks", "cancel_tasks", "retry_tasks", "list_schedules"), (None, EMPTY)),
     **dict.fromkeys(("list_topics", "list_events", "list_queues", "list_workers", "get_stats"), (None, EMPTY)),
-    # Somebody else has begun the bulk change of the scene.
+    # The bulk change in the `scene` fixture was started by another caller.
     **dict.fromkeys(("get_change", "continue_change", "stop_change"), (404, 404)),
     **dict.fromkeys(("list_limits", "get_limit", "set_limit", "reset_limit"), (403, 403)),
     **dict.fromkeys(("pause_limit", "resume_limit", "pause_function", "resume_function"), (403, 403)),
@@ -49,7 +50,7 @@ DECISIONS = {
 
 @pytest.fixture
 def site(scene, monkeypatch):
-    """The scene, with an event and a worker."""
+    """The `scene` fixture, plus an event and a worker."""
     monkeypatch.setattr(topics, "_subscribers", {})
     on("test.sold")(echo)
     publish("test.sold")
@@ -63,7 +64,7 @@ def a_worker(**columns):
 
 
 def tried(caller, name, site):
-    """The answer to a call, and the tables that it has changed. The change is rolled back."""
+    """Returns the response to a call and the tables that it changed, then rolls the changes back."""
     with transaction.atomic():
         before = rows()
         response = call(caller, name, site)
@@ -79,7 +80,7 @@ def test_every_route_has_a_decision():
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.thorough
 def test_a_token_may_do_what_its_scopes_and_queues_allow(site, name):
-    """The needed scope with each list of queues, all other scopes together, and a sample of the remaining pairs."""
+    """Tries the required scope with each list of queues, all other scopes together, and a sample of the other pairs."""
     needed = CALLS[name][3]
     others = tuple(scope for scope in tokens.SCOPES if scope != needed)
     statuses = dict(zip(((), OWN, FOREIGN), (None, *DECISIONS[name]), strict=True))
@@ -121,7 +122,7 @@ def test_no_route_changes_anything_without_the_decision(site, name, monkeypatch)
     assert changed <= ({"BulkChange"} if name in ("cancel_tasks", "retry_tasks") else set())
 
 
-#: Routes that have a button in the admin: its model, and whether a request may press it.
+#: Routes that have a button in the admin, each with its model and the admin's permission check.
 BUTTONS = {
     "run_schedule": (Schedule, lambda page, request: page.may(request, VERBS["run"])),
     "pause_schedule": (Schedule, lambda page, request: page.may(request, VERBS["pause"])),

@@ -1,4 +1,4 @@
-"""Tasks are enqueued by the API as user code enqueues them; what is wrong is told before any SQL."""
+"""The API enqueues tasks just as user code does, and reports invalid input before it runs any SQL."""
 
 import json
 from datetime import UTC, datetime, timedelta
@@ -164,7 +164,7 @@ def test_the_function_of_a_request_is_never_imported(api):
 
 
 def test_before_it_is_right_no_task_costs_a_statement(api):
-    api.post("/tasks", {"type": ADD})  # the token's use is noted
+    api.post("/tasks", {"type": ADD})  # records the token's first use
     with CaptureQueriesContext(connection) as asked:
         problem(api.post("/tasks", {"type": ADD, "payload": {"a": "x\0"}}), 400, "payload.a")
     assert all("dhara_token" in query["sql"] for query in asked.captured_queries)
@@ -348,7 +348,7 @@ def test_a_bulk_is_bounded(api, settings):
     assert rows() == before
 
 
-# Queues of a token
+# Tokens limited to some queues
 
 
 def test_a_token_of_some_queues_enqueues_into_no_other(api):

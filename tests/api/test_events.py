@@ -35,7 +35,7 @@ def _one_subscriber(monkeypatch):
 
 
 def kept():
-    """For each event, for how many days its arguments are kept."""
+    """Returns the number of days for which each event's arguments are kept."""
     events = Event.objects.order_by("published_at")
     return [event.payload and round((event.kept_until - event.published_at) / timedelta(days=1)) for event in events]
 

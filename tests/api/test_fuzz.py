@@ -17,7 +17,7 @@ from tests.support.rows import a_task
 
 fuzzed = examples(10)
 
-#: What trips a parser, a driver or a database more often than chance finds.
+#: Values that often break a parser, a driver or a database, and that random generation rarely finds.
 TRAPS = [
     None, True, 0, -1, 2**31, 2**63, 2**200, 10**400, 1e400, float("nan"), -0.0, "", " ", "\0", "\ud800", "a\nb",
     "x" * 3000, "DEAD", "PENDING", "tests.app.tasks.add", "os.system", "__main__", "default", "a,b", "../..", "%00",
@@ -28,7 +28,7 @@ NAMES = [
     "type", "payload", "queue", "priority", "run_at", "max_attempts", "idempotency_key", "status", "cursor", "limit",
     "offset", "backend", "retrying", "created_after", "created_before", "tasks", "range", "odd", "", "\0",
 ]  # fmt: skip
-#: Bodies that are no JSON, or more of it than a parser likes.
+#: Bodies that are not JSON, or that exceed a parser's limits.
 HEAPS = [
     b"{" * 5000,
     b"[" * 100_000,
@@ -44,7 +44,7 @@ values = st.sampled_from(TRAPS) | st.recursive(
     max_leaves=8,
 )
 items = st.dictionaries(st.sampled_from(NAMES), values, max_size=6)
-#: Right but for what is put over it.
+#: A valid task, with some fields overwritten by arbitrary values.
 tasks = items.map(lambda wrong: {"type": "tests.app.tasks.add", "payload": {"a": 1}, **wrong})
 bodies = values | items | tasks | st.lists(tasks, max_size=3).map(lambda several: {"tasks": several})
 raw = st.binary(max_size=50) | bodies.map(lambda body: json.dumps(body).encode()) | st.sampled_from(HEAPS)
@@ -62,7 +62,7 @@ def caller(db):
 
 
 def holds_together(response, before):
-    """The answer is of the API, and what it says is what happened."""
+    """Asserts that there was no server error, and that errors are problem documents and changed no rows."""
     assert response.status_code < 500, response.content
     if response.status_code >= 400:
         assert response["Content-Type"] == "application/problem+json"

@@ -1,4 +1,4 @@
-"""The examples of docs/http-api.md are run by a shell with curl against a site, and answered as the page says."""
+"""Runs the curl examples in docs/http-api.md against a live server, and compares the responses with the page."""
 
 import json
 import re
@@ -20,7 +20,7 @@ MARK = "-- the next example --"
 
 
 def agrees(told, answered):
-    """Is the answer as the page says? It may have more fields, and anything where the page has `...`."""
+    """Returns whether the response matches the page. Extra fields are allowed, and `...` matches anything."""
     if told == "...":
         return True
     if isinstance(told, dict):
@@ -33,7 +33,7 @@ def agrees(told, answered):
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 def test_the_examples_run_and_are_answered_as_the_page_says(live_server, tmp_path, monkeypatch):
     monkeypatch.setattr(topics, "_subscribers", {})  # the example of an event would leave tasks behind
-    # The page's module is that of a shop which is not ours.
+    # The page uses `shop.tasks`, which is `example_project.shop.tasks` here.
     assert shop.send_receipt.module_path.endswith("shop.tasks.send_receipt")
     script = f"\necho '{MARK}'\n".join(code for code, _ in EXAMPLES).replace("shop.tasks", "example_project.shop.tasks")
     run = subprocess.run(

@@ -1,4 +1,4 @@
-"""Every text of every route, and the admin's addresses, with input that PostgreSQL or a parser cannot take."""
+"""Sends text that PostgreSQL or a parser rejects to every parameter and field of the API, and to the admin's URLs."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The database is away, behind, or read-only: 503 with Retry-After, and no word of why."""
+"""If the database is down, not migrated or read-only, the API answers 503 with Retry-After and reveals no details."""
 
 import pytest
 from django.db import connection, connections
@@ -24,7 +24,7 @@ def test_without_a_database_every_call_is_503(monkeypatch, caplog, name):
         assert response["Retry-After"] == "2"
         document = problem(response, 503)
         assert "127.0.0.1" not in str(document)
-    [told] = [record for record in caplog.records if record.name == "django_dhara.api"]  # for all of these calls
+    [told] = [record for record in caplog.records if record.name == "django_dhara.api"]  # one for all calls
     assert (told.levelname, told.dhara_event) == ("WARNING", "api.unavailable")
     assert secret not in caplog.text
 

@@ -1,4 +1,4 @@
-"""A schedule belongs to the code, the program, the admin or the API, and the scope `enqueue` changes only the last."""
+"""A schedule belongs to the code, the program, the admin or the API. The `enqueue` scope can only change the API's."""
 
 import pytest
 from django.db import connection

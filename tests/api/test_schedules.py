@@ -1,4 +1,4 @@
-"""Schedules and events by the API: as user code makes them, and each bad value is named."""
+"""The API creates schedules and events just as user code does, and names each invalid value."""
 
 import json
 from datetime import UTC, datetime
@@ -230,7 +230,7 @@ def test_arguments_are_redacted(api, settings, subscribed):
 
 @pytest.fixture
 def subscribed(monkeypatch):
-    """`add` subscribes to test.sold, and nobody to anything else."""
+    """Makes `add` the only subscriber, and subscribes it to test.sold."""
     monkeypatch.setattr(topics, "_subscribers", {})
     monkeypatch.setattr(topics, "_kept", {})
     on("test.sold")(add)

@@ -1,4 +1,4 @@
-"""Schemathesis against the running API: no 500, and no answer that the description does not have."""
+"""Runs Schemathesis against the live API. Every response must match the OpenAPI document, and none may be a 500."""
 
 import json
 import subprocess
@@ -15,12 +15,12 @@ from tests.support.api import BASE, a_secret
 from tests.support.effort import times
 from tests.support.rows import a_task
 
-# It runs as a program. `importorskip` would import it in each process of pytest.
+# Schemathesis runs as a subprocess. `importorskip` would needlessly import it in every pytest process.
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(not find_spec("schemathesis"), reason="needs schemathesis")]
 
 SECONDS = times(5)
-#: `positive_data_acceptance` is left out: a queue name with a comma, or a function that does not exist, has the right
-#: type and is wrong all the same.
+#: `positive_data_acceptance` is left out, because some values match the schema but are still invalid, such as a queue
+#: name with a comma or a function that does not exist.
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,negative_data_rejection,unsupported_method,allow_header_conformance,"
@@ -29,13 +29,13 @@ CHECKS = (
 
 
 def described(address, secret):
-    """The description, with functions and arguments that there are: chance does not find them."""
+    """Returns the OpenAPI document, narrowed to a real function and its arguments, which random input would miss."""
     request = Request(f"{address}{BASE}/openapi.json", headers={"Authorization": f"Bearer {secret}"})
     with urlopen(request) as response:
         document = json.load(response)
     fields = document["components"]["schemas"]["NewTask"]["properties"]
     fields["type"] = {"enum": ["tests.app.tasks.add"]}
-    # What is narrowed here must be refused beyond it, or Schemathesis takes a right answer for a wrong one.
+    # The API must refuse values outside the narrowed schema, or Schemathesis reports a correct response as a failure.
     fields["payload"] = {"type": "object", "properties": {"a": {}, "b": {}}, "required": ["a"]}
     fields["payload"]["additionalProperties"] = False
     fields["idempotency_key"] = {"anyOf": [{"enum": ["one", "two"]}, fields["idempotency_key"]]}

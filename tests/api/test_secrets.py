@@ -1,7 +1,7 @@
-"""Without credentials only the liveness probe answers, a token that may read changes nothing, and no secret gets out.
+"""Only the liveness probe is public, a read-only token changes nothing, and no secret leaks.
 
-Every address is walked, those of the API by its own description. What gets out is looked at where it would be read: in
-records of the log and their JSON, in the mails that Django sends to its admins, and in events of Sentry's own SDK.
+The tests visit every URL, and check the API's against its OpenAPI document. They search for leaks in log records and
+their JSON form, in the emails that Django sends to admins, and in the events of the Sentry SDK.
 """
 
 import logging
@@ -27,7 +27,7 @@ urlpatterns = [
     path("dhara/", include("django_dhara.metrics.urls")),
     path("dhara/", include("django_dhara.probes")),
 ]
-#: Of the secret in the settings.
+#: The value of DHARA["OBSERVE_TOKEN"].
 OBSERVE = "dho_" + "q" * 43
 
 
@@ -38,7 +38,7 @@ def _all_addresses(settings):
 
 
 def addresses(patterns=None, prefix="/"):
-    """Every address there is, with something in the place of each parameter."""
+    """Yields every URL and its name, with a sample value for each parameter."""
     for pattern in get_resolver().url_patterns if patterns is None else patterns:
         text = prefix + str(pattern.pattern)
         if isinstance(pattern, URLPattern):
@@ -64,14 +64,14 @@ def test_without_credentials_only_the_liveness_probe_answers(db):
             response = Client(raise_request_exception=False).generic(method, where)
             if name == "livez":
                 assert response.status_code == (200 if method in ("GET", "HEAD") else 405)
-            else:  # `/readyz` and `/metrics` take no other methods, and say so to everybody
+            else:  # `/readyz` and `/metrics` answer 405 to other methods, even without credentials
                 assert response.status_code in ((401,) if where.startswith(BASE) else (401, 405)), (method, where)
             assert b"tests.app" not in response.content
     assert rows() == before
 
 
 def test_the_description_says_what_is_tested():
-    """The table of calls is the description: none is left out, and each takes the scope that it says it takes."""
+    """`CALLS` covers every operation in the OpenAPI document, with the scope that the document states."""
     described = {each.id: each for each in operations(document(f"{BASE}/"))}
     paths = document(f"{BASE}/")["paths"]
     security = {each["operationId"]: each["security"] for methods in paths.values() for each in methods.values()}
@@ -96,7 +96,7 @@ def test_a_token_that_may_read_changes_nothing(scene, name):
 
 
 class Mails(AdminEmailHandler):
-    """What Django would send to the admins of each record, kept."""
+    """Collects the email that Django would send to the admins for each log record."""
 
     def __init__(self):
         super().__init__(include_html=True)
@@ -117,7 +117,7 @@ class Records(logging.Handler):
 
 
 class Leaks:
-    """All that was told, and where in it a secret is to be found."""
+    """Collects log records, emails and Sentry events. Call it with a secret to list those that contain it."""
 
     def __init__(self):
         self.records, self.mails, self.events = Records(), Mails(), []
@@ -131,7 +131,7 @@ class Leaks:
 
 @pytest.fixture
 def leaks():
-    """With a client of Sentry's that takes all it is allowed to."""
+    """Returns a `Leaks` collector, with a Sentry client that is set to capture as much as it can."""
     sentry_sdk = pytest.importorskip("sentry_sdk")
     from tests.support.observers import EVERYTHING, report_to
 
@@ -149,14 +149,15 @@ def leaks():
 
 
 def as_text(record):
-    """A record as anything may print it."""
+    """Returns a log record in every form in which a handler might print it."""
     return f"{JSONFormatter().format(record)}{LineFormatter().format(record)}{record.args!r}{vars(record)!r}"
 
 
 def everywhere(secret, scene):
-    """Call all kinds of addresses, and return the answers.
+    """Calls URLs of every kind and returns the responses.
 
-    All of the API is behind one guard, and a mail takes long to render. So others of its calls are drawn in each run.
+    One guard protects the whole API, and emails are slow to render, so each run calls only a random sample of the other
+    operations.
     """
     names = ["enqueue_task", "get_stats", "cancel_task", "docs"]
     answers = [call(Api(secret), name, scene) for name in names + some([*CALLS][1:], 4)]

@@ -1,4 +1,4 @@
-"""Tasks by the API: lists of any size in bounded steps, one task, cancel and retry, one by one and by a filter."""
+"""Tasks in the API: paged lists, single tasks, and cancel and retry by id or by filter."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
@@ -34,7 +34,7 @@ def all_pages(api, query, limit=2):
 
 
 def a_row(number, state=State.PENDING, **columns):
-    """A task whose id has a place in the order."""
+    """Creates a task whose id sorts by `number`."""
     return a_task(state, id=UUID(int=number << 80), **columns)
 
 
@@ -133,7 +133,7 @@ def test_a_page_of_a_rare_task_is_short_and_goes_on(api, monkeypatch):
 )  # fmt: skip
 def test_a_wrong_query_is_400_and_names_the_parameter(api, query):
     response = api.get(f"/tasks?{query}")
-    if query == "queue=%ff%fe":  # what is no UTF-8 becomes U+FFFD: a name like another
+    if query == "queue=%ff%fe":  # invalid UTF-8 becomes U+FFFD, which is a valid name
         assert ids(response) == []
     else:
         problem(response, 400, query.partition("=")[0])
@@ -265,7 +265,7 @@ def test_neither_finds_a_task_that_is_not_there(api):
 
 
 def changed(api, path, body):
-    """What a change came to, continued to its end."""
+    """Starts a bulk change, continues it to the end, and returns the last response."""
     answer = api.post(path, body)
     while answer.json().get("more"):
         answer = api.post(f"/changes/{answer.json()['id']}/continue")
@@ -396,7 +396,7 @@ def test_a_pause_of_a_queue_that_nothing_knows_says_so_and_a_resume_forgets_it(a
     assert api.post("/queues/mail/pause").json()["known"] is True
 
 
-# Queues of a token
+# Tokens limited to some queues
 
 
 def test_a_token_of_some_queues_has_to_do_with_their_tasks_only(api):

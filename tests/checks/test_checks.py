@@ -1,4 +1,4 @@
-"""System checks: each mistake has an id, the path of the setting and a remedy, and is told once."""
+"""System checks: each error has an id, the path of the setting and a remedy, and is reported once."""
 
 import os
 import re
@@ -202,7 +202,7 @@ def test_other_functions_run_at_any_isolation_level(tasks, monkeypatch):
 def test_another_backend_is_a_choice_that_nobody_comments(settings):
     module = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     settings.TASKS = {"default": {"BACKEND": f"{module}.backends.dummy.DummyBackend"}}
-    assert {message.msg.partition(" runs: ")[0][-5:] for message in messages()} == {"never"}  # of the shop's schedule
+    assert {message.msg.partition(" runs: ")[0][-5:] for message in messages()} == {"never"}  # the shop's schedule
 
 
 @pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "CONCURRENCY"])
@@ -264,7 +264,7 @@ class Elsewhere:
 
 
 class NoTables:
-    """Keeps the tables from being made."""
+    """A router that blocks the app's migrations."""
 
     def allow_migrate(self, db, app_label, **hints):
         return False if app_label == "dhara" else None
@@ -364,7 +364,7 @@ def test_a_backend_made_by_the_backports_handler_is_left_to_djangos(tasks, monke
         assert list(checks.check_backend(backend)) == []
 
 
-# A small project of its own, in a process of its own: who registers the checks is a matter of what was imported.
+# These tests run a small project in a subprocess, because the checks that are registered depend on what was imported.
 
 
 @pytest.fixture
@@ -421,7 +421,7 @@ def test_a_project_without_the_app_is_told_to_install_it(manage_check, tmp_path)
     assert "Traceback" not in done.stderr
 
 
-# The ids are promises: people silence them by name.
+# Check ids must stay stable, because users silence checks by id.
 
 
 def ids(text):

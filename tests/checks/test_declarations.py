@@ -20,7 +20,7 @@ IMMEDIATE = f"{'django.tasks' if django.VERSION >= (6, 0) else 'django_tasks'}.b
 
 @pytest.fixture(autouse=True)
 def _only_mine(monkeypatch):
-    """No schedule and no subscriber but those of the test."""
+    """Isolates the schedules and subscribers that a test declares."""
     registry.discover()
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     monkeypatch.setattr(registry, "followers", {})
@@ -102,7 +102,7 @@ def test_subscribers_that_no_event_can_suit():
         """Takes anything."""
 
     def mail(order):
-        """Has another name for the same."""
+        """Uses a different name for the same argument."""
 
     for function in (ship, count):
         function.__qualname__ = function.__name__

@@ -1,4 +1,4 @@
-"""The options of a backend: what is taken, what is refused, and which source wins."""
+"""The options of a backend: which values are accepted, which are refused, and which source takes precedence."""
 
 import math
 import re

@@ -113,7 +113,7 @@ ELSEWHERE = {
     *("AnyLimit.throttle.seconds", "Context.throttle.seconds", "Context.athrottle.seconds", "assert_throttles.seconds"),
     *("replay.since", "replay.patience"),
 }
-#: Numbers of a named unit, callables, and a method that only `wait()` calls.
+#: Parameters that are not durations: numbers in a named unit, callables, and a method that only `wait()` calls.
 NOT_DURATIONS = {
     *("every.days", "every.hours", "every.minutes", "every.seconds"),
     *("full_jitter.random", "delay_from.backoff", "delay_from.default", "MemoryBackend.watch.seconds"),

@@ -1,4 +1,4 @@
-"""Awkward values at the enqueue and in the modes for tests; what a worker makes of them is in tests/processes/."""
+"""Awkward values at enqueue time and in the test backends. See tests/processes/ for how workers handle them."""
 
 import ast
 import logging
@@ -16,7 +16,7 @@ from tests.app.awkward import fail_by, measure, receive
 
 dhara_inline, dhara_manual = plugin.dhara_inline, plugin.dhara_manual
 
-#: Values that come back as they are, and values that do not.
+#: Values that survive a JSON round trip unchanged, and values that do not.
 SAME = ["text", 1, 2.5, True, None, [1, [2.0]], {"a": {"b": []}}, 2**70, "é\u2028😀"]
 CONVERTED = [(1, 2), {1: "a"}, 1e16, -0.0, b"abc", [{"a": (1,)}], {"x": [{None: 1}]}, type("Name", (str,), {})("a")]
 COLLIDING = {1: "a", "1": "b"}
@@ -31,7 +31,7 @@ def strictly(settings, backend):
 @pytest.mark.parametrize("backend", ["backend.DharaBackend", "testing.InlineBackend", "testing.ManualBackend"])
 def test_strict_json_refuses_what_does_not_come_back_the_same_in_every_mode(db, settings, backend):  # E07, E08
     for value in CONVERTED:
-        receive.enqueue(value)  # taken, and converted
+        receive.enqueue(value)  # accepted and converted
     Task.objects.all().delete()
     strictly(settings, f"django_dhara.{backend}")
     for value in [*CONVERTED, COLLIDING]:
@@ -91,13 +91,13 @@ def test_what_cannot_be_shown_breaks_no_logging(db, request, caplog, mode):  # E
 @pytest.mark.fast
 def test_nothing_of_ours_forks_and_only_children_are_pickled_to():  # C04, C16, E16, J03
     banned = {"pickle", "marshal", "shelve", "multiprocessing", "subprocess"}
-    # A socket pair between a process and the fresh interpreter that it starts.
+    # These modules use a socket pair between a process and a new interpreter that it starts.
     pipe = {"child_main.py", "child_process.py", "lease_backup.py"}
     for path in Path(django_dhara.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             imported = {alias.name for alias in node.names} if isinstance(node, ast.Import) else set()
             imported |= {node.module or ""} if isinstance(node, ast.ImportFrom) else set()
-            if path.name == "django_q2.py":  # its import reads pickles, once their signature is verified
+            if path.name == "django_q2.py":  # this importer reads pickles after verifying their signature
                 imported -= {"pickle"}
             assert path.name in pipe or not {name.partition(".")[0] for name in imported} & banned, path
             assert getattr(node, "attr", "") not in ("fork", "forkpty", "posix_spawn"), path

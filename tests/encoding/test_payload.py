@@ -1,4 +1,4 @@
-"""Payloads: what is refused before any SQL, what comes back, and what is stored of results and exceptions."""
+"""Payloads: what is refused before any SQL runs, how values round-trip, and how results and exceptions are stored."""
 
 import datetime
 import decimal
@@ -94,7 +94,7 @@ class Count(int):
 
 
 class Broken:
-    """Raises whatever it is told to, wherever it is looked at."""
+    """Raises the given error on any attempt to read or print it."""
 
     def __init__(self, error):
         self.error = error
@@ -459,7 +459,7 @@ def test_a_row_that_was_read_back_hashes_like_the_call(kwargs):
     assert canonical_hash(Encoded(args, kwargs, "")) == canonical_hash(result)
 
 
-# --- Rows that anybody wrote
+# --- Rows written by other programs
 
 
 @pytest.mark.parametrize(
@@ -575,7 +575,7 @@ def test_an_awkward_result_is_mended_with_a_warning(value, stored):
 
 
 class Hostile(type):
-    """The metaclass of classes that cannot be looked at either."""
+    """A metaclass whose classes raise an exception when they are inspected."""
 
     def __getattribute__(cls, name):
         raise SystemExit

@@ -1,4 +1,4 @@
-"""Promises 1 and 2: committed means queued, rolled back means never existed, and an enqueue poisons no transaction."""
+"""Promises 1 and 2: a task exists if and only if its transaction commits, and an enqueue breaks no transaction."""
 
 import logging
 import warnings
@@ -106,17 +106,17 @@ def notes():
 
 
 def tasks():
-    """The first argument of every task there is."""
+    """Returns the first argument of every stored task."""
     return sorted(row.payload["args"][0] for row in Task.objects.all())
 
 
 def write(text):
-    """A business row and a task that says the same."""
+    """Creates a note and enqueues a task with the same text."""
     Note.objects.create(text=text)
     return add.enqueue(text)
 
 
-# ------------------------------------------------------------------------------------------------ with or not at all
+# ------------------------------------------------------------------------------------------------ commit and rollback
 
 
 @pytest.mark.fast
@@ -255,7 +255,7 @@ def test_who_commits_by_hand_can_enqueue(commits, ends_with):
         transaction.rollback()
         transaction.set_autocommit(True)
     assert tasks() == (["a", "b", "c"] if ends_with == "commit" else [])
-    # Nobody tells us when such a transaction commits, and what is not known is not said.
+    # Django runs no commit hook for a manually managed transaction, so `committed` stays False.
     assert not any(result.committed for result in [one, *many])
 
 
@@ -614,7 +614,7 @@ def test_fifty_racers_for_one_key_make_one_task_and_all_get_its_id(callers):  # 
 
 
 def race_in_transactions(racers, key):
-    """Fifty callers write a note, enqueue, enqueue again, write another note; every third rolls back a first try."""
+    """Each caller writes a note, enqueues twice and writes another note. Every third caller rolls back once first."""
     barrier = Barrier(len(racers))
 
     def write(name):
@@ -822,7 +822,7 @@ def test_arguments_by_position_and_by_name_are_not_the_same_and_the_error_says_s
 
 
 def crossed_bulks(callers, rounds):
-    """Two bulks at once whose keys come in opposite orders."""
+    """Runs two concurrent bulk enqueues that list the same keys in opposite orders."""
     barrier = Barrier(2)
 
     def bulk(numbers, round_):
@@ -847,7 +847,7 @@ def test_two_bulks_with_crossed_keys_share_their_tasks_and_do_not_deadlock(calle
 
 
 def test_bulks_that_are_not_sorted_would_deadlock(callers, monkeypatch):
-    """Shows that the test above can fail: the order of the keys is what it tests."""
+    """Shows that the test above can fail, and so really depends on the keys being sorted."""
     monkeypatch.setattr(enqueue_module, "MAX_DEADLOCKS", 0)
     monkeypatch.setattr(enqueue_module, "sorted", lambda rows, key: list(rows), raising=False)
     with pytest.raises(OperationalError, match="deadlock"):
@@ -855,7 +855,7 @@ def test_bulks_that_are_not_sorted_would_deadlock(callers, monkeypatch):
 
 
 def waits(caller):
-    """Is a statement of this caller waiting for a lock?"""
+    """Returns whether this caller is waiting for a lock."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1 FROM pg_locks WHERE pid = %s AND NOT granted", [caller.pid])
         return cursor.fetchone() is not None
@@ -863,7 +863,9 @@ def waits(caller):
 
 @pytest.mark.parametrize("in_atomic", [False, True])
 def test_a_bulk_whose_key_is_pruned_and_taken_meanwhile_begins_anew(callers, monkeypatch, in_atomic):
-    """The first bulk has inserted b and met a, which is pruned; the second one has a then, and waits for b."""
+    """The first bulk enqueue inserts b and finds that a exists. Then a is pruned, and the second bulk enqueue inserts a
+    and waits for b.
+    """
     monkeypatch.setattr(enqueue_module, "MAX_DEADLOCKS", 0)
     keyed("a").enqueue(1)
     first, second, pruner = callers(3)
@@ -888,14 +890,14 @@ def test_a_bulk_whose_key_is_pruned_and_taken_meanwhile_begins_anew(callers, mon
 
 
 def test_a_bulk_that_meets_a_deadlock_is_tried_again_from_its_savepoint(callers):
-    """One transaction has b and wants a; the bulk of the other one has a and wants b."""
+    """One transaction holds key b and waits for a, while the bulk enqueue in the other holds a and waits for b."""
     first, second = callers(2)
     has_b = Event()
 
     def single():
         with transaction.atomic():
             with connection.cursor() as cursor:
-                cursor.execute("SET LOCAL deadlock_timeout = '20s'")  # it is the other one that notices
+                cursor.execute("SET LOCAL deadlock_timeout = '20s'")  # so the other session detects it
             keyed("b").enqueue(1)
             has_b.set()
             until(lambda: waits(second))
@@ -1057,7 +1059,7 @@ def test_a_task_of_another_backend_cannot_be_in_our_bulk(settings):
 
 @pytest.fixture
 def heard():
-    """What was announced, in order."""
+    """Records the task_enqueued and task_committed signals, in order."""
     told = []
 
     def enqueued(task_result, **named):
@@ -1127,7 +1129,7 @@ class Ear:
         self.connection.execute(f'LISTEN "{channel}"')
 
     def heard(self):
-        """The queues that were announced so far: an own notification comes last."""
+        """Returns the queues notified since the last call. Sends an empty notification to mark the end."""
         self.connection.execute("SELECT pg_notify(%s, '')", [self.channel])
         until(lambda: self.connection.execute("SELECT 1") and "" in self._came)
         came = self._came[: self._came.index("")]
@@ -1144,7 +1146,7 @@ def ear(sessions, monkeypatch):
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The clock of notify.py, moved by hand."""
+    """Replaces the clock of the notify module with one that the test advances."""
     times = [100.0]
     monkeypatch.setattr(notify, "monotonic", lambda: times[0])
     return times

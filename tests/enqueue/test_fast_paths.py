@@ -1,4 +1,4 @@
-"""The short ways for common cases do what the general ones do; and prepared enqueues."""
+"""The fast paths for common cases behave like the general code. Also covers prepared enqueues."""
 
 import json
 from contextvars import copy_context

@@ -70,7 +70,7 @@ class Option:
     #: A function, since some values are other tasks.
     using: Callable = dict
     settings: dict = field(default_factory=dict)
-    #: How often the origin is asked for a task.
+    #: How many times the origin creates a task.
     calls: int = 1
 
 
@@ -91,7 +91,7 @@ def upstream():
     return add.using(run_after=HOUR).enqueue(1)
 
 
-#: Those that both `@task` and `using()` take.
+#: The options that both `@task` and `using()` accept.
 SHARED = {
     "priority": (7, newest(lambda row: row.priority == 7)),
     "queue_name": ("mail", newest(lambda row: row.queue == "mail")),
@@ -143,7 +143,7 @@ def test_every_option_is_listed():
 
 # ------------------------------------------------------------------------------------------------------------- origins
 
-#: What the tasks below hand to the test.
+#: Values shared between the test and the tasks below.
 RUN = {}
 
 
@@ -198,7 +198,7 @@ def by_event(subject, given):
 def by_replay(subject, given):
     topic = Topic(f"origins {uuid4()}", keep=HOUR)
     publish(topic)
-    with pytest.MonkeyPatch.context() as patch:  # a replay refuses the transaction of the test, and waits for others
+    with pytest.MonkeyPatch.context() as patch:  # a replay refuses to run in a transaction, and waits for others
         patch.setattr(topics, "connections", {"default": SimpleNamespace(in_atomic_block=False)})
         patch.setattr(topics, "_wait_for_others", lambda *args: None)
         assert topics.replay(topic, subject, since=HOUR) == 1
@@ -252,7 +252,7 @@ def by_slot_in_memory(subject, given):
 @dataclass
 class Origin:
     make: Callable
-    #: The modules of the package in which it makes a row, or hands calls on.
+    #: The modules in which this origin inserts a row or passes calls on.
     modules: tuple = ()
     backend: str = REAL
 
@@ -291,7 +291,7 @@ MAKES_A_TASK = re.compile(
     r"INSERT INTO dhara_task\b|lifecycle\.insert import|\b(RowBuilder|row_of|follower_row|enqueue_many|add_parts)\(|"
     r"\benqueue\.rows import|\benqueue_rows\b[ .]"
 )
-#: They only mention these names, or translate into the origins above.
+#: Modules that match the pattern, but only mention these names or delegate to the origins above.
 NO_ORIGINS = (
     "contrib/",
     "flows/link_tasks",
@@ -365,7 +365,7 @@ EXCEPTIONS = {
     "import": {
         **dict.fromkeys(("@task unique", "using unique"), ignored(lambda: "not merged" in " ".join(RUN["report"]))),
         "HOOKS metadata": no_caller,
-        **dict.fromkeys(("using after", "using when"), None),  # no other queue's rows are translated to these
+        **dict.fromkeys(("using after", "using when"), None),  # no importer sets these options
     },
     "API": {f"using {name}": refused(Refused) for name in NOT_IN_THE_API},
 }
@@ -377,7 +377,7 @@ def test_the_exceptions_name_what_exists():
 
 
 def template(context=None, result=None):
-    """Each case has a copy of it as its task."""
+    """Each test case uses a copy of this function as its task."""
 
 
 @pytest.fixture

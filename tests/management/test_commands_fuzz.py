@@ -1,9 +1,11 @@
-"""Every option of every command, as a flag and by its environment variable, with values that trip parsers, drivers,
-databases and terminals: an exit code, at most one short line on stderr, no traceback, and nothing half-written.
+"""Gives awkward values to every option of every command, as a flag and through its environment variable.
 
-The options are read from the parsers, so a new one is covered by itself, and each run tries some of the values.
-Commands run in this process as `manage.py` runs them, but for what never ends by itself: a worker's run is left out. A
-sample is run as real processes.
+A command that fails must give an exit code and at most one short line on stderr, with no traceback and no partial
+writes.
+
+The options are read from the parsers, so new ones are covered automatically. Each run tries a sample of the values.
+Commands run in this process as `manage.py` would run them, except that the worker's main loop is skipped because it
+never ends. A few cases also run as real processes.
 """
 
 import argparse
@@ -29,16 +31,16 @@ from tests.support.rows import a_task
 from tests.support.servers import crew, database  # noqa: F401
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
-#: So that a command ends.
+#: Extra flags that make a command exit by itself.
 WITH = {"dhara_reaper": ["--once"]}
-#: Of arguments that need to be there, or to be right for what follows them.
+#: Valid values for positional arguments that are required, or that later arguments depend on.
 RIGHT = {"app_label": "dhara", "verb": "list", "source": "procrastinate"}
-#: For each Django and Python.
+#: The commands that are tested with every version of Django and Python.
 SAMPLE = ("dhara_pause", "dhara_token create")
-#: A line that is longer hides what it says.
+#: An error line longer than this is too hard to read.
 LONGEST_LINE = 1000
-#: For any option that it may suit or not. Whatever is a path leads nowhere, or into the test's own folder: a worker
-#: writes where it is told to, and the tests may run as root. An address leads to no server.
+#: Values that are tried for every option. Paths either do not exist or are inside the test's own folder, because a
+#: worker writes to the path it is given and the tests may run as root. No address points to a server.
 NASTY = {
     "empty": "",
     "spaces": "   ",
@@ -80,7 +82,7 @@ NASTY = {
 
 
 def parsers(name):
-    """The parser of a command and of its verbs, each with the words that lead to it."""
+    """Yields the parser of a command and of each subcommand, with the arguments that select it."""
     parser = ManagementUtility(["manage.py", name]).fetch_command(name).create_parser("manage.py", name)
     yield [name], parser
     for action in parser._actions:
@@ -89,7 +91,7 @@ def parsers(name):
 
 
 def cases():
-    """Of each option: the words that lead to it, how a value is given, and the words that stand around it."""
+    """Yields the cases for each option: the arguments before it, how its value is passed, and those after it."""
     for name in COMMANDS:
         for words, parser in parsers(name):
             ours = [action for action in parser._actions if not is_djangos(action)]
@@ -129,7 +131,9 @@ CASES = list(cases())
 
 
 def snapshot():
-    """All that is in our tables, but for what `dhara_migrate` notes of migrations that are applied already."""
+    """Returns a checksum of each of our tables, except `dhara_migration`, in which `dhara_migrate` records migrations
+    that are already applied.
+    """
     tables = sorted({model._meta.db_table for model in apps.get_app_config("dhara").get_models()} - {"dhara_migration"})
     each = [f"SELECT '{table}', md5(string_agg(t::text, ' ' ORDER BY t::text)) FROM {table} t" for table in tables]
     with connection.cursor() as cursor:
@@ -139,7 +143,7 @@ def snapshot():
 
 @contextmanager
 def left_as_it_was():
-    """What a command that was started by a person sets in its process."""
+    """Restores the process state that a command changes: signal handlers, stdin and connections."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     stdin, sys.stdin = sys.stdin, io.StringIO()
     try:
@@ -152,7 +156,7 @@ def left_as_it_was():
 
 
 def manage(*argv):
-    """Run it as manage.py does; its exit code and what it has said."""
+    """Runs a command as manage.py does. Returns its exit code, stdout and stderr."""
     out, err = io.StringIO(), io.StringIO()
     with left_as_it_was(), redirect_stdout(out), redirect_stderr(err):
         try:
@@ -165,11 +169,11 @@ def manage(*argv):
 
 @pytest.fixture
 def scene(commits, monkeypatch, settings, tmp_path):
-    """Something of each kind to change, a folder of its own to write to, and no worker that runs."""
+    """Creates rows for commands to change and a temporary working directory, and disables the worker's main loop."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a folder").mkdir()
     (tmp_path / "a file").write_text("of somebody")
-    settings.SILENCED_SYSTEM_CHECKS = ["dhara.W006", "dhara.W012"]  # of the tests
+    settings.SILENCED_SYSTEM_CHECKS = ["dhara.W006", "dhara.W012"]  # caused by the test setup
     a_task(State.DEAD)
     a_task()
     pause("paused")
@@ -184,7 +188,7 @@ def scene(commits, monkeypatch, settings, tmp_path):
 
 
 def given(monkeypatch, words, way, value, after):
-    """The command line with this value in it, or beside it."""
+    """Returns the command line, with the value either in it or set in the environment."""
     if way.startswith("$"):
         monkeypatch.setenv(way[1:], value)
         return [*words, *WITH.get(words[0], ()), *after]
@@ -197,7 +201,7 @@ def test_no_value_of_an_option_ends_in_a_traceback_or_half_way(scene, monkeypatc
     wrong = []
     for kind, value in some(NASTY.items(), 2):
         if way.startswith("$") and "\0" in value:
-            continue  # no environment can hold it
+            continue  # an environment variable cannot contain NUL
         before = snapshot()
         with monkeypatch.context() as patched:
             argv = given(patched, words, way, value, after)
@@ -214,7 +218,7 @@ def test_no_value_of_an_option_ends_in_a_traceback_or_half_way(scene, monkeypatc
 
 
 def amiss(code, out, err):
-    """What is wrong with the way in which a command ended."""
+    """Yields each problem with a command's exit code or output."""
     lines = err.splitlines()
     if code not in (0, 1, 2) or (code and not (out or err)):
         yield f"exit code {code}"

@@ -1,4 +1,4 @@
-"""/metrics of the site, and what a process counts: bounded, never wrong when several are added up, and closed."""
+"""The /metrics page and the per-process counters: bounded in size, correct across processes, and not public."""
 
 import importlib
 import socket
@@ -46,7 +46,7 @@ def scrape(**headers):
 
 
 def samples(text):
-    """Values by name and labels, which are sorted there."""
+    """Returns each sample's value, keyed by its name and label values. The text format sorts labels by name."""
     families = text_string_to_metric_families(text)
     return {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
 
@@ -196,7 +196,7 @@ def test_rows_that_are_not_counted_are_missing_and_not_0(look):
 
 @pytest.fixture
 def a_silent_database(db, settings):
-    """An alias `silent` with a queue, whose server takes connections and says nothing."""
+    """Adds a backend on the database alias `silent`, whose server accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         where = {"HOST": "127.0.0.1", "PORT": str(server.getsockname()[1]), "OPTIONS": {"connect_timeout": 3}}
         where |= {"ENGINE": "django.db.backends.postgresql"}
@@ -205,7 +205,7 @@ def a_silent_database(db, settings):
         settings.TASKS = {"far": {**backend, "OPTIONS": {"DATABASE": "silent"}}, "default": backend}
         silent = connections["silent"]
 
-        def connect():  # tests may not use an alias that they have not announced
+        def connect():  # bypasses Django's block on aliases that the test did not declare
             with silent.wrap_database_errors:
                 silent.connect()
 
@@ -285,7 +285,7 @@ def test_queues_beyond_the_limit_are_one(db, monkeypatch):
 
 
 def test_no_statement_reads_the_table_from_end_to_end(db):
-    """What the statement about tables asks is in the catalogues."""
+    """The statement for table metrics reads only the system catalogs."""
     assert "FROM dhara_task" not in queue._TABLES
 
 
@@ -301,7 +301,7 @@ def test_only_what_was_committed_is_enqueued(commits):
         tasks.add.enqueue(1)
         raise ZeroDivisionError
     tasks.add.using(idempotency_key="k").enqueue(1)
-    tasks.add.using(idempotency_key="k").enqueue(1)  # is there already
+    tasks.add.using(idempotency_key="k").enqueue(1)  # a duplicate
     assert counters.ENQUEUED.all() == {
         ("default", "email", "tests.app.tasks.add"): 3,
         ("default", "default", "tests.app.tasks.add"): 1,

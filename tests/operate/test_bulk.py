@@ -1,4 +1,4 @@
-"""Changes of all that match: every task once, nothing that came later, whoever makes the steps and however they end."""
+"""A bulk change affects each matching task once and no later task, even if its steps run concurrently or are killed."""
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -25,7 +25,7 @@ def many(number, state=State.DEAD, **columns):
 
 
 def finish(change, **options):
-    """Make steps to the end; how many it took."""
+    """Runs steps until the change finishes. Returns the change and the number of steps."""
     for steps in range(1, 1000):
         change = bulk.step("default", change.pk, **{"seconds": 0.0, "batch": 7, **options})
         if change.finished_at:
@@ -159,7 +159,7 @@ def test_a_step_that_is_killed_leaves_nothing_half_done(transactional_db):
 
 
 def at_once(number, call):
-    """So many calls that begin together, each on connections of its own."""
+    """Starts `number` calls at the same time, each with its own connections."""
     barrier = Barrier(number)
 
     def one(place):
@@ -203,7 +203,7 @@ def test_two_people_who_retry_the_same_tasks_at_once_make_one_retry_of_each(tran
 
 
 def _busy_still():
-    """Tasks that each of two left to the other at the same moment."""
+    """Counts the tasks that both changes skipped because the other had them locked."""
     return [Task.objects.filter(state=State.DEAD).count()]
 
 
@@ -272,7 +272,7 @@ def test_a_search_that_is_too_slow_changes_nothing_and_says_so(db, monkeypatch):
     assert BulkChange.objects.get().looked_at == 0
 
 
-# How long it stays
+# Retention
 
 
 def options(**days):

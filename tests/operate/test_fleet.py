@@ -1,4 +1,4 @@
-"""Queues and workers as operators see them: who lives, what is paused, and what workers are asked."""
+"""Queues and workers as operators see them: worker status, pauses, and commands sent to workers."""
 
 from uuid import uuid4
 
@@ -45,7 +45,7 @@ def a_worker(**columns):
 def test_the_row_of_a_worker_tells_whether_it_lives(db, columns, status):
     a_worker(**columns)
     assert fleet.workers("default").get().status == status
-    # The overview goes by the same rule.
+    # The overview uses the same rule.
     seen = [] if status == Status.STOPPED else [status.lower()]
     assert [worker.status for worker in stats.workers("default", None)] == seen
 
@@ -59,7 +59,7 @@ def test_workers_that_are_gone_stay_for_a_day_and_orders_that_nobody_answered_to
     assert (Worker.objects.count(), Command.objects.count()) == (1, 3)
 
 
-# What they are asked
+# Commands to workers
 
 
 def test_a_worker_is_asked_once_until_it_answers(db):

@@ -136,7 +136,7 @@ def test_without_the_app_its_addresses_say_what_to_do(tmp_path, module, needs):
 
 
 def log_of(setup):
-    """What a fresh interpreter writes to stderr; pytest's own handlers are everywhere in this one."""
+    """Returns what a new interpreter logs to stderr. In this process, pytest's own log handlers would interfere."""
     twice = "console.log_here(); console.log_here(); logging.getLogger('django_dhara.worker').info('a drain')"
     code = f"import logging; from django_dhara.management import console; {setup}; {twice}"
     return subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stderr
@@ -151,7 +151,7 @@ def test_a_log_that_the_project_has_configured_is_left_alone(logger):
     assert log_of(f"logging.getLogger({logger!r}).addHandler(logging.StreamHandler())") == ""
 
 
-# What takes arguments, through `change`
+# Verbs that take arguments, called through `change`
 
 
 @pytest.mark.parametrize(

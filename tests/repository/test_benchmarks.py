@@ -1,4 +1,4 @@
-"""The benchmark suite: what can be said without measuring, and that it measures."""
+"""The benchmark suite: its arguments, calculations and output, and one quick real run."""
 
 import io
 import json
@@ -136,7 +136,7 @@ def test_an_exact_rate_leaves_out_the_start_and_what_came_later(db):
     ],
 )
 def test_a_pair_has_a_verdict_only_if_its_rounds_agree(name, figures, held):
-    # The machine changes from round to round, for both alike.
+    # The machine's speed changes between rounds, equally for both contenders.
     rounds = {
         "ours": [{name: figure * speed} for speed, figure in enumerate(figures, 1)],
         "ours at abc": [{name: 100 * speed} for speed in (1, 2, 3)],
@@ -372,7 +372,7 @@ def test_a_driver_is_gone_with_all_that_it_started():
 
 
 def is_gone(group):
-    """No process of this group is left, not even one that somebody has still to bury."""
+    """Returns whether no process of this group is left, not even a zombie."""
     try:
         os.killpg(group, 0)
     except ProcessLookupError:

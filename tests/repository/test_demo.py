@@ -1,4 +1,4 @@
-"""The example project: the shop, the demo that plays it, and what the demo says when a promise is broken."""
+"""The example project: the shop, the demo that runs it, and what the demo reports when a promise is broken."""
 
 import io
 import os
@@ -34,7 +34,7 @@ from example_project.shop.management.commands.dhara_demo import Command
 from example_project.shop.models import Order, Product, Receipt
 from tests.support.rows import a_task
 
-# The shop is where a new Django would show itself; the long tests are `slow` as well.
+# Marked `fast` because a change in Django would show up in the shop. The long tests are also marked `slow`.
 pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -279,12 +279,12 @@ def test_a_port_that_is_taken_is_left_alone(monkeypatch):
             open_shop.free_port()
 
 
-# The whole
+# The whole demo
 
 
 @pytest.fixture
 def demo(transactional_db):
-    """Starts the demo on the test database, as somebody with a DATABASE_URL would."""
+    """Starts the demo on the test database, which it passes as DATABASE_URL."""
     started = []
 
     def start(*words):
@@ -416,7 +416,7 @@ def test_a_database_out_of_reach_is_one_line():
 
 @pytest.fixture
 def home():
-    """A folder that the account of a server started by root can get to."""
+    """A folder that the server's account can reach even when root starts the server."""
     with tempfile.TemporaryDirectory(prefix="dhara-home-") as name:
         folder = Path(name)
         folder.chmod(0o711)

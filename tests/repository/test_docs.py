@@ -108,7 +108,7 @@ def test_links_between_pages_lead_somewhere(page):
 
 
 def anchors(page):
-    """Of its headings, as GitHub makes them."""
+    """Returns the anchors that GitHub generates for the page's headings."""
     text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
     found = []
     for heading in re.findall(r"^#+ (.*)$", text, flags=re.MULTILINE):
@@ -192,7 +192,7 @@ def test_names_that_examples_import_exist():
 
 @pytest.fixture
 def run_page(db, monkeypatch):
-    """Runs the examples of a page, each in the module that its first line names; what they define is gone after it."""
+    """Runs each example on a page in the module named by its first line. Their definitions last only for the test."""
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     monkeypatch.setattr(registry, "followers", {})
     monkeypatch.setattr(registry, "limited", {})
@@ -221,7 +221,7 @@ def run_page(db, monkeypatch):
 
 
 def named(name):
-    """A task as if the module shop.tasks had it."""
+    """Returns a task that appears to be defined in shop.tasks."""
 
     def function(number):
         if number < 0:

@@ -1,4 +1,4 @@
-"""The page How it works names the files that a task passes: all of them, in their order, and no others."""
+"""The "How it works" page lists exactly the files that a task passes through, in order."""
 
 import re
 import sys
@@ -14,15 +14,16 @@ from django_dhara.tasks import task
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = Path(django_dhara.__file__).parent
-#: What is looked at: where a step shows, and its name on the page.
+#: Maps a marker in an SQL statement to the name of its step on the page.
 STATEMENTS = {"INSERT INTO dhara_task": "Enqueue", "/* dhara:claim */": "Claim", "/* dhara:settle */": "Settle"}
-#: Watches the cursors of a worker's process, which this is, too, once another test has run a worker here.
+#: This module wraps the cursors of a worker process. It is ignored because it is also active in this process once
+#: another test has run a worker here.
 WATCHER = "run/isolation.py"
 passed = {}
 
 
 def note(step):
-    """The package's files on the way to here, from the outermost call."""
+    """Records the package's files on the current call stack, outermost first."""
     frame, files = sys._getframe(1), []
     while frame:
         path = Path(frame.f_code.co_filename)

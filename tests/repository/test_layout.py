@@ -52,7 +52,7 @@ def test_the_map_of_a_package_names_each_of_its_files(name):
 
 
 def test_tasks_can_be_declared_before_the_models_are_loaded():
-    """Projects import these while their settings load. Each comes first once, so that a cycle would show."""
+    """Projects import these modules while their settings load. Each is imported from scratch to expose any cycle."""
     code = """
 import sys
 for name in sys.argv[1:]:

@@ -1,4 +1,4 @@
-"""`atomic=True`: what the function wrote and the fact that it is done commit together, or not at all."""
+"""With `atomic=True`, the function's writes and the task's completion commit together or not at all."""
 
 import threading
 from importlib import import_module
@@ -91,7 +91,7 @@ def test_a_run_whose_lease_was_lost_changes_nothing(set_hook):
 
 
 def take_over(task_id):
-    """Another worker's run gets the task, while this thread's transaction is open."""
+    """Simulates another worker claiming the task while this thread's transaction is open."""
 
     def elsewhere():
         Task.objects.filter(id=task_id).update(lease=2)
@@ -103,7 +103,7 @@ def take_over(task_id):
 
 
 def test_without_the_lease_in_the_guard_a_lost_run_would_commit(set_hook, monkeypatch):
-    """The test above has teeth."""
+    """Shows that the test above can fail."""
     settle = import_module("django_dhara.lifecycle.settle")  # not the function of that name
 
     result = write.enqueue()
@@ -123,7 +123,7 @@ def test_a_transaction_that_was_broken_and_went_on_is_a_failure_not_a_success():
 
 
 def test_a_lock_on_the_row_is_waited_for(set_hook):
-    """A cancel that is not committed yet holds the row; the success still counts, since it came first or after."""
+    """Another transaction locks the row, as an uncommitted cancel would. The worker waits, then stores the success."""
     result = write.enqueue()
     locked, go_on = threading.Event(), threading.Event()
 

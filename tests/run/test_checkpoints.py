@@ -24,7 +24,7 @@ script = None
 
 @task(takes_context=True, max_attempts=1)
 def perform(context):
-    """The second run returns the checkpoint that the script has left in the first."""
+    """The first run calls the script. The second run returns the checkpoint that the script saved."""
     if context.lease > 1:
         return context.checkpoint
     script(context)

@@ -1,4 +1,4 @@
-"""What a search reads of a large table, by EXPLAIN ANALYZE, whatever the planner knows about it."""
+"""Uses EXPLAIN ANALYZE to check how many rows a search reads in a large table, with and without statistics."""
 
 from uuid import UUID
 
@@ -55,7 +55,7 @@ PLANS = [
 
 
 NUMBER = 200_000
-#: What no statement may read more rows than: a window, twice what is gathered, and some.
+#: The most rows that one statement may read. It allows for a window, twice `GATHER`, and a margin.
 ROWS = 12_000
 
 
@@ -98,7 +98,7 @@ def complaints(when):
 
 
 def _look(asked):
-    """Two pages, a count, and a part of a walk."""
+    """Reads two pages, a count, and one batch of `search.walk()`."""
     cursor = ""
     for _ in range(2):
         cursor = search.page("default", asked, cursor=cursor).older
@@ -107,7 +107,7 @@ def _look(asked):
 
 
 def _noted(plans):
-    """Explains each statement that reads tasks; those of the planner's own estimate are explained already."""
+    """Records the plan of each statement that reads tasks, except for the estimates, which already use EXPLAIN."""
 
     def note(execute, statement, parameters, many, context):
         if "dhara_task" in statement and statement.startswith(("SELECT", "/* dhara:search")):
@@ -120,7 +120,7 @@ def _noted(plans):
 
 
 def _only_outside(wrapper):
-    """Not around the EXPLAIN that the wrapper itself sends."""
+    """Keeps the wrapper from wrapping the EXPLAIN that it sends itself."""
     busy = []
 
     def outer(execute, statement, parameters, many, context):

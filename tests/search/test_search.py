@@ -1,4 +1,4 @@
-"""The search language, and what a search finds: the same as looking at every row, at a bounded cost."""
+"""The search language, and that a search finds the same tasks as a full scan, at a bounded cost."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
@@ -329,14 +329,14 @@ def test_a_count_is_exact_up_to_a_bound(shop):
 @examples(8)
 @given(asked=searches, size=st.integers(1, 4), window=st.integers(1, 5))
 def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_the_shop, asked, size, window):
-    """Through whichever source and however small a window: nothing is missing, nothing is twice."""
+    """No task is missing or repeated, whichever source is used and however small the window is."""
     names = dict(everything_of_the_shop.values_list("id", "finished_at"))
     matching = conditions.conditions(asked, "default", NOW_IN_SHOP)
     expected = set(everything_of_the_shop.filter(matching).values_list("id", flat=True))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(results, "WINDOWS", (window,))
         for module in (results, sources):
-            patch.setattr(module, "TIMEOUT_SECONDS", 60.0)  # a busy machine stands still for a second
+            patch.setattr(module, "TIMEOUT_SECONDS", 60.0)  # a busy machine can stall for a second
         for gather in (3, 1000):
             patch.setattr(sources, "GATHER", gather)
             patch.setattr(results, "GATHER", gather)
@@ -357,7 +357,7 @@ def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_t
 
 
 def _backwards(asked, page, size):
-    """The same, read from the last page back to the first."""
+    """Returns all ids, reading from the last page back to the first."""
     seen = [*page.ids]
     while page.newer:
         page = search.page("default", asked, cursor=page.newer, size=size, now=NOW_IN_SHOP)
@@ -373,7 +373,7 @@ def _walked(asked, size):
     return seen
 
 
-#: After everything in it was enqueued.
+#: A time after all tasks of the `shop` fixture were enqueued.
 NOW_IN_SHOP = datetime.now(UTC) + timedelta(hours=1)
 
 

@@ -1,4 +1,4 @@
-"""What is read of a long list up to a bound is what matters: who lives, what has waited for longest, what is paused."""
+"""Truncated lists still include the important entries: live workers, the longest waits, and paused queues."""
 
 from uuid import uuid4
 
@@ -25,7 +25,7 @@ def workers(number, *, name="killed", silent=3000, **columns):
 
 
 def tasks(number, **columns):
-    """Each in a queue of its own."""
+    """Creates this many tasks, each in its own queue."""
     values = {"backend": "default", "function": "f", "payload": {"args": [], "kwargs": {}}, "run_at": Now()}
     Task.objects.bulk_create(Task(id=uuid4(), queue=f"queue {each:05}", **values | columns) for each in range(number))
 

@@ -1,4 +1,4 @@
-"""What the overview, the metrics and the commands know of limits and flows: each rule, and that it ends."""
+"""How the overview, the metrics and the commands report problems with limits and flows, and when they stop."""
 
 import json
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""What is read of limits for pages, the API and the metrics."""
+"""The data about limits that the admin, the API and the metrics read."""
 
 from datetime import timedelta
 

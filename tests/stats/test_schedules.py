@@ -1,4 +1,4 @@
-"""What the overview, the doctor and dhara_top know of schedules and topics: each rule, and that it ends."""
+"""How the overview, the doctor and dhara_top report problems with schedules and topics, and when they stop."""
 
 from uuid import uuid4
 
@@ -24,7 +24,7 @@ def a_run(schedule, slot, state):
 
 
 def told():
-    """The kinds and sentences about schedules and topics."""
+    """Returns the overview's messages about schedules and topics, by kind."""
     items = stats.overview("default", "default", stats.RANGES["5m"]).attention
     return {each.kind: plain(each.sentence) for each in items if each.kind.startswith(("schedule", "unheard"))}
 
@@ -123,7 +123,7 @@ NO_WORKER = "No worker is alive: start one. (1 min)"
 
 
 def touched(statement):
-    """The pages that a statement reads."""
+    """Returns the number of database pages that a statement reads."""
     given = {"backend": "default", "name": None}
     [[[found]]] = sql.on("default")(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}", given)
     return found["Plan"]["Shared Hit Blocks"] + found["Plan"]["Shared Read Blocks"]
@@ -132,7 +132,7 @@ def touched(statement):
 def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
     columns = "backend, source, function, payload, options, every_seconds, next_slot, due_at"
     with connection.cursor() as cursor:
-        cursor.execute("TRUNCATE dhara_task, dhara_schedule CASCADE")  # with what other tests have left in their pages
+        cursor.execute("TRUNCATE dhara_task, dhara_schedule CASCADE")  # also clears dead rows left by other tests
         a_schedule()
         cursor.execute(
             f"INSERT INTO dhara_schedule (name, last_task_id, {columns})"
@@ -140,7 +140,7 @@ def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
         )
     assert agenda("default", None).schedules.active == 10_001
     assert touched(stats.schedules._SCHEDULES) < 1000
-    assert touched(stats.schedules._TROUBLED) < 50_000  # a lookup of the last task of each
+    assert touched(stats.schedules._TROUBLED) < 50_000  # looks up each schedule's last task
 
 
 def test_topics_are_found_without_reading_their_events(db):

@@ -1,4 +1,4 @@
-"""The statistics: what workers write, and what is read."""
+"""How workers write statistics, and how they are read."""
 
 import random
 import re
@@ -123,7 +123,7 @@ def test_old_statistics_workers_and_commands_are_pruned_and_new_ones_stay(execut
 
 
 def sums():
-    """What the aggregates hold together, and how many rows they are."""
+    """Returns the totals of all aggregate rows, and the number of rows."""
     found, rows = Counter(), 0
     for row in [*Minute.objects.all(), *Quarter.objects.all()]:
         rows += 1
@@ -138,7 +138,7 @@ def sums():
 
 
 def a_day_of_minutes(workers=3, functions=4):
-    """Every fifth minute of the day before, by several workers."""
+    """Creates rows for every fifth minute of the last 24 hours, from several workers."""
     ids = [uuid4() for _ in range(workers)]
     start = server_minute()
     Minute.objects.bulk_create(
@@ -208,7 +208,7 @@ def test_without_the_table_of_quarters_nothing_is_rolled_up(execute):
 
 
 def copied_and_then_deleted(statement):
-    """Roll-up as somebody would write it who reads first: what another one takes meanwhile is counted twice."""
+    """A faulty rollup that reads before it deletes, so rows moved by a concurrent rollup are counted twice."""
     found = re.search(
         r"DELETE FROM dhara_minute WHERE id = ANY \(ARRAY\((.*?) FOR UPDATE SKIP LOCKED\)\)\s+RETURNING (.*?)\n\)",
         statement,
@@ -225,7 +225,9 @@ def without_adding(statement):
 
 
 def move_minutes(execute):
-    """This statement alone: a session that holds would wait in the first of `roll_up`, and race in this one by luck."""
+    """Runs only the statement that moves minutes. With the whole of `roll_up`, the sessions would pause in its first
+    statement, and would race in this one only by chance.
+    """
     return execute(rollup._MINUTES, {"limit": rollup.BATCH})
 
 
@@ -235,7 +237,7 @@ PLANTED = {"copied_and_then_deleted": copied_and_then_deleted, "without_adding":
 @pytest.mark.thorough
 @pytest.mark.parametrize("bug", ["", *PLANTED])
 def test_two_who_roll_up_at_once_move_each_minute_once(sessions, monkeypatch, bug):
-    if bug:  # the test notices
+    if bug:  # the test must detect the planted bug
         monkeypatch.setattr(rollup, "_MINUTES", PLANTED[bug](rollup._MINUTES))
     monkeypatch.setattr(rollup, "BATCH", 100)
     a_day_of_minutes()
@@ -559,7 +561,7 @@ def told_of_failures(range_):
 
 
 def test_what_fails_now_stands_before_what_failed_and_what_runs_well_again_is_a_note(db):
-    """At night the incident of an hour ago must not hide the one of now."""
+    """An incident from earlier in the hour must not hide one that is happening now."""
     a_minute(40, function="over", completed=2, failed=90)
     a_minute(1, function="over", completed=30)
     a_minute(40, function="silent", failed=50)

@@ -1,4 +1,4 @@
-"""Who comes from Celery and uses its names is told ours."""
+"""Using one of Celery's names raises an error that suggests Dhara's equivalent."""
 
 import copy
 import pickle

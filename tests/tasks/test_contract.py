@@ -67,7 +67,7 @@ def make_due():
 
 @contextmanager
 def heard(*announced):
-    """Collects (sender, what the signal named) while it lasts."""
+    """Collects (signal, sender, keyword arguments) for each signal sent inside the block."""
     told, receivers = [], []
     for signal in announced:
 
@@ -197,7 +197,7 @@ def test_supports_priority_means_that_the_larger_one_runs_first(db):
 
 def local_function():
     def inner():
-        """Nobody finds it."""
+        """A worker cannot import a local function."""
 
     return inner
 
@@ -415,7 +415,7 @@ def test_run_after_takes_a_time_and_a_timedelta(db):
     result = add.using(run_after=timedelta(hours=1)).enqueue(1)
     assert result.task.run_after == result.enqueued_at + timedelta(hours=1)
     assert add.get_result(result.id).task.run_after == result.task.run_after
-    # The later of two wins, whichever kind it is.
+    # The last call to using() wins, whether it gives a datetime or a timedelta.
     assert add.using(run_after=timedelta(hours=1)).using(run_after=at).enqueue(1).task.run_after == at
     assert add.using(run_after=at).using(run_after=timedelta(0)).enqueue(1).task.run_after <= timezone.now()
 

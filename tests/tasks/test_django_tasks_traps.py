@@ -1,4 +1,4 @@
-"""The traps of Django's tasks API that other backends fell into, one test each."""
+"""One test for each pitfall of Django's tasks API that other backends have run into."""
 
 import logging
 import sys
@@ -201,7 +201,7 @@ def test_5_what_is_no_task_is_never_called(db, path):
 
 
 def test_6_an_awkward_return_value_is_no_crash(transactional_db):
-    """Finished work is done, and what of its answer cannot be stored is left out: promise 11, not a failed attempt."""
+    """The task completes, and any part of its return value that cannot be stored is left out (promise 11)."""
     results = [give.enqueue("set"), give.enqueue("fine")]
     assert burst() == 0
     for result in results:
@@ -373,7 +373,7 @@ def test_16_the_late_write_of_an_old_run_matches_no_row(db):
 
 @pytest.mark.fast
 def test_1_5_a_backend_whose_settings_are_wrong_does_not_fail_at_import():
-    """A raising `__init__` would be a traceback in place of a system check."""
+    """If `__init__` raised, users would see a traceback instead of a system check message."""
     with override_settings(TASKS={"default": {"BACKEND": OURS, "OPTIONS": {"MAX_ATTEMPTS": "many"}}}):
         decorated = task(max_attempts=3)(add.func)
         assert decorated.max_attempts == 3

@@ -1,4 +1,4 @@
-"""Hooks, routes, names, soft timeouts and a task's own budget of lost runs."""
+"""Hooks, routes, names, soft timeouts, and the per-task limit on lost runs."""
 
 import asyncio
 import logging
@@ -166,7 +166,7 @@ def test_a_wrong_option_is_refused(options, told):
         task(**options)(send)
 
 
-# Budgets
+# Limits on attempts and lost runs
 
 
 def test_a_lost_run_does_not_bring_the_last_attempt_nearer():

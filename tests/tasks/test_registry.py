@@ -1,4 +1,4 @@
-"""Only tasks of this project can be called by a stored path, and only functions that a worker can find can be tasks."""
+"""A stored path can only call a task of this project, and a task must be a function that a worker can import."""
 
 import sys
 from textwrap import dedent
@@ -83,7 +83,7 @@ def test_what_is_no_task_here_is_an_unknown_function(path, message):
 )
 def test_an_error_at_import_is_not_an_unknown_function(module, text, error):
     module("breaks", text)
-    for _ in range(2):  # the second time, too: nothing about it is remembered
+    for _ in range(2):  # twice, because the failure is not cached
         with pytest.raises(error) as caught:
             registry.resolve("breaks.f")
         assert not isinstance(caught.value, UnknownFunction)
@@ -93,7 +93,7 @@ def test_a_module_that_could_not_be_imported_can_be_later(module):
     module("repaired", "raise RuntimeError")
     with pytest.raises(RuntimeError):
         registry.resolve("repaired.work")
-    # Another size, so that the compiled file of the first version is not taken for this one's.
+    # The new file has a different size, so Python does not reuse the bytecode of the first version.
     module("repaired", "from django_dhara.tasks import task\n@task\ndef work(): pass")
     assert registry.resolve("repaired.work").name == "work"
 

@@ -1,4 +1,4 @@
-"""Backoff: delays that are capped and spread, policies that cannot lose a task."""
+"""Backoff: delays are capped and jittered, and a broken policy cannot lose a task."""
 
 import math
 import pickle
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.fast
 
 
 def after(attempts):
-    """A task of which this many attempts have failed."""
+    """Returns a stand-in for a task result with this many failed attempts."""
     return SimpleNamespace(attempts=attempts)
 
 
@@ -165,7 +165,7 @@ def test_the_settings_of_a_policy_are_in_its_repr():
     assert repr(exponential(2, 60)) == "Exponential(base=2, cap=60)"
 
 
-# --- Policies of users
+# --- Custom policies
 
 
 def test_a_good_answer_is_taken():

@@ -1,4 +1,4 @@
-"""What is logged: names and fields that stay, lines that nobody can forge, and few of them."""
+"""Logging: event names and fields are stable, input cannot forge lines, and repeated messages are throttled."""
 
 import io
 import json
@@ -45,7 +45,7 @@ def _nothing_was_said_before(monkeypatch):
 
 
 def fail(function="shop.tasks.mail", **error):
-    """Send what a worker sends of a failed run."""
+    """Sends the signal that a worker sends for a failed run."""
 
     class Told:
         id = str(uuid.uuid4())
@@ -83,7 +83,7 @@ def test_names_of_events_are_unique_and_of_one_form():
 
 
 def test_no_line_goes_past_the_catalogue():
-    """But for those of `testing`, which a project's own tests read."""
+    """The `testing` package is exempt, because its log lines are meant for a project's own tests."""
     package = Path(django_dhara.__file__).parent
     sources = [path for path in package.rglob("*.py") if path.name != "log_lines.py" and "testing" not in path.parts]
     call = re.compile(r"\blog(ger|ging)?\.(debug|info|warning|error|exception|critical|log)\(")
