@@ -51,8 +51,10 @@ def _reading_token(secret: tokens.Secret) -> Token | None:
 
 
 def _is_in_networks(request: HttpRequest, networks: str) -> bool:
-    """Whether the connection comes from one of the networks. Headers do not count, because clients can forge them.
-    Behind a proxy it is the proxy's address."""
+    """Whether the connection comes from one of the networks.
+
+    Headers are ignored, because clients can forge them. Behind a proxy, the proxy's address is the one checked.
+    """
     try:
         address = ip_address(request.META.get("REMOTE_ADDR", ""))
     except ValueError:  # a Unix socket

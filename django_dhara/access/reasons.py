@@ -1,6 +1,6 @@
-"""Why a task waits or was canceled, as far as the admin and the API may show it.
+"""Why a task is waiting or was canceled, in a form that the admin and the API may show.
 
-The key of a limit and the text of a `Cancel` can be made of any argument, so any redaction hides them.
+The key of a limit and the text of a `Cancel` can contain any argument, so both are hidden whenever redaction is on.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import NEW_COLUMNS
 from django_dhara.states import EXPIRED, REPLACED, State
 
-#: It stands for a text that must not be shown.
+#: The placeholder for text that must not be shown.
 HIDDEN = "…"
-#: Seconds after which finding out what a task waits for is given up.
+#: The time limit, in seconds, for finding out what a task is waiting for.
 TIMEOUT_SECONDS = 1.5
 
 
 def read(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
-    """Read tasks with all columns but `deferred`. Those that older tables lack are None."""
+    """Read tasks with all columns except `deferred`. Columns that an older schema lacks are set to None."""
     if can_hold(sql.on(tasks.db)):
         return list(tasks.defer(None).defer(*deferred))
     rows = list(tasks.defer(*deferred))
@@ -34,7 +34,7 @@ def read(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
 
 
 def waits_for(alias: str, task: Task) -> str | None:
-    """As `explain.waits_for`. None also if it takes too long."""
+    """Like `explain.waits_for`, but with keys redacted. It also returns None if the query takes too long."""
     if task.state != State.HELD:
         return None
     try:
@@ -57,6 +57,6 @@ def keys(task: Task) -> list[tuple[str, str]]:
 
 
 def reason(task: Task) -> str | None:
-    """Why a task was canceled, unless somebody asked for that."""
+    """Return the task's `reason`. If the task's function canceled it and redaction is on, return `HIDDEN`."""
     is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

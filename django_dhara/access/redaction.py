@@ -2,7 +2,7 @@
 
 All code that shows arguments uses this module. If the function cannot be imported, raises an exception or does not
 return a dict, the arguments are hidden and the reason is logged. They are hidden, too, if `DHARA` has a mistake that
-may be a misspelt `REDACT`.
+may be a misspelled `REDACT`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ class Shown(NamedTuple):
 
     #: JSON text; empty if they are hidden.
     text: str
-    #: The project's function has returned them, so they may differ from what the task's function gets.
+    #: The arguments went through the `REDACT` function, so they may differ from what the task receives.
     is_redacted: bool = False
-    #: The project's function failed, so nothing may be shown.
+    #: The `REDACT` function failed, so nothing may be shown.
     is_hidden: bool = False
 
 
 def is_redacting() -> bool:
-    """Whether arguments are redacted, or `DHARA` has a mistake that may be a misspelt `REDACT`.
+    """Whether arguments are redacted, or `DHARA` has a mistake that may be a misspelled `REDACT`.
 
     Searches by argument must then be refused, because their results would reveal redacted values.
     """
@@ -42,7 +42,7 @@ def shown(function: str, text: str) -> Shown:
 
     Args:
         function: the dotted path of the task's function.
-        text: the payload as JSON text. It may be cut only if nothing is redacted.
+        text: the payload as JSON text. It may be truncated only if redaction is off.
     """
     if not is_redacting():
         return Shown(text)
@@ -56,7 +56,7 @@ def shown(function: str, text: str) -> Shown:
 def shown_event(subscribers: Iterable[str], text: str) -> Shown:
     """Redact the arguments of an event, which each of its subscribers gets.
 
-    Without a subscriber they are hidden, since the project's function decides by the path of a function.
+    If there are no subscribers, the arguments are hidden, because `REDACT` needs a function path to decide.
     """
     if not is_redacting():
         return Shown(text)
@@ -70,7 +70,7 @@ def shown_event(subscribers: Iterable[str], text: str) -> Shown:
 
 
 def _redacted(function: str, text: str) -> Any:
-    if function in celery_hints.BUILT_IN_TASKS:  # the project's function would not recognize the calls in them
+    if function in celery_hints.BUILT_IN_TASKS:  # REDACT would not recognize the calls nested in them
         return {"args": ["…"], "kwargs": {}}
     answer = json.loads(text)
     for name in _names(function):
@@ -81,7 +81,7 @@ def _redacted(function: str, text: str) -> Any:
 
 
 def _names(function: str) -> list[str]:
-    """All names of a function. After a rename, the row may have one name while the project's function knows another.
+    """Return all names of a function. After a rename, the row may use one name and `REDACT` another.
 
     Raises:
         ImportError: the function is not known, and a `tasks` module that may declare its name cannot be imported.

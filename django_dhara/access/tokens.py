@@ -81,8 +81,9 @@ def create(
 
 
 class Secret:
-    """The credentials that a request contains. `repr()` hides the text, because Django mails the variables of a
-    traceback to the admins, and Sentry sends them away.
+    """The credentials sent with a request.
+
+    `repr()` hides the text, because Django's error emails and Sentry both include the local variables of a traceback.
     """
 
     __slots__ = ("_text",)

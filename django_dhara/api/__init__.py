@@ -1,19 +1,19 @@
 """The HTTP API: `path("dhara/", include("django_dhara.api.urls"))`. It calls the same functions as user code.
 
-urls.py              the addresses, and what applies to every call: authentication, body, problems, ETag
+urls.py              the URLs, and what applies to every request: authentication, body, problems, ETag
 service.py           the django-ninja API, and how an endpoint is declared
 access.py            sessions with permissions, bearer tokens, and a limit for wrong tokens
 decision.py          decides whether a caller may read or change a row
 scope.py             the backend and the queues that a request is about
 body.py              reads a body of strict JSON, up to a maximum size
 problems.py          turns every error into a problem document (RFC 9457)
-schemas.py           requests and answers
-schedule_schemas.py  those of schedules
-event_schemas.py     those of events
-limit_schemas.py     those of limits
+schemas.py           request and response schemas
+schedule_schemas.py  the schemas for schedules
+event_schemas.py     the schemas for events
+limit_schemas.py     the schemas for limits
 tasks.py             tasks: enqueue, list, show, cancel, retry
 enqueue.py           turns a request into a call of a registered function
-serializers.py       turns rows into answers
+serializers.py       turns rows into responses
 filters.py           turns the filters of a request into a search
 bulk.py              cancel or retry all tasks that match
 flows.py             the flow of a task: count, cancel, retry, delete

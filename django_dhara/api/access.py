@@ -18,7 +18,7 @@ from django_dhara.telemetry import log_lines
 
 _SAFE = ("GET", "HEAD", "OPTIONS", "TRACE")
 _FORMS = ("application/x-www-form-urlencoded", "multipart/form-data")
-#: Seconds in which wrong tokens are counted.
+#: The length in seconds of the window in which invalid tokens are counted.
 _WINDOW = 60
 
 
@@ -29,14 +29,14 @@ class Caller:
     #: For the log: `user NAME` or `token NAME (ID)`.
     name: str
     _may: Callable[[Needs], bool]
-    #: The only queues that it may use; empty: all.
+    #: The queues that the caller is restricted to. Empty means all queues.
     queues: tuple[str, ...] = ()
 
     def may(self, needs: Needs) -> bool:
         return self._may(needs)
 
     def has(self, queue: str) -> bool:
-        """Whether it may use this queue. Endpoints ask `decision.allows`, which also knows rows."""
+        """Whether the caller may use this queue. Endpoints call `decision.allows` instead, which also handles rows."""
         return not self.queues or queue in self.queues
 
 
@@ -48,7 +48,7 @@ class Needs:
     permissions: tuple[str, ...]
 
     def __call__(self, request: HttpRequest) -> Caller:
-        """The caller, if it has these rights; django-ninja asks before it reads the request."""
+        """Return the caller if it has these rights. django-ninja calls this before it parses the request."""
         caller = caller_of(request)
         if not caller.may(self):
             raise Problem(
@@ -115,7 +115,7 @@ def _by_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
 
 
 def _names(column: Any) -> tuple[str, ...]:
-    """The names in a JSON column. If it is not a list, a name that no scope or queue has, so that it allows nothing."""
+    """Return the names in a JSON column. If it is not a list, return an invalid name, so that nothing is allowed."""
     return tuple(map(str, column)) if isinstance(column, list) else (",",)
 
 
@@ -133,7 +133,7 @@ class _Csrf(CsrfViewMiddleware):
 def _check_csrf(request: HttpRequest) -> None:
     if request.method in _SAFE:
         return
-    if request.content_type in _FORMS:  # Django would read all of it, however long, to find a CSRF token
+    if request.content_type in _FORMS:  # Django would read the whole body, however large, to find a CSRF token
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     check = _Csrf(lambda request: None)  # type: ignore[arg-type]
     check.process_request(request)
@@ -151,7 +151,7 @@ class Failures:
         self._most = project.usable().api_failures_per_minute
 
     def check(self) -> None:
-        """Raises Problem after too many wrong tokens, without looking at the new one."""
+        """Raise `Problem` if the address has sent too many invalid tokens, without checking the new token."""
         if self._most and (self._ask(lambda: cache.get(self._key)) or 0) >= self._most:
             detail = "Too many invalid tokens came from this address. Wait a minute."
             raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW)})

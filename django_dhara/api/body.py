@@ -15,7 +15,7 @@ from ninja.parser import Parser
 from django_dhara.api.problems import MAX_ERRORS, Problem
 from django_dhara.conf import project
 
-#: The most tasks that one task can wait for.
+#: The maximum number of tasks that one task can wait for.
 MAX_AFTER = 10_000
 
 
@@ -59,7 +59,7 @@ class StrictParser(Parser):
             raise Problem("malformed", "The body is not UTF-8.") from None
         except json.JSONDecodeError as error:
             raise Problem("malformed", f"The body is not JSON: {error}.") from None
-        except ValueError:  # Python's message tells how to raise the limit of the server
+        except ValueError:  # Python's own message would explain how to raise the server's limit
             most = sys.get_int_max_str_digits()
             raise Problem("malformed", f"A whole number in the body has more than {most:,} digits.") from None
 
@@ -72,7 +72,7 @@ def _refuse(name: str) -> NoReturn:
 
 
 def bounded_bulk(tasks: object) -> object:
-    """Refuse a bulk with too many tasks."""
+    """Reject a bulk request with too many tasks."""
     most = project.usable().api_max_bulk
     if isinstance(tasks, list) and len(tasks) > most:
         raise Problem(

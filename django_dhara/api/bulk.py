@@ -96,7 +96,7 @@ def stop_change(request: HttpRequest, change_id: UUID) -> schemas.Change:
 
 
 def _own(request: HttpRequest, change_id: UUID) -> tuple[str, BulkChange]:
-    """A change that this caller could have begun."""
+    """Return a change and its database, if this caller has the permission that is needed to start such a change."""
     caller = caller_of(request)
     alias, change = _found(change_id, caller)
     needs = _NEEDS.get(change.verb)

@@ -38,7 +38,7 @@ class AllQueues:
     """Something that applies to every queue, such as a limit."""
 
 
-#: A text is the name of a queue. A schedule needs the annotation `queue_option`; see `queue_of`.
+#: A string is the name of a queue. A schedule needs the annotation `queue_option`; see `queue_of`.
 Subject = str | models.Task | models.Schedule | models.Worker | models.BulkChange | FlowOf | KeysOf | AllQueues
 
 
@@ -92,7 +92,7 @@ def _queue(subject: str | models.Task | models.Schedule | KeysOf) -> str | None:
 
 
 def queue_of(schedule: Any) -> str | None:
-    """The queue of a schedule's tasks. None if that is the queue of a function that this site does not have.
+    """Return the queue of a schedule's tasks; None if it is the function's own queue and the function is unknown here.
 
     Args:
         schedule: a row whose annotation `queue_option` holds the `queue_name` in its options.
@@ -102,10 +102,11 @@ def queue_of(schedule: Any) -> str | None:
 
 
 def _queue_of_keys(task: Task) -> str | None:
-    """The queue whose calls would be merged with this call, or lose their idempotency key to it.
+    """Return the queue that a caller must have access to in order to use this call's unique or idempotency key.
 
-    That is the function's own queue. But a function in the default queue has none of its own, so any token that may
-    enqueue it may also give it an idempotency key.
+    That is the function's own queue, because calls there could be merged with this call or lose their key to it. The
+    default queue does not count as a function's own, so any token that may enqueue such a function may also give it an
+    idempotency key.
     """
     own = _own_queue(task.module_path)
     is_shared = task.unique or (task.idempotency_key and own != "default")

@@ -26,7 +26,7 @@ from django_dhara.tasks.backends import backend_of
 
 _GONE = "A task listed in `after` has just been deleted."
 _EXPLICIT = {"args", "kwargs"}
-#: The path of the value, with which messages of `payload.encode` begin.
+#: Matches the path of the invalid value at the start of an error message from `payload.encode`.
 _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
 
 
@@ -65,7 +65,7 @@ def _check_queues(task: Task, caller: Caller) -> None:
 
 
 def check_keys(task: Task, caller: Caller, field: str) -> None:
-    """Refuse a call whose key would affect the calls in a queue that the caller lacks."""
+    """Reject a call whose key would affect calls in a queue that the caller may not use."""
     what = "a unique call" if task.unique else "an idempotency key"
     detail = (
         f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
@@ -117,7 +117,7 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     """Enqueue a task.
 
     Raises:
-        Problem
+        Problem: the request is invalid or not allowed, or its key is taken.
     """
     call = call_of(item, caller)
     check_call(call, item.payload)
@@ -169,14 +169,14 @@ def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) 
 
 
 def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
-    """Refuse a call that was answered with a task in another queue. Call it in the transaction of the enqueue."""
+    """Reject a call that duplicates a task in a queue the caller may not use. Call it in the enqueue's transaction."""
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
         decision.require_tasks(caller, database, [UUID(result.id)], taken(field))
 
 
 def taken(field: str) -> Problem:
-    """The problem of a call whose key belongs to a task that the caller may not use."""
+    """Return the error for a call whose key belongs to a task that the caller may not use."""
     detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
     return Problem("idempotency-conflict", detail, field=field)
 
@@ -206,7 +206,7 @@ def check_call(call: Call, given: dict[str, Any]) -> None:
 
 
 def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
-    """Those tasks of `after` that are in the database of `call`, and in the caller's queues."""
+    """Return the ids in `after` whose tasks are in the database of `call` and in the caller's queues."""
     if not (ids := {id_ for item in items for id_ in item.after or ()}):
         return set()
     alias = backend_of(call.task).settings.database
@@ -225,7 +225,7 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
 
 
 def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
-    """The problem of a `payload` that the function or the database does not take."""
+    """Return the error for a `payload` that the function or the database does not accept."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     found = _PATH.fullmatch(str(error))
     if found is None:
@@ -236,7 +236,7 @@ def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Proble
 
 
 def _culprit(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
-    """The position of the call whose arguments differ from those of the task, or the earlier call, with its key."""
+    """Find the position of the conflicting call: its arguments differ from those first used with the same key."""
     positions = [
         position
         for position, call in enumerate(calls)
@@ -256,12 +256,12 @@ def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
     return bytes(found) if found else None
 
 
-#: For a key that is in a bulk twice.
+#: Part of the message for a key that appears twice in a bulk request.
 _SAME = "is the same as that of tasks[{}],"
 
 
 def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
-    """Names both calls. It shows their arguments only to callers who may see the task that has the key."""
+    """Return the error for an idempotency conflict. It includes both payloads only if the caller may see the task."""
     whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_SAME} with"
     detail = (
         f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} different arguments from "

@@ -58,7 +58,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
 
 
 def _backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
-    """The backend that stores an event. A replay looks only in that of the topic."""
+    """Return the backend that stores an event. A declared topic uses its own, because replays read only there."""
     if declared and item.backend not in (None, declared.backend):
         detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Leave `backend` out."
         raise Problem("invalid", detail, field="backend")
@@ -73,7 +73,7 @@ def _keep(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timede
 
 @contextmanager
 def _transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
-    """A transaction on each database that an event writes to. That of the event commits last."""
+    """Open a transaction on each database that an event writes to. The event's own database commits last."""
     used = {subscriber.backend for subscriber in subscribers}
     backends = [backend, *(each for each in scope.backends() if each.alias in used)]
     with ExitStack() as stack:
@@ -134,11 +134,11 @@ def _position(cursor: str) -> tuple[datetime, UUID]:
 
 
 def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
-    """An event.
+    """Serialize an event.
 
     Args:
         own: the functions whose tasks are shown; None: all.
-        subscribers: those of today, which may be others than at the time of the event.
+        subscribers: the current subscribers, which may differ from those at the time of the event.
     """
     tasks = serializers.read(row.tasks_text)
     tasks = tasks if isinstance(tasks, dict) else {}

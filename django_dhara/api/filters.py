@@ -1,4 +1,4 @@
-"""The filters of a request as a search, the same as in the admin's lists and bulk changes."""
+"""Turns the filters of a request into a search, like those behind the admin's lists and bulk changes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from django_dhara.search import Search, Term, Value
 
 
 class Page(NamedTuple):
-    """A page of a list, and the cursor of the next page. None: it was the last."""
+    """A page of a list, and the cursor of the next page, which is None on the last page."""
 
     ids: Sequence[UUID]
     next: str | None
 
 
 def wanted(query: Listing | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
-    """The search for the filters of a request, within the queues of this caller. None: nothing can match.
+    """Build the search for a request's filters, within the caller's queues. Returns None if nothing can match.
 
     Raises:
         Problem: the search is too long to store.
@@ -66,7 +66,7 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
 
     Raises:
         Problem: the cursor is not valid for this list, or the offset exceeds what one call searches.
-        TooSlow
+        TooSlow: the search takes too long.
     """
     if asked is None:
         return Page([], None)
@@ -81,7 +81,7 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
 
 
 def encoded(cursor: str) -> str:
-    """A cursor in characters that need no escape in an address."""
+    """Encode a cursor so that it needs no escaping in a URL."""
     return urlsafe_b64encode(cursor.encode()).decode().rstrip("=")
 
 
@@ -89,7 +89,7 @@ def decoded(cursor: str | None) -> str:
     """The text of a cursor; empty for the first page.
 
     Raises:
-        CursorError: `encoded` did not make it.
+        CursorError: the cursor did not come from `encoded`.
     """
     if cursor is None:
         return ""

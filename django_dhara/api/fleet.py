@@ -19,7 +19,7 @@ from django_dhara.operate import fleet, tasks
 from django_dhara.tasks.options import check_queue
 from django_dhara.telemetry import log_lines
 
-#: The most rows of a list without pages.
+#: The maximum number of rows in a list that is not paginated.
 _MAX_ROWS = 500
 
 

@@ -65,7 +65,7 @@ def _changed(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -
 
 @contextmanager
 def _flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
-    """A flow in a transaction, which is rolled back if the flow has grown beyond the caller's queues meanwhile."""
+    """Yield a flow inside a transaction. Roll back if the flow has meanwhile grown beyond the caller's queues."""
     alias = tasks.alias_of(task_id, caller)
     # A flow needs its backend only to find the database.
     backend = next((each.alias for each in scope.backends() if each.settings.database == alias), None)

@@ -1,4 +1,4 @@
-"""Requests and answers about limits."""
+"""Request and response schemas for limits."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ _CHANGED = {200: LimitChanged}
 #: For a request without a body.
 _PLAIN_PAUSE = NewPause(reason=None, until=None)
 
-# A name can have slashes, so the longer addresses come first.
+# A name can contain slashes, so the longer URL patterns come first.
 
 
 @endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGED)
@@ -144,7 +144,7 @@ def _unknown(name: str) -> Problem:
 
 
 def _of_function(request: HttpRequest, path: str, query: OfBackend) -> Subject:
-    """A function of this site, or one that is paused: its code may be gone."""
+    """Return the `Subject` for a function. It must exist on this site or be paused (its code may be gone)."""
     task = registry.known(path) if path in scope.functions(caller_of(request)) else None
     backend = _backend(request, query, task.backend if task else None)
     alias = backend.settings.database
@@ -166,7 +166,7 @@ def _changed(request: HttpRequest, subject: Subject, verb: str, change: Callable
     with scope.limited(subject.database):
         changed = change(subject)
     if changed:
-        # A key is an argument of tasks, and logs have none.
+        # The key is left out because it comes from task arguments, which are never logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
         caller, what = caller_of(request).name, f"{kind} {subject.name}"
         log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=what, backend=subject.backend)

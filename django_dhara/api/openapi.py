@@ -25,13 +25,13 @@ _HEADERS = {
     "Allow": "The methods that this URL allows.",
 }
 _OF_STATUS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
-#: Code in descriptions. The text is escaped already.
+#: Matches `code` in descriptions. The text has already been escaped.
 _CODE = re.compile(r"`([^`<>]+)`")
 #: Models whose fields are parameters. They are not schemas of their own.
 _QUERIES = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
-#: The order in the document.
+#: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
-#: Calls for a task that was enqueued.
+#: OpenAPI links from an enqueued task to the operations on it.
 _LINKS = {
     name: {"operationId": name, "parameters": {"task_id": "$response.body#/id"}}
     for name in ("get_task", "cancel_task", "retry_task")
@@ -45,7 +45,7 @@ _SECURITY: dict[str, dict[str, str]] = {
     "session": {
         "type": "apiKey",
         "in": "cookie",
-        "name": "",  # as SESSION_COOKIE_NAME says
+        "name": "",  # filled in from SESSION_COOKIE_NAME
         "description": "A login with the permissions that the call needs. Changes also need its CSRF token.",
     },
 }
@@ -78,7 +78,7 @@ def document(prefix: str) -> dict[str, Any]:
     """The description of the API.
 
     Args:
-        prefix: the address of the API, such as `/dhara/api/v1/`.
+        prefix: the base URL of the API, such as `/dhara/api/v1/`.
     """
     described: dict[str, Any] = json.loads(_generated(prefix))
     session = _SECURITY["session"] | {"name": settings.SESSION_COOKIE_NAME}
@@ -94,7 +94,7 @@ def document(prefix: str) -> dict[str, Any]:
 
 @lru_cache(maxsize=16)
 def _generated(prefix: str) -> str:
-    """What django-ninja makes of the endpoints, as JSON. That takes half a second, and endpoints do not change."""
+    """Return django-ninja's OpenAPI schema as JSON. It is cached because it takes half a second and never changes."""
     return json.dumps(dict(api.get_openapi_schema(path_prefix=prefix)))
 
 

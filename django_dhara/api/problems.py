@@ -1,4 +1,4 @@
-"""Errors as problem documents (RFC 9457). None contains a traceback, SQL or a setting."""
+"""Errors as problem documents (RFC 9457). They never contain a traceback, SQL or a setting."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MEDIA_TYPE = "application/problem+json"
 TYPE = "urn:django-dhara:problem:"
 #: Seconds after which to try again if the database is unreachable or busy.
 RETRY_SECONDS = 2
-#: The most invalid values that a problem document lists.
+#: The maximum number of invalid values that a problem document lists.
 MAX_ERRORS = 20
 
 
@@ -60,7 +60,7 @@ class Problem(Exception):
         detail: what is wrong, for people.
         field: the invalid value of the request, such as `tasks[2].priority`.
         errors: all invalid values, if there are several: (field, message).
-        headers: headers of the answer.
+        headers: headers of the response.
         more: further members of the document.
     """
 
@@ -81,7 +81,7 @@ class Problem(Exception):
         self.more = more
 
     def under(self, prefix: str) -> Problem:
-        """The same problem with an element of a list. `prefix` names the element."""
+        """Return a copy of this problem for one element of a list, with `prefix` added to its field names."""
         errors = [(f"{prefix}.{field}", message) for field, message in self.errors]
         field = f"{prefix}.{self.field}" if self.field else prefix
         return Problem(self.kind, self.detail, field=field, errors=errors, headers=self.headers, **self.more)
@@ -102,7 +102,7 @@ def unavailable(detail: str) -> Problem:
 
 
 def answer(request: HttpRequest, error: Exception) -> HttpResponse:
-    """The answer to a request whose view has raised an exception."""
+    """Return the response for a request whose view has raised an exception."""
     problem = of(error)
     if problem is None:
         problem = _unexpected(request)
@@ -113,7 +113,7 @@ def answer(request: HttpRequest, error: Exception) -> HttpResponse:
 
 
 def of(error: BaseException) -> Problem | None:
-    """The problem that an exception stands for. None: it was not expected."""
+    """Convert an exception to a `Problem`. Returns None if the exception is unexpected."""
     match error:
         case Problem():
             return error
@@ -155,7 +155,7 @@ def _log_throttled(reason: str) -> None:
 
 
 def _unexpected(request: HttpRequest) -> Problem:
-    """Log the error and send Django's signal, as Django does. The answer has no details."""
+    """Log the error and send Django's signal, as Django does. The response has no details."""
     got_request_exception.send(sender=None, request=request)
     problem = Problem("internal", "The error was logged.")
     response = HttpResponse(status=KINDS["internal"].status)

@@ -1,6 +1,6 @@
 """Schedules: list, show, set, pause, resume, run now, remove.
 
-The addresses of verbs are declared first, since a name may have slashes.
+The URLs that end in an action are declared first, because a name may contain slashes.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
 
 _TAG = "schedules"
-#: The number of next slots in an answer.
+#: The number of upcoming slots in a response.
 _NEXT = 5
 
 _T = TypeVar("_T")
@@ -198,7 +198,7 @@ def _asked(request: HttpRequest, query: OfBackend) -> tuple[DharaBackend, Caller
 
 
 def _rows(backend: DharaBackend) -> QuerySet[Any]:
-    """The schedules of a backend. Columns with JSON are read as text; see `shown`."""
+    """The schedules of a backend. JSON columns are read as text; see `serializers`."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     texts = {f"{name}_text": Cast(name, TextField()) for name in ("payload", "options")}
     status = RawSQL(SCHEDULE_STATUS, (), output_field=CharField())  # noqa: S611 - a constant
@@ -209,7 +209,7 @@ def _rows(backend: DharaBackend) -> QuerySet[Any]:
 
 
 def _in_queues(caller: Caller) -> Q:
-    """The schedules that `decision.allows`, as a condition, so that the pages of a list are full."""
+    """The rule of `decision.allows` as a query filter, so that the pages of a list are full."""
     if decision.allows(caller, decision.AllQueues()):
         return Q()
     own = Q(function__in=scope.function_names(caller)) & ~Q(options__has_key="queue_name")
@@ -230,7 +230,7 @@ def _found(name: str, backend: DharaBackend, caller: Caller, *, lock: bool = Fal
 
 @contextmanager
 def _locked(name: str, backend: DharaBackend, caller: Caller) -> Iterator[Any]:
-    """A transaction that has locked a schedule, which this caller may use."""
+    """Open a transaction, lock the schedule, and yield its row if the caller may use it."""
     with scope.limited(backend.settings.database):
         yield _found(name, backend, caller, lock=True)
 
@@ -251,7 +251,7 @@ def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> sc
 
 
 def _check_is_undeclared(row: Any) -> None:
-    """Refuse to remove a schedule that the code declares. A new process has not imported that code yet."""
+    """Refuse to remove a schedule that the code declares. Import the code first, as a new process may not have it."""
     try:
         registry.discover_all()
         with suppress(UnknownFunction):
@@ -333,7 +333,7 @@ def _other_source(name: str, source: str) -> Problem:
 
 
 def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
-    """The times of a request. The options are added one after the other, so that an error can name its field."""
+    """Build the recurrence of a request. Options are added one at a time, so that an error can name its field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
     make = _rule(item)
@@ -346,7 +346,7 @@ def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
 
 
 def _rule(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
-    """`cron()` or `every()` for the times of a request. It takes the other options."""
+    """Return `cron` or `every` with the request's rule bound, ready to be called with the other options."""
     if (item.cron is None) == (item.every is None):
         raise Problem("invalid", "Give either cron or every.", field="cron")
     if item.cron is None:
@@ -413,7 +413,7 @@ def _next(row: Any) -> list[Any]:
         return []
     try:
         return [row.next_slot, *islice(recurrence_of(row).upcoming(utc(row.next_slot)), _NEXT - 1)]
-    except ValueError:  # another program has written times that are none
+    except ValueError:  # another program has stored invalid times
         return [row.next_slot]
 
 

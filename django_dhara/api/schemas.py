@@ -1,4 +1,4 @@
-"""Requests and answers. The API has names of its own: `type` is a function, `status` a state."""
+"""Request and response schemas. In the API, a task's function is called `type`, and its state `status`."""
 
 from __future__ import annotations
 
@@ -83,12 +83,12 @@ def _with_offset(value: datetime) -> str:
 _TIME = {"type": "string", "format": "date-time"}
 #: A time in a request.
 Moment = Annotated[datetime, BeforeValidator(_moment), WithJsonSchema(_TIME)]
-#: The same, or seconds from now.
+#: A time in a request, or a number of seconds from now.
 Deadline = Annotated[
     datetime | timedelta, BeforeValidator(_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
 ]
 TaskId = Annotated[UUID, BeforeValidator(_id)]
-#: A time in an answer.
+#: A time in a response.
 Told = Annotated[datetime, PlainSerializer(_with_offset, return_type=str), WithJsonSchema(_TIME)]
 #: A name in a request.
 Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_text)]

@@ -36,10 +36,10 @@ def backend(alias: str | None) -> DharaBackend:
 
 
 def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
-    """Refuse parameters that the call does not have. A misspelt filter would otherwise have no effect.
+    """Refuse parameters that the call does not have. A misspelled filter would otherwise have no effect.
 
     Raises:
-        Problem
+        Problem: the request has an unknown parameter.
     """
     unknown = sorted(request.GET.keys() - query.model_fields.keys())
     if unknown:
@@ -63,6 +63,6 @@ def functions(caller: Caller) -> list[str]:
 
 
 def function_names(caller: Caller) -> list[str]:
-    """The same functions under all names that rows may have, including their aliases."""
+    """Like `functions`, but with every name that rows may use for them, including aliases."""
     tasks = map(registry.known, functions(caller))
     return [name for task in tasks if task for name in registry.names_of(task)]

@@ -1,4 +1,4 @@
-"""Rows as answers. Large columns are read as text, since a row may hold JSON that Python cannot read."""
+"""Turns rows into responses. Large columns are read as text, since they may hold JSON that Python cannot parse."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 #: Columns that can be large.
 HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TEXTS = ("payload", "result", "progress", "metadata")
-#: The most failed and lost runs of a task in an answer; older ones are left out.
+#: The maximum number of failed and lost runs that a response shows for a task. Older runs are left out.
 _RUNS = 20
 
 
@@ -58,7 +58,7 @@ def _common(row: models.Task, caller: Caller | None) -> dict[str, Any]:
 
 
 def _reason(row: models.Task, caller: Caller | None) -> str | None:
-    """Like `_waits_for`, it tells a caller with some queues nothing about tasks that may be in others."""
+    """Return the task's reason. Hide details of upstream tasks from a caller that is limited to some queues."""
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "It waited for a task that was canceled or deleted."
     return reasons.reason(row)
@@ -73,17 +73,17 @@ def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | Non
 
 
 def with_texts(rows: models.TaskQuerySet) -> Any:
-    """Rows that `task` can show."""
+    """Prepare a queryset for `task`, by reading its large columns as text."""
     return rows.defer(*HEAVY).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXTS})
 
 
 def row_of(alias: str, id_: Any) -> Any:
-    """One such row, also from older tables. None: there is none."""
+    """Read one row for `task`, even from an older schema. Returns None if it does not exist."""
     return next(iter(reasons.read(with_texts(models.Task.objects.using(alias).filter(id=id_)), *HEAVY)), None)
 
 
 def task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
-    """A row of `with_texts` from the database `alias`."""
+    """Serialize a row that `with_texts` has read from the database `alias`."""
     return schemas.Task(
         **_common(row, caller),
         payload=payload(row.function, row.payload_text),
@@ -137,17 +137,17 @@ def enqueued(
 
 
 def payload(function: str, text: str) -> Any:
-    """Arguments as DHARA["REDACT"] returns them. None: they must not be shown."""
+    """Return the arguments as redacted by DHARA["REDACT"], or None if they must not be shown."""
     return arguments(redaction.shown(function, text))
 
 
 def arguments(found: redaction.Shown) -> Any:
-    """Redacted arguments as a value. None: they must not be shown, or cannot be read."""
+    """Parse redacted arguments. Returns None if they must not be shown or cannot be read."""
     return None if found.is_hidden else _object(read(found.text))
 
 
 def read(text: str | None) -> Any:
-    """The value of a column. None if only PostgreSQL can read it."""
+    """Parse a JSON column. Returns None for JSON that PostgreSQL accepts but Python cannot handle."""
     try:
         value = None if text is None else json.loads(text)
         if text and text.count("[") + text.count("{") > MAX_DEPTH:

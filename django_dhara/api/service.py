@@ -19,7 +19,7 @@ from django_dhara.api.schemas import ProblemDocument
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-#: Statuses of problems that every call can answer.
+#: The error statuses that every endpoint can return.
 COMMON = (400, 401, 403, 404, 405, 413, 415, 429, 503)
 
 
@@ -40,7 +40,7 @@ def _text(value: object) -> str:
 
 class Api(NinjaAPI):
     def set_default_exception_handlers(self) -> None:
-        """None. `urls.guarded` turns every exception into a problem document."""
+        """Install no handlers, because `urls.guarded` turns every exception into a problem document."""
 
 
 api = Api(
@@ -62,8 +62,8 @@ def endpoint(
     """Declare an endpoint.
 
     Args:
-        answers: the schemas of successful answers, by status.
-        problems: statuses of further problems, beside those of `COMMON`.
+        answers: the schemas of successful responses, by status.
+        problems: error statuses in addition to those in `COMMON`.
     """
     response = {**answers, **dict.fromkeys((*COMMON, *problems), ProblemDocument)}
 

@@ -24,7 +24,7 @@ from django_dhara.tasks import backends, registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "tasks"
-#: What the answer about an existing task hides from callers who may enqueue but not read.
+#: The fields of an existing task that are hidden from callers who may enqueue but not read.
 _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
@@ -69,7 +69,7 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
 
 
 def _all_enqueued(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
-    """Only tasks that are held or expire are read again: their results do not tell everything."""
+    """Serialize the results. Tasks that are held or expire are read again, because their results lack some fields."""
     ids = [UUID(each.id) for each in results if each.state == State.HELD or getattr(each.task, "expires", None)]
     stored = _by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
     return [_enqueued(result, caller, stored.get(UUID(result.id))) for result in results]
@@ -131,7 +131,7 @@ def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
 
 
 def alias_of(task_id: UUID, caller: Caller) -> str:
-    """The database of a task, if the caller may use its queue. The task can still be moved, so decide again later."""
+    """Return the database of a task, if the caller may use its queue. The task can still move, so check again later."""
     for alias in backends.aliases():
         with scope.limited(alias):
             row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()

@@ -1,4 +1,4 @@
-"""The addresses: `path("dhara/", include("django_dhara.api.urls"))`."""
+"""The API's URLs: `path("dhara/", include("django_dhara.api.urls"))`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def guarded(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
         return response
 
     answer.csrf_exempt = True  # type: ignore[attr-defined]  # `access` checks the token of a session
-    # No transaction around the request: what an answer reports must be committed already.
+    # Opt out of ATOMIC_REQUESTS: whatever a response reports must already be committed.
     answer._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001 - as Django's decorator
     return answer
 
@@ -56,7 +56,7 @@ def _with_problems(response: HttpResponse) -> HttpResponse:
 
 
 def _finished(request: HttpRequest, response: HttpResponse) -> HttpResponse:
-    """Add an ETag and headers, so that caches keep nothing without asking again."""
+    """Add an ETag, and headers that make caches revalidate before every reuse."""
     response["Cache-Control"] = "private, no-cache"
     response["X-Content-Type-Options"] = "nosniff"
     if request.method != "GET" or response.status_code != 200:
@@ -71,9 +71,9 @@ def _nothing(request: HttpRequest) -> HttpResponse:
 
 
 def _or_name(of_verb: View, of_name: View, verb: str) -> View:
-    """The view of an address such as `schedules/nightly/run`, which may also be that of a schedule `nightly/run`.
+    """Return the view for an ambiguous URL: `schedules/nightly/run` may also name a schedule `nightly/run`.
 
-    The method decides, since the two addresses have no method in common.
+    The HTTP method decides, since the two URLs have no method in common.
     """
 
     def view(request: HttpRequest, name: str) -> HttpResponse:

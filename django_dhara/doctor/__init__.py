@@ -1,8 +1,8 @@
 """The doctor: it examines the server, the tables, the queues and the workers, and says what to do.
 
-Each check is a function that yields `Finding`s. The `Trouble`s that it can find are defined above it. All queries have
-a time limit (see `context.py`), and a check that fails is a finding itself, so the doctor ends even if the server is in
-trouble.
+Each check is a function that yields `Finding`s. The problems that it can find are defined above it, each as a
+`Trouble`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding, so
+the doctor finishes even if the server is unhealthy.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _is_current(case: Case) -> bool:
 
 
 def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | BackendCase) -> list[Finding]:
-    """Run a check; if it fails, that is its finding.
+    """Run a check. If the check itself fails, report the failure as a finding.
 
     Raises:
         Disconnected: the connection to the server is lost.
@@ -118,7 +118,7 @@ def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | 
 
 
 def troubles() -> list[Trouble]:
-    """All troubles that the doctor can find, sorted by id."""
+    """Return all problems that the doctor can find, sorted by id."""
     modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum)
     found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, Trouble)}
     return [found[id_] for id_ in sorted(found)]

@@ -1,12 +1,12 @@
 """What the doctor examines: a database and the backends in it.
 
 Each query is a read-only transaction of its own. It is canceled after two seconds, and waits for a lock for half a
-second at most. So the doctor adds no load to a server that is in trouble.
+second at most. So the doctor adds no load to a server that is already struggling.
 
 The queries for waiting tasks and for workers differ from those of `stats`. They read only the first task of each queue
-and priority, where `stats` counts. They find silent workers of the last day, where `stats` lists those of the last
-hour. And they do not use Django's connection, which may be unavailable when there is trouble. For both, a draining
-worker is alive but serves no queue.
+and priority, whereas `stats` counts the tasks. They find workers that went silent in the last day, not just the last
+hour. They do not use Django's connection, which may be unavailable during an incident. Like `stats`, they count
+a draining worker as alive but as serving no queue.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from django_dhara.models import WAITING
 from django_dhara.operate import fleet
 from django_dhara.stats import rules
 
-#: Limits of one query on the server: its duration, and its wait for a lock. In milliseconds.
+#: The server-side timeouts for one query, in milliseconds: for the statement, and for waiting on a lock.
 STATEMENT_MS, LOCK_MS = 2000, 500
-#: Seconds after which the client gives up a query, since the server may be unreachable.
+#: Seconds after which the client gives up on a query, in case the server is unreachable.
 DEADLINE_SECONDS = 5.0
-#: The most rows that a query returns.
+#: The maximum number of rows that a query returns.
 MAX_ROWS = 10_000
 
 _BOUNDS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
@@ -42,7 +42,7 @@ _BOUNDS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEM
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Thresholds. What exceeds them is a finding."""
+    """The thresholds of the checks. A value beyond its threshold is reported as a finding."""
 
     #: Seconds that a transaction may hold a snapshot or locks. Meanwhile, dead rows cannot be removed.
     held_seconds: float = 600.0
@@ -56,13 +56,15 @@ class Limits:
     skew_seconds: float = 2.0
     #: Dead rows, as a multiple of the number at which autovacuum should start.
     overdue_vacuums: float = 5.0
-    #: Bytes of the index of ready tasks below which its size does not matter.
+    #: The size in bytes below which the index of ready tasks is never reported as too large.
     small_index_bytes: float = 8e6
-    #: Bytes for each ready task in that index. A new index has about 100.
+    #: Bytes that this index may use per ready task. A newly built index uses about 100.
     entry_bytes: float = 1000.0
-    #: Transactions since the oldest row of a table. Vacuum should keep it below this; at 2.1e9 the server stops.
+    #: The age in transactions that a table's oldest row may reach. Vacuum should keep it lower. At 2.1e9 the server
+    #: stops accepting writes.
     xid_age: float = 5e8
-    #: Transactions since the snapshot of a standby or a replication slot. PostgreSQL does not record its time.
+    #: The age in transactions that the snapshot of a standby or a replication slot may reach. PostgreSQL does not
+    #: record its age in seconds.
     xmin_age: float = 1e6
     #: Share of the notification queue that may be used.
     notify_share: float = 0.1
@@ -70,11 +72,11 @@ class Limits:
     connection_share: float = 0.9
     #: Bytes of WAL that a replication slot may keep.
     slot_bytes: float = 1e10
-    #: Milliseconds that a statement_timeout or lock_timeout should have at least.
+    #: The shortest acceptable statement_timeout or lock_timeout, in milliseconds.
     timeout_ms: float = 1000.0
-    #: Deaths in the last hour, at least.
+    #: The minimum number of tasks that must have died in the last hour for a finding.
     dead_count: int = 10
-    #: Deaths in the last hour, as a multiple of the hourly mean of the day before.
+    #: The factor by which that number must also exceed the hourly average of the 24 hours before.
     dead_factor: float = 3.0
     #: Days before the end of support for the server's version.
     end_of_life_days: int = 0
@@ -125,7 +127,7 @@ class Case:
 
     @cached_property
     def unapplied(self) -> list[str]:
-        """Migrations of this code that the database lacks. Without them its tables rightly differ from the models."""
+        """The migrations that are not applied yet. While there are any, the tables may differ from the models."""
         modules = [module.name for module in pkgutil.iter_modules(migrations.__path__)]
         known = sorted(name for name in modules if not name.startswith("_"))  # Django ignores the others, too
         applied = set[str]()
@@ -194,7 +196,7 @@ class BackendCase:
 
     @cached_property
     def workers(self) -> list[Any]:
-        """Workers that have reported in the last day and have not stopped, with the seconds since their last heartbeat.
+        """Workers that sent a heartbeat in the last day and have not stopped, with the seconds since the last one.
 
         Those whose lease ends last come first.
         """

@@ -1,4 +1,4 @@
-"""`Trouble`: a problem that the doctor knows. `Finding`: a problem that it has found."""
+"""`Trouble` describes a kind of problem that the doctor can detect. `Finding` is an occurrence of one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Severity(IntEnum):
-    """How bad a trouble is. A larger number is worse."""
+    """How serious a problem is. A larger number is worse."""
 
     #: Worth knowing. Nothing needs to be done.
     INFO = 0
@@ -20,7 +20,7 @@ class Severity(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """A problem that the doctor knows. docs/reference/doctor.md has a section for each.
+    """A kind of problem that the doctor can detect. docs/reference/doctor.md has a section for each.
 
     Args:
         title: what is wrong, in general.
@@ -36,7 +36,7 @@ class Trouble:
     remedy: str
 
     def seen(self, what: str, **details: Any) -> Finding:
-        """A finding of this trouble.
+        """Create a finding for this problem.
 
         Args:
             what: what was found, with its value. It is printed after the title and a colon.
@@ -47,7 +47,7 @@ class Trouble:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A trouble that was found in a database, or in one backend there."""
+    """A problem that was found in a database, or in one of its backends."""
 
     id: str
     severity: Severity
@@ -60,7 +60,7 @@ class Finding:
     backend: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """For programs. The names stay the same in later versions."""
+        """Return the finding in machine-readable form. The keys stay the same in later versions."""
         return {
             "id": self.id,
             "severity": self.severity.name.lower(),

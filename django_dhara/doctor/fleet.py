@@ -73,7 +73,7 @@ def versions(case: BackendCase) -> Iterator[Finding]:
     found: dict[str, list[Any]] = {}
     for worker in case.alive:
         found.setdefault(worker.version, []).append(worker)
-    # The deployment is over when each version has had a worker for this long.
+    # A deployment should be over once every version has had a worker running for longer than `deploy_seconds`.
     youngest = min((max(worker.age for worker in workers) for workers in found.values()), default=0.0)
     if len(found) > 1 and youngest > case.limits.deploy_seconds:
         counts = listed([f"{len(workers)} of {version}" for version, workers in sorted(found.items())])

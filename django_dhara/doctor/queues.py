@@ -23,7 +23,7 @@ UNKNOWN_FUNCTION = Trouble(
     "(docs/tasks.md#rename-or-move-a-function).\n"
     "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
 )  # fmt: skip
-#: The functions of a sample: the first tasks of each queue and priority, the newest tasks, and suspects.
+#: The functions found in a sample of waiting tasks: the first of each queue and priority, the newest, and the suspects.
 _FUNCTIONS = f"""
 WITH RECURSIVE {LANES}
 SELECT function, count(*)::int AS n FROM (
@@ -47,7 +47,7 @@ def unknown_functions(case: BackendCase) -> Iterator[Finding]:
     for function in sorted({each.function for each in (*case.rows(_FUNCTIONS), *lanes)}):
         try:
             registry.resolve(function)
-        except Exception as error:  # whatever the import of a module raises
+        except Exception as error:  # importing a module can raise anything
             unknown[function] = " ".join(str(error).split())
     if unknown:
         what = listed([f"{path} ({reason})" for path, reason in unknown.items()])

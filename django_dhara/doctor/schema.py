@@ -1,4 +1,4 @@
-"""Checks of the tables: what is missing, invalid or additional. What exists is compared with the models by name."""
+"""Checks for missing, invalid or extra parts of the schema. The database is compared with the models by name."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_dhara.doctor.context import Case
 from django_dhara.doctor.finding import Finding, Severity, Trouble, listed
 from django_dhara.worker.registration import NEEDED
 
-#: The tables of the models that exist.
+#: SQL for the OIDs of the models' tables. A missing table gives NULL.
 _OURS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
 WAITED_FOR = Trouble(
@@ -45,7 +45,7 @@ COLUMN_MISSING = Trouble(
     "Restore it from a backup, or create it again without its data:\n"
     "{command}",
 )  # fmt: skip
-#: Names of 0.1.0, which also compared types and defaults.
+#: Aliases kept for compatibility with 0.1.0, which also compared column types and defaults.
 COLUMN_TYPE = COLUMN_NULL = COLUMN_LOOSE = COLUMN_MISSING
 _COLUMNS = f"""
 SELECT relname AS table, attname AS name, attnotnull AND NOT atthasdef AND attidentity = '' AS is_required
@@ -71,7 +71,7 @@ def columns(case: Case) -> Iterator[Finding]:
 
 
 def _command(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
-    """A statement of Django's schema editor as text. The editor's own way needs Django's connection."""
+    """Format a schema editor's statement as text. The editor's own formatting would need Django's connection."""
     text = str(statement)
     return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
@@ -105,7 +105,7 @@ INDEX_INVALID = Trouble(
     "statement uses it.",
     "{command}",
 )  # fmt: skip
-#: A name of 0.1.0, which also compared definitions.
+#: An alias kept for compatibility with 0.1.0, which also compared index definitions.
 INDEX_OTHER = INDEX_MISSING
 INDEX_FOREIGN = Trouble(
     "dhara.D040", Severity.INFO,
@@ -206,7 +206,7 @@ TABLE_AUTOVACUUM = Trouble(
     "ALTER TABLE {table}\n"
     "RESET (autovacuum_enabled);",
 )  # fmt: skip
-#: What the migrations set. Smaller values are fine, too.
+#: The storage parameters that the migrations set. Smaller values are accepted too.
 STORAGE: dict[str, dict[str, float]] = {
     "dhara_task": {
         "fillfactor": 60, "autovacuum_vacuum_scale_factor": 0.02, "autovacuum_vacuum_threshold": 1000,

@@ -145,7 +145,7 @@ ENDS_SESSIONS = Trouble(
 def session_timeouts(case: Case) -> Iterator[Finding]:
     aliases = {backend.alias for backend in case.backends}
     longest = max(_atomic_seconds(aliases), default=0.0)
-    for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # the first since PostgreSQL 17
+    for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # the first is new in PostgreSQL 17
         value = float(case.settings.get(name, 0)) / 1000
         if 0 < value < longest:
             what = f"{name} is {span(value)}, and a function with atomic=True may take {span(longest)}"
@@ -204,7 +204,8 @@ CONNECTIONS_USED = Trouble(
     "FROM pg_stat_activity\n"
     "GROUP BY 1, 2, 3 ORDER BY 4 DESC;",
 )  # fmt: skip
-#: Sessions of other roles may be hidden. They count as clients, as nearly all are.
+#: The type of other roles' sessions may be hidden. Such sessions are counted as clients, because nearly all of them
+#: are.
 _CONNECTIONS = f"""
 WITH session AS (
     SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {sql.HIDDEN_SESSION}
@@ -343,7 +344,7 @@ def clock(case: Case) -> Iterator[Finding]:
 
 
 def undo(case: Case, name: str) -> str:
-    """How to reset a setting where it was made: in Django, for a role, for a database, or for the server."""
+    """Return how to reset a setting at the level where it was set: Django, a role, a database or the server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
     made = case.rows(

@@ -1,4 +1,4 @@
-"""Log output of a worker in a terminal, for projects without their own configuration of it."""
+"""Prints a worker's log to the terminal, for projects that have not configured logging themselves."""
 
 from __future__ import annotations
 
@@ -50,8 +50,10 @@ def _new_handler() -> _OwnHandler:
 
 
 def _log_ended_tasks(tasks: logging.Logger) -> None:
-    """Print one record for each task that ended. With DEBUG, Django prints two without a time; the backport prints
-    none."""
+    """Print one record for each task that has ended.
+
+    Otherwise, with DEBUG, Django prints two records without a timestamp, and the backport prints none.
+    """
     above = logging.getLogger("django").handlers if tasks.name.startswith("django.") else []
     if tasks.handlers or any(handler.formatter for handler in above):
         return  # the project has chosen its own format

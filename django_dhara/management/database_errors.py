@@ -1,4 +1,4 @@
-"""Database errors as messages of one line that say what to do.
+"""Turns database errors into one-line messages that say what to do.
 
 `flags.Command` uses it for all commands. `dhara_top` shows the message and continues.
 """

@@ -1,5 +1,5 @@
-"""Options for our commands. Those that a deployment sets have an environment variable, too. An invalid value causes a
-message of one line and exit code 2.
+"""Options for the management commands. Those that a deployment sets also have an environment variable. An invalid value
+causes a one-line message and exit code 2.
 
 Messages quote values, which may contain anything, so control characters are escaped and long messages are cut.
 """
@@ -24,14 +24,14 @@ from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.management import database_errors
 
-#: Exit code if nobody reads the output to its end: the one that shells report for a program killed by SIGPIPE.
+#: The exit code when the reader closes the output early. Shells report the same code for a program killed by SIGPIPE.
 UNREAD = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
 #: The longest message, in characters.
 MAX_CHARACTERS = 800
 
 
 class Command(BaseCommand):
-    """The base class of our commands. Mistakes of the user and database errors are reported in one line."""
+    """The base class of the management commands. It reports usage errors and database errors in one line."""
 
     #: False for commands that run the project's code, whose own statements may fail.
     tells_outages = True
@@ -61,7 +61,7 @@ def _maybe_unread() -> Iterator[None]:
 
 
 def one_line_errors(parser: CommandParser) -> None:
-    """Report mistakes in one line, without the usage of all options, which `--help` shows."""
+    """Report usage errors in one line, without the list of options that `--help` shows."""
     parser.print_usage = lambda file=None: None  # type: ignore[method-assign]
     say: Callable[[str], NoReturn] = parser.error
     parser.error = lambda message: say(one_line(message))  # type: ignore[method-assign]
@@ -140,7 +140,7 @@ def port(raw: str) -> int:
 
 
 def _is_whole(raw: str) -> bool:
-    """Whether a text has only digits, and few enough for Python to read."""
+    """Whether the text consists only of digits, and is short enough for `int()`."""
     return raw.isdecimal() and len(raw) <= 20
 
 
@@ -176,7 +176,7 @@ def boolean(raw: str) -> bool:
     return raw.lower() in ("1", "true", "yes", "on")
 
 
-#: Another name of it.
+#: An alias of `one_of`.
 choice = one_of
 
 

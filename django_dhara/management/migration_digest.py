@@ -1,8 +1,8 @@
-"""A digest of a migration file that is the same if two files differ only in form.
+"""A digest of a migration file that does not change when the file is merely reformatted.
 
 It ignores comments, docstrings, layout, quotes and the order of imports. It also ignores the place in the graph
 (`dependencies`, `run_before`, `replaces`), because squashing changes it in files whose operations stay the same. The
-syntax tree is written by our own code, because the output of `ast.dump` depends on the version of Python.
+syntax tree is serialized by this module, because the output of `ast.dump` depends on the version of Python.
 """
 
 from __future__ import annotations

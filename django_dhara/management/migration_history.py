@@ -22,8 +22,9 @@ from django.db.models.functions import Now
 from django_dhara.management import migration_digest
 from django_dhara.models import AppliedMigration
 
-#: Our migrations that were rewritten after their release but do the same in PostgreSQL: the digest of the current file,
-#: and that of the released one, which is stored and compared instead. So the previous release recognizes them, too.
+#: Our migrations that were rewritten after their release without changing what they do in PostgreSQL. This maps the
+#: digest of the current file to that of the released file. The released digest is the one that is stored and compared,
+#: so the previous release still recognizes these migrations.
 REWRITTEN = {
     # 0001_initial
     "1:353fffb8dff5dbf33bbeb1c9381dbfaaf2d05a1065582f05c88cf4a237b93118":
@@ -136,7 +137,7 @@ class History:
             may_go = is_accepted or (kept is not None and kept.file_may_go)
             row.file_may_go = name in self._squashed or (is_gone and may_go)
             row.accepted_at = Now() if is_accepted else kept.accepted_at if kept else None
-            # A missing file that nobody has accepted leaves nothing to store.
+            # There is nothing to store for a missing file that has not been accepted.
             if (row.digest or row.file_may_go) and (kept is None or _values(kept) != _values(row)):
                 yield row
 

@@ -16,7 +16,7 @@ from django_dhara.stats.limits import LimitSeen, PausedFunction
 from django_dhara.stats.schedules import Agenda
 
 _SIGNS = {"harm": "!", "warning": "^", "notice": "-"}
-#: The most rows of a table if the height is not limited.
+#: The maximum number of rows in a table.
 ROWS = 30
 #: The smallest width of a column of names.
 _NAME = 12
@@ -34,7 +34,7 @@ def lines(overview: Overview, title: str, *, width: int, height: int | None = No
 
     Args:
         width: in terminal cells.
-        height: the most lines. Rows of the longest tables are left out first.
+        height: the maximum number of lines. Rows of the longest tables are left out first.
     """
     found = [Line(text) for text in (title, *_numbers(overview))]
     needs = _attention(overview)
@@ -60,7 +60,7 @@ def _shares(tables: list[list[str]], height: int) -> list[list[str]]:
     lengths = [len(table) for table in tables]
     while sum(lengths) + len(lengths) > max(height, 0) and max(lengths) > 0:
         lengths[lengths.index(max(lengths))] -= 1
-    # A table with only a head is left out.
+    # A table with only its header row is left out.
     return [table[:length] if length > 1 else [] for table, length in zip(tables, lengths, strict=True)]
 
 
@@ -161,7 +161,7 @@ def _figures(tally: Tally, overview: Overview) -> Iterator[str]:
 
 
 def _limits(overview: Overview) -> list[str]:
-    """The limits that are in use or closed, those with the most held tasks first."""
+    """The table of limits that are in use or not open, those with the most held tasks first."""
     words = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
     for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):
@@ -177,7 +177,7 @@ def _all_limits(overview: Overview) -> list[LimitSeen]:
 
 
 def _number(limit: LimitSeen) -> str:
-    """Such as "5", "100/60s" or "1 each"."""
+    """Format a limit's value, such as "5", "100/60s" or "1 each"."""
     if limit.whole.room.number is None:
         return "–"
     text = grouped(limit.whole.room.number) + (pointed(f"/{limit.rule.seconds:.10g}s") if limit.rule.seconds else "")
@@ -236,7 +236,7 @@ def _cells(character: str) -> int:
 
 
 def fit(text: str, width: int) -> str:
-    """Cut a text to `width` cells. A path keeps its end, where functions differ."""
+    """Truncate text to `width` cells. A dotted path keeps its end, because that is the part that differs."""
     if cells(text) <= width:
         return text
     if " " not in text:
@@ -253,7 +253,7 @@ def _taken(text: Iterable[str], width: int) -> Iterator[str]:
 
 
 def as_json(overview: Overview) -> dict[str, object]:
-    """The overview for programs: durations in seconds, times in ISO 8601. Counts stop at the limits that are given."""
+    """The overview as JSON data: durations in seconds, times in ISO 8601. Counts are capped; see `count_limit`."""
     past = overview.past
     paused = [function for each in overview.held or () for function in each.survey.paused_functions]
     return {

@@ -1,4 +1,4 @@
-"""Full-screen output in a terminal, which is restored in any case."""
+"""Full-screen output in a terminal. The terminal is restored however the command ends."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ class Terminal:
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Use the full screen inside this block. Ctrl-C raises KeyboardInterrupt; SIGTERM and SIGHUP raise
-        SystemExit."""
+        """Use the full screen inside this block.
+
+        Ctrl-C raises KeyboardInterrupt. SIGTERM and SIGHUP raise SystemExit.
+        """
         handlers = {
             signal.SIGTERM: _end,
             signal.SIGHUP: _end,
@@ -69,7 +71,7 @@ class Terminal:
         if self._wakes in ready:
             os.read(self._wakes, 1024)
         if self._input in ready:
-            # At the end of input there is no user any more.
+            # End of input means that the user is gone, so treat it as "q".
             return os.read(self._input, 1).decode("ascii", "replace") or "q"
         return ""
 

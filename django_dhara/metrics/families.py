@@ -24,7 +24,7 @@ _PAIR = ("backend", "queue", "function")
 #: before.
 _BOUNDS = tuple(range(0, 54, 4))
 
-#: Name of the metric, its help text, and its name in `Recorder`.
+#: The name of each metric, its help text, and the name of its count in `Recorder`.
 _COUNTED = (
     ("dhara_tasks_completed", "Runs that succeeded; each completed its task.", "completed"),
     ("dhara_runs_failed", "Runs that raised an exception or exceeded their timeout.", "failed"),

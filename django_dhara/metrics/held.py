@@ -1,4 +1,4 @@
-"""Gauges of limits and flows. No key becomes a label: there can be millions, and they are arguments of tasks."""
+"""Gauges for limits and flows. Keys are never labels: there can be millions, and they contain task arguments."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ Sample = tuple[str, tuple[str, ...], float]
 
 
 def samples(held: Held, now: datetime) -> Iterator[Sample]:
-    """Of more than METRICS_MAX_SERIES limits or functions, those that hold up the most are reported."""
+    """Yield the samples for one backend.
+
+    If there are more than METRICS_MAX_SERIES limits or functions, only those with the worst backlog are reported.
+    """
     most = counters.most_series
     for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:most]:
         yield from _of_limit(limit)

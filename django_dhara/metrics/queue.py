@@ -169,8 +169,10 @@ def silent(aliases: list[str]) -> dict[str, Exception]:
 
 
 def _probe(alias: str) -> Disconnected | None:
-    """The exception if the database does not answer. Django's connection, which may still be open, reports other
-    errors."""
+    """Return the exception if the database does not answer, else None.
+
+    Other errors are left for Django's connection to report, because that connection may still be open.
+    """
     session = Session(alias, "dhara metrics", deadline_seconds=ANSWER_SECONDS)
     try:
         session.open()

@@ -41,8 +41,7 @@ def _share(name: str, text: str, counts: counters.Counts) -> None:
 
 
 class SharedFamilies(Collector):
-    """The enqueues and events of all processes of the site, read from their files. Other counters in the files are not
-    reported."""
+    """The enqueues and events of all the site's processes, read from their files. Other counters there are ignored."""
 
     def collect(self) -> Iterator[Metric]:
         files = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]

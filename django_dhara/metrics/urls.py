@@ -1,5 +1,7 @@
-"""`/metrics` of the site: `path("dhara/", include("django_dhara.metrics.urls"))`. `access/gate.py` authorizes
-requests."""
+"""The site's `/metrics` view: `path("dhara/", include("django_dhara.metrics.urls"))`.
+
+Requests are authorized by `access/gate.py`.
+"""
 
 from __future__ import annotations
 

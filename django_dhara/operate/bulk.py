@@ -26,11 +26,11 @@ from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
 
-#: Tasks that are searched at a time, tasks that one statement changes, and seconds after which a step starts no other
-#: statement.
+#: The number of tasks to find per search, the number to change per statement, and the seconds after which a step starts
+#: no further statement.
 AHEAD, BATCH, SECONDS = 5000, 500, 0.5
 
-#: Keys in `counts` besides the answers of the verb.
+#: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.
 REFUSED, BUSY, MISSING = "refused", "busy", "missing"
 
 
@@ -47,7 +47,7 @@ def create(
     """Create a bulk change of all tasks on `alias` that match now. `step` carries it out.
 
     Args:
-        arguments: for the verb, as in `operations.change`.
+        arguments: for the verb, as in `tasks.change`.
         reason: a note for later readers.
         user_id, user_name: the user who started it.
 
@@ -141,7 +141,7 @@ def _verb(change: BulkChange) -> Any:
 
 
 def counted(tally: Tally) -> dict[str, int]:
-    """The number of tasks for each answer, and of those that were not changed."""
+    """Count the changed tasks by result, and the unchanged tasks by reason."""
     numbers = {answer: len(ids) for answer, ids in tally.changed.items()}
     numbers |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
     return {name: number for name, number in numbers.items() if number}

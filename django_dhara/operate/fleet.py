@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 #: A worker without a heartbeat for this many leases, and at least this many seconds, counts as lost.
 LOST_LEASES, LOST_SECONDS = 10, 300.0
-#: The most rows of workers, and of paused queues, that are read.
+#: The maximum number of workers, and of paused queues, to read.
 MAX_ROWS = 10_000
 
 
@@ -73,7 +73,7 @@ def _ago(seconds: Any) -> Any:
 
 
 def names(column: Any) -> list[str]:
-    """The names in a JSON column, whatever a program has written there."""
+    """Return the strings in a JSON column, ignoring any other values that a program may have written there."""
     listed = column if isinstance(column, list) else [column]
     return [name for name in listed if isinstance(name, str)]
 
@@ -132,14 +132,14 @@ def paused_queues(alias: str) -> list[PausedQueue]:
 
 
 class Held(NamedTuple):
-    """Tasks of a queue that are not in its normal order."""
+    """The numbers of running and of suspect tasks in a queue. This is unrelated to the state HELD."""
 
     running: int
     #: Pending tasks that were running when a worker died.
     suspects: int
 
 
-#: The most running tasks, and the most suspects, that are counted.
+#: The maximum number of running tasks, and of suspects, to count.
 MAX_HELD = 10_000
 
 #: Both parts read a small partial index. ORDER BY follows the index, so that the planner uses it. The ORM cannot limit
@@ -193,8 +193,10 @@ SELECT 1 FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND queue = %
 
 
 def is_known(backend: DharaBackend, queue: str) -> bool:
-    """Whether anything uses a queue of this name: QUEUES, a function, a waiting or running task, the options of a
-    worker, or the statistics. If not, the name may be misspelt."""
+    """Whether anything uses a queue of this name. If not, the name may be misspelled.
+
+    It checks QUEUES, task functions, waiting and running tasks, the options of workers, and the statistics.
+    """
     if queue in backend.queues or queue in registry.queues(backend.alias):
         return True
     return is_in_tables(sql.on(backend.settings.database), backend.alias, queue)

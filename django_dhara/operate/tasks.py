@@ -156,7 +156,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "snooze": lifecycle.put_off_all,
         "delete": lifecycle.delete_all,
     }
-    # These two keep their locks from one statement to the next.
+    # These two operations need a transaction to keep their locks from one statement to the next.
     with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
         tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
     _follow_at_commit(database, tally)
@@ -284,7 +284,7 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     return is_changed
 
 
-#: It keeps a queue that another user has paused again in the meantime.
+#: The row is kept if another user has paused the queue again in the meantime.
 _FORGET = """/* dhara:forget_queue */
 DELETE FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NULL RETURNING 1
 """

@@ -4,9 +4,9 @@
     times.py       times in searches: 2h, 2026-11-30, 14:00
     conditions.py  terms as conditions on rows
     sources.py     the choice of the index to read
-    results.py     pages, counts and walks
+    results.py     pages, counts and scans of all matches
 
-The admin and the API use it. It imports no functions of tasks.
+The admin and the API use it. It never imports task functions.
 """
 
 from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, meant, parse

@@ -24,7 +24,7 @@ from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
 from django_dhara.search.times import moment
 from django_dhara.states import QUEUED, State
 
-#: The most workers that match one name.
+#: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
 
 #: Failed and lost runs, plus the current or successful one, as the list of tasks counts them.
@@ -38,7 +38,7 @@ _KINDS = {
     "late": Q(state=State.RUNNING, lease_until__lt=Now()),
     "stopping": Q(state=State.RUNNING, cancel_requested_at__isnull=False),
 }
-#: These need a column that older tables lack. No task is HELD there.
+#: These conditions need a column that older schemas lack. In such a schema no task is HELD.
 HELD_KINDS = {"awaiting": Q(awaits__isnull=False), "in_line": Q(awaits__isnull=True)}
 
 _TIMES = {
@@ -128,7 +128,7 @@ def _named(column: str, value: language.Value, plain: Q) -> Q:
     if value.exact:
         return Q((column, value.text))
     if "*" in value.text:
-        # Consecutive stars are merged, because the server would need a thousand states for a long row of them.
+        # Consecutive stars are merged, because a long run of them would make the regex very expensive.
         pattern = ".*".join(map(re.escape, re.split(r"\*+", value.text)))
         return Q((f"{column}__regex", f"^{pattern}$"))
     return plain

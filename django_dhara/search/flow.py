@@ -1,7 +1,7 @@
-"""The tasks and links around one task, read with bounds.
+"""Reads the tasks and links around one task, up to fixed limits.
 
-A small flow is read in full. In a large one, only a sample of the links of each *hub* is followed: of a set, or of a
-task with very many links. The hub's other neighbors are counted by the server.
+A small flow is read in full. In a large one, only a sample of the links of each *hub* is followed. A hub is a set or
+task with very many links. Its other neighbors are only counted, in the database.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import can_hold
 
-#: The most tasks that are read, the links of each status that are followed from a hub, and the most that are counted.
+#: The maximum numbers of tasks to read, of links per status to follow from a hub, and of neighbors to count.
 MAX_READ, SAMPLE, MAX_COUNTED = 3_000, 50, 250_000
 #: Seconds after which a statement is canceled.
 TIMEOUT_SECONDS = 3.0
 
 
 class Member(NamedTuple):
-    """A task, which may stand for others like it. A deleted one has no function and no state."""
+    """A task, which may represent `number` similar tasks. A deleted task has no function and no state."""
 
     id: str
     function: str
@@ -43,13 +43,13 @@ class Edge(NamedTuple):
 
 @dataclass(slots=True)
 class Graph:
-    """A flow. Ends of edges that are not among `members` are sets."""
+    """The graph of a flow. If an end of an edge is not in `members`, it is a set."""
 
     members: dict[str, Member]
     edges: set[Edge]
     #: There may be tasks that are neither read nor counted.
     is_partial: bool
-    #: Those that were only counted, each with the member of the sample that is like it, or else with itself.
+    #: Maps each member that was only counted to a similar member of the sample, or to itself if there is none.
     counted: dict[str, str] = field(default_factory=dict)
 
 
@@ -86,7 +86,7 @@ CROSS JOIN {_TASK} GROUP BY hub, is_owner, is_part, function, state, awaits
 
 
 def read(alias: str, task: UUID) -> Graph:
-    """The flow of a task; of a very large one, the part that is nearest to it.
+    """Read the flow of a task. If the flow is very large, read only the part nearest to the task.
 
     Raises:
         TooSlow: even that takes longer than `TIMEOUT_SECONDS`.
@@ -95,7 +95,7 @@ def read(alias: str, task: UUID) -> Graph:
     with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
         fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
         links = _links(execute, rows, fan)
-        if len(rows) < MAX_READ and _hubs(links, fan):  # the sample has left tasks out, and all of them may fit
+        if len(rows) < MAX_READ and _hubs(links, fan):  # the sample is incomplete, but the whole flow may fit
             whole = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
             if len(whole) < MAX_READ:
                 fan, rows, links = MAX_READ, whole, _links(execute, whole, MAX_READ)
@@ -131,7 +131,7 @@ def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
         graph.is_partial = True
         return
     samples = _samples(graph, hubs)
-    # If a task of the sample leads further, those that are only counted probably do so as well.
+    # If a sampled task has further links, the tasks that were only counted probably have some too.
     leading_on = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
     for hub, is_owner, is_part, is_capped, *values in rows:
         member = Member(*values)
@@ -158,7 +158,7 @@ SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATC
 
 
 def is_linked(alias: str, task: UUID) -> bool:
-    """Whether a task waits for others, or is waited for. On older tables none is."""
+    """Whether a task waits for other tasks, or they wait for it. Always False on a schema without flows."""
     execute = sql.on(alias)
     return can_hold(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
 

@@ -24,7 +24,7 @@ from django_dhara.states import State
 
 #: Limits for one search: characters, terms, and values per term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
-#: The limit of characters after `Search.at`, which replaces `after:2h` by a longer text.
+#: The maximum length of a search after `Search.at`, which replaces `after:2h` with a longer text.
 MAX_KEPT = MAX_LENGTH + 40 * MAX_TERMS
 
 #: The field name for bare words.
@@ -172,14 +172,14 @@ class _Wrong(Exception):
 class Field(NamedTuple):
     """A field of the search language."""
 
-    #: Returns the normalised value, or raises `_Wrong`.
+    #: Returns the normalized value, or raises `_Wrong`.
     check: Callable[[Value], Value]
     example: str
     help: object
 
 
 def meant(word: str) -> str:
-    """The term for a word from another vocabulary: `state:dead` for `dead`; empty if there is none."""
+    """Suggest the term that a bare word probably means, such as `state:dead` for `dead`; empty if there is none."""
     lower = word.lower()
     if lower in STATES:
         return f"state:{lower}"

@@ -1,4 +1,4 @@
-"""Results of a search: a page, a count, or the next part of a walk. Each reads a limited number of rows.
+"""Results of a search: a page, a count, or the next batch of a full scan. Each reads a limited number of rows.
 
 There is no OFFSET, which would become slower with each page. A page starts at a cursor and reads at most one window of
 rows. If the window ends before the page is full, the page reports that, and the next page starts there. So all tasks
@@ -27,8 +27,8 @@ from django_dhara.search.language import PAYLOAD, Search
 from django_dhara.search.sources import GATHER, Source, source, time_of, uncovered
 from django_dhara.search.times import readable
 
-#: The most rows to read for a page. Smaller windows are tried if a larger one takes too long, because of large
-#: payloads.
+#: The maximum number of rows to read for a page. If large payloads make a window too slow, the next smaller one is
+#: tried.
 WINDOWS = (20_000, 2_000, 200)
 #: Time limit for each attempt, in seconds.
 TIMEOUT_SECONDS = 1.0
@@ -44,20 +44,19 @@ class CursorError(ValueError):
 
 
 class Looked(NamedTuple):
-    """The rows that were read."""
+    """How much of the table a search has read."""
 
-    #: Whether these were all rows that can match.
+    #: Whether every row that could match was read.
     complete: bool
-    #: The most rows that were read.
+    #: The upper limit on the number of rows read.
     rows: int
-    #: The oldest time that was reached: an enqueue, or an end if the list is sorted by that. None if it is not known.
+    #: The oldest enqueue time that was reached, or finish time if the list is sorted by that. None if it is unknown.
     until: datetime | None
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of matching tasks, the newest first. For one final state they are sorted by their end, the latest
-    first."""
+    """A page of matching tasks, the newest first. A search for a single final state is sorted by finish time."""
 
     ids: Sequence[UUID]
     #: Cursors of the next and the previous page; empty if there is none.
@@ -106,8 +105,9 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
     return _within_time(alias, search, lambda window: _page(alias, where, matching, at, size, window))
 
 
-#: An index returns the rows in order. Without this setting, missing or old statistics can make the planner expect only
-#: a few rows beyond the cursor, or thousands of tasks with the same end, and then it would read and sort all rows.
+#: The index already returns the rows in order. Without this setting, missing or stale statistics can make the planner
+#: expect only a few rows beyond the cursor, or thousands of tasks with the same finish time. It would then read and
+#: sort all rows.
 _PRESORTED = {"enable_sort": "off"}
 
 
@@ -194,7 +194,7 @@ def count(
     """Count matching tasks. The count is exact up to `most`, if one window contains all rows.
 
     Args:
-        below, until: count only the tasks that a walk with these arguments would return.
+        below, until: count only the tasks that `walk` with these arguments would return.
 
     Raises:
         TooSlow: the search takes too long even for a few rows.
@@ -224,7 +224,7 @@ def _estimate(alias: str, search: Search, now: datetime) -> int | None:
 
 
 class Walked(NamedTuple):
-    """A part of a walk through all matching tasks."""
+    """One batch of a scan through all matching tasks."""
 
     ids: Sequence[UUID]
     #: The id to continue from; None at the end.
@@ -234,7 +234,7 @@ class Walked(NamedTuple):
 def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime | None = None) -> Walked:
     """Return the next matching tasks with ids below `below`, in descending order. There may be none in a window.
 
-    A walk returns no task twice, even if tasks change in the meantime.
+    Successive calls return no task twice, even if tasks change in the meantime.
 
     Args:
         until: the latest enqueue to include. Relative times in the search refer to it.

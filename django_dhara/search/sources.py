@@ -1,7 +1,7 @@
 """The choice of rows that a search reads: those of a suitable index, or else the newest rows of the table.
 
 A source with few rows is *gathered*: all of them are read and sorted. Any other source may have millions of rows, so it
-is *walked*: it is read in the order of its index, one window at a time.
+is scanned in the order of its index, one window at a time.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from django_dhara.search.language import TEXT, Search
 from django_dhara.search.times import moment
 from django_dhara.states import FINAL, QUEUED, State
 
-#: The most rows of an index that are gathered.
+#: The maximum number of rows in a gathered source.
 GATHER = 50_000
 
-#: Time limit, in seconds, for finding out whether there are more.
+#: The time limit, in seconds, for finding out whether a source has more than `GATHER` rows.
 TIMEOUT_SECONDS = 1.0
 
 #: The tolerated error of the time in an id, which comes from the caller's clock.
@@ -85,7 +85,7 @@ def _by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
     return Source((keyed,), gathered=True)
 
 
-#: The most functions with keys. If there are more, a window is searched instead.
+#: The maximum number of functions with idempotency keys to try. If there are more, a window is searched instead.
 MAX_FUNCTIONS = 2000
 
 # A skip scan that reads one index entry for each function. The ORM has no WITH RECURSIVE.
@@ -123,7 +123,7 @@ def _by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *,
     return None
 
 
-#: The states of the values of `is:` that are not just PENDING.
+#: The states that each value of `is:` implies. Values that are not listed imply PENDING.
 _STATES_OF: dict[str, tuple[State, ...]] = {
     "late": (State.RUNNING,),
     "stopping": (State.RUNNING,),
@@ -143,8 +143,10 @@ def _states(search: Search) -> set[State]:
 
 
 def _if_few(parts: tuple[TaskQuerySet, ...]) -> Source | None:
-    """A gathered source, or None if there are too many rows. Without `enable_sort` off the planner may prefer to
-    sort."""
+    """Return a gathered source, or None if there are too many rows.
+
+    `enable_sort` is turned off so that the planner reads the index instead of sorting.
+    """
     try:
         with time_limit(parts[0].db, TIMEOUT_SECONDS, enable_sort="off"):
             if any(part.values("id")[GATHER : GATHER + 1] for part in parts):
@@ -172,7 +174,10 @@ def _pending(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
 
 
 def _held(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
-    """Use the index of lines, and that of tasks that wait for others. These have never run, so none is retrying."""
+    """Use the indexes of tasks that wait under a limit and of tasks that wait for other tasks.
+
+    Tasks that wait for other tasks have never run, so they cannot match `is:retrying`.
+    """
     parts = [
         ({"in_line", "retrying"}, tasks.in_line().order_by("backend", "queue", "function", "priority", "line")),
         ({"awaiting"}, tasks.awaiting().order_by("id")),

@@ -1,7 +1,7 @@
-"""What happened in the last minutes, hours or days: read from the aggregates that workers wrote, added up by SQL.
+"""Statistics for the last minutes, hours or days, summed in SQL from the aggregates that workers wrote.
 
-Ranges of up to an hour are read by the minute, and longer ones by the quarter and by two hours (see `rollup`), so the
-number of rows that is read does not grow with the number of tasks.
+Ranges of up to an hour are read by the minute, and longer ones in steps of 15 minutes or two hours (see `rollup`),
+so the number of rows read does not grow with the number of tasks.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _HOUR = 3600
 
 
 class Range(NamedTuple):
-    """A time that ends now, and into what steps it is cut; both in seconds."""
+    """A period that ends now: its length and the size of its steps, both in seconds."""
 
     name: str
     seconds: int
@@ -50,14 +50,14 @@ By = Literal["queue", "function", "worker"]
 
 @dataclass(slots=True)
 class Tally:
-    """What happened: counts by the names in `COUNTED`, and times as histograms."""
+    """Run statistics: a count for each name in `COUNTED`, and histograms of run times and wait times."""
 
     counts: Counter[str] = field(default_factory=Counter)
     run_seconds: float = 0.0
     wait_seconds: float = 0.0
     run: Counter[int] = field(default_factory=Counter)
     wait: Counter[int] = field(default_factory=Counter)
-    #: From when on it is known that a run had failed: the beginning of its minute, the end of its quarter or two hours.
+    #: When the first failure was recorded: the start of its minute, or the end of its 15-minute or two-hour row.
     failing_since: datetime | None = None
 
     @property
@@ -66,31 +66,31 @@ class Tally:
 
     @property
     def failed(self) -> int:
-        """Runs that ended by an error or a timeout, and those that were lost."""
+        """The number of runs that raised an error, timed out or were lost."""
         return self.counts["failed"] + self.counts["lost"]
 
     @property
     def runs(self) -> int:
-        """Runs that ended, however they did; one that was handed back is none, unless its task was to be canceled."""
+        """The number of runs that ended in any way. A task that was handed back counts only if it was then canceled."""
         others = sum(self.counts[what] for what in ("canceled", "snoozed", "interrupted"))
         return self.completed + self.failed + others
 
     @property
     def failure_share(self) -> float:
-        """Of the runs that succeeded or failed, those that failed: 0 to 1."""
+        """The failed runs as a fraction (0 to 1) of the runs that succeeded or failed."""
         return self.failed / max(self.completed + self.failed, 1)
 
     def run_time(self, share: float) -> float | None:
-        """The seconds that `share` (0 to 1) of the runs did not exceed."""
+        """A percentile of the run time, in seconds. `share` is between 0 and 1."""
         return percentile(self.run, share)
 
     def latency(self, share: float) -> float | None:
-        """The seconds from due until claimed that `share` (0 to 1) of the runs did not exceed."""
+        """A percentile of the wait between being due and being claimed, in seconds. `share` is between 0 and 1."""
         return percentile(self.wait, share)
 
     def add(self, other: Tally) -> None:
         for mine, theirs in ((self.counts, other.counts), (self.run, other.run), (self.wait, other.wait)):
-            for key, count in theirs.items():  # Counter.update() is slower by a half
+            for key, count in theirs.items():  # Counter.update() takes 50% longer
                 mine[key] += count  # type: ignore[index]
         self.run_seconds += other.run_seconds
         self.wait_seconds += other.wait_seconds
@@ -102,21 +102,21 @@ class Point(NamedTuple):
     """One step of a range."""
 
     start: datetime
-    #: How much of the step is over, in seconds: less than all of it for the last one.
+    #: The seconds of the step that have elapsed. Only the last step is incomplete.
     seconds: float
     tally: Tally
 
 
 @dataclass(slots=True)
 class History:
-    """All that a range tells: over time, and by queue, function and worker."""
+    """The statistics of a range: over time, and by queue, function and worker."""
 
     range: Range
     now: datetime
     points: list[Point]
     #: By queue and function.
     pairs: dict[tuple[str, str], Tally]
-    #: Of at most the last hour or so: older aggregates do not tell workers apart. Counts only.
+    #: Counts by worker, without histograms. They cover about the last hour, because older aggregates have no worker.
     workers: dict[UUID, Tally]
 
     @property
@@ -133,7 +133,7 @@ class History:
 
     @property
     def seconds(self) -> float:
-        """How long the range is, the part of its last step that is over included."""
+        """The length of the range, including the elapsed part of its last step."""
         return sum(point.seconds for point in self.points)
 
     def _by(self, place: int) -> dict[str, Tally]:
@@ -151,11 +151,11 @@ def _sum(tallies: Any) -> Tally:
 
 
 def history(alias: str, backend: str | None, range_: Range) -> History:
-    """What happened in a range, this minute included.
+    """Return the statistics of a range, including the current minute.
 
     Args:
         alias: the database.
-        backend: only of this one; None: of all in the database.
+        backend: include only this backend; None for all in the database.
 
     Raises:
         TooSlow: it would take longer than `LIMIT_SECONDS`.
@@ -183,12 +183,12 @@ def series(
     function: str | None = None,
     worker: UUID | None = None,
 ) -> dict[str, list[Point]]:
-    """The points of a chart, or of one for each queue, function or worker; under "" where `by` is None.
+    """Return the points of a chart for each queue, function or worker. If `by` is None, the only key is "".
 
     Args:
         alias: the database.
-        backend: only of this one; None: of all in the database.
-        queue, function, worker: only of this one.
+        backend: include only this backend; None for all in the database.
+        queue, function, worker: include only this queue, function or worker.
 
     Raises:
         TooSlow: it would take longer than `LIMIT_SECONDS`.
@@ -207,7 +207,7 @@ def series(
 def totals(
     alias: str, backend: str | None, range_: Range, by: By, *, queue: str | None = None, function: str | None = None
 ) -> dict[str, Tally]:
-    """What happened in a range, by queue, function or worker; see `series`."""
+    """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
     with _reading(alias) as execute:
         only = {"backend": backend, "queue": queue, "function": function, "worker": None}
@@ -216,8 +216,9 @@ def totals(
     return {str(name): tally for (name,), tally in sorted(found.items(), key=str) if name}
 
 
-#: The planner takes a histogram for a hundred rows. So it would sort what fits into a small hash table, remember what
-#: never comes again, and compile a statement that is over before the compiler is.
+#: The planner assumes that each histogram expands to 100 rows, and so overestimates the work. Without these settings it
+#: would sort rows that fit in a small hash table, cache results that are never reused, and spend longer on JIT
+#: compilation than on the query.
 _SETTINGS = {"work_mem": "64MB", "enable_memoize": "off", "max_parallel_workers_per_gather": "0", "jit": "off"}
 
 
@@ -228,7 +229,7 @@ def _reading(alias: str) -> Iterator[Execute]:
 
 
 class _Window(NamedTuple):
-    """What of the aggregates is read."""
+    """The period and the filters that select the aggregate rows to read."""
 
     range: Range
     since: datetime
@@ -241,12 +242,12 @@ class _Window(NamedTuple):
         step = timedelta(seconds=range_.step)
         [[now, current, there]] = execute(_NOW, {"step": step})
         since = utc(current) - timedelta(seconds=range_.seconds)
-        # Quarters do not tell workers apart.
+        # The rows of `dhara_quarter` do not record the worker.
         has_quarters = there and range_.seconds > _HOUR and not only["worker"] and not by_worker
         return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
-        """A point for each step, whether something happened in it or not."""
+        """Return a point for each step, including steps in which nothing happened."""
         step, found, start = timedelta(seconds=self.range.step), [], self.since
         known, ends = {utc(when): tally for when, tally in tallies.items()}, utc(self.ends)
         while start <= ends:
@@ -283,7 +284,7 @@ SELECT {{grouping}}, {{columns}}, sum(run_seconds), sum(wait_seconds), min(known
 FROM ({{source}}) AS part GROUP BY GROUPING SETS ({{sets}})
 """
 
-# Bucket and kind are one number: each column less is a tenth of the time.
+# The bucket and the kind of histogram are packed into one number, because each extra column costs about 10% in time.
 _HISTOGRAMS = """/* dhara:stats_histograms */
 SELECT {grouping}, {columns}, code, sum(n) FROM (
     SELECT {columns}, key::int * 2 + is_wait AS code, value::int AS n
@@ -303,7 +304,7 @@ def _grouped(
         tally = found[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
         tally.counts.update(dict(zip(COUNTED, counts, strict=True)))
-    # Those of a minute are gathered in the row of one worker, and so say nothing of workers.
+    # `rollup` merges the histograms of a minute into one worker's row, so they cannot be grouped by worker.
     timed = tuple(each for each in sets if "worker_id" not in each)
     if timed:
         for names, values, (code, count) in _rows(execute, window, _HISTOGRAMS, timed, "code"):
@@ -315,14 +316,14 @@ def _grouped(
 def _rows(
     execute: Execute, window: _Window, statement: str, sets: tuple[tuple[str, ...], ...], *more: str
 ) -> Iterator[tuple[tuple[str, ...], tuple[Any, ...], Sequence[Any]]]:
-    """The rows of a statement: their grouping set, the values of its columns, and what was added up.
+    """Run a statement, and yield for each row its grouping set, the values of that set's columns, and the sums.
 
     Args:
         more: further columns that every set is grouped by.
     """
     columns = [*dict.fromkeys(name for each in sets for name in each)]
     text = statement.format(
-        # A bit for each column that is not in the set of the row, the last one the lowest.
+        # grouping() sets a bit for each column that is not in the row's set. The last column is the lowest bit.
         grouping=f"grouping({', '.join(columns)})",
         columns=", ".join(columns),
         source=window.source,

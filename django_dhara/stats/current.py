@@ -1,4 +1,7 @@
-"""The current state: limited counts of tasks, waiting tasks by queue, and workers."""
+"""The current state: capped counts of tasks, waiting tasks by queue, and workers.
+
+A *lane* is one queue at one priority.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,16 @@ from django_dhara.stats.aggregates import LIMIT_SECONDS
 
 #: Counts stop here, so that they take milliseconds at any size of the table. The pages then show "10,000+".
 COUNT_LIMIT = 10_000
-#: The largest count for one queue and priority, and the number of such pairs that are counted, the earliest due first.
+#: The cap on the count for one lane, and the maximum number of lanes that are counted (the earliest due first).
 DEPTH_LIMIT, LANES = 2_000, 1_000
-#: The most pairs of queue and priority to choose from, and the most paused queues.
+#: The maximum number of lanes to choose from, and of paused queues to read.
 KNOWN_LANES = 10_000
-#: The most workers that are read, running ones first, and for how many seconds a lost worker is shown.
+#: The maximum number of workers to read (running ones first), and the seconds for which a lost worker is shown.
 WORKERS, LOST_SECONDS = 10_000, 3600
-#: The most dead tasks that are read, for all backends together.
+#: The maximum number of dead tasks to read, across all backends.
 DEATHS = 50_000
-#: The same for tasks that wait for others, whose index has neither backend nor queue. The oldest are read.
+#: The maximum number of tasks to read that wait for other tasks, the oldest first. It applies across all backends and
+#: queues, because their index has neither column.
 AWAITERS = 20_000
 
 
@@ -86,7 +90,7 @@ class Waiting(NamedTuple):
     #: Scheduled tasks that have failed before.
     retries: int
     is_capped: bool
-    #: Since when the oldest ready task has been ready.
+    #: When the oldest ready task became ready.
     ready_since: datetime | None
     #: When the next retry is due.
     next_retry: datetime | None
@@ -101,9 +105,9 @@ class Waiting(NamedTuple):
         return self.awaiting + self.in_line
 
 
-# It finds the pairs of queue and priority that have waiting tasks with one index lookup each, like a claim, and then
-# runs a few short queries for each. With `backend =` in the recursion, PostgreSQL would read the index from the first
-# lane on, each time. The ORM has no WITH RECURSIVE.
+# Finds the lanes that have waiting tasks with one index lookup each, as a claim does, and then runs a few short queries
+# for each lane. With `backend =` in the recursive part, PostgreSQL would restart from the first lane at every step.
+# This is raw SQL because the ORM has no WITH RECURSIVE.
 _WAITING = f"""/* dhara:stats_waiting */
 WITH RECURSIVE lane AS (
     (SELECT backend, queue, priority, run_at FROM dhara_task
@@ -159,7 +163,7 @@ FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
 
 
 def waiting(alias: str, backend: str | None) -> list[Waiting]:
-    """Read the waiting tasks by queue. Of more than `LANES` pairs of queue and priority, the earliest due are included.
+    """Read the waiting tasks by queue. If there are more than `LANES` lanes, only the earliest due are included.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.

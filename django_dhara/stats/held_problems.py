@@ -1,4 +1,4 @@
-"""Held tasks that need attention. Each rule stands here once, for the overview, the doctor and the metrics."""
+"""The rules for which held tasks need attention, shared by the overview, the doctor and the metrics."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ from django_dhara.stats.limits import Paused, Survey
 
 #: Seconds after which due tasks that no worker can take are reported.
 UNTAKEN_SECONDS = 60
-#: Waiting is what limits are for. So a line is behind, and a pause without an end is forgotten, only after so long.
+#: Tasks under a limit are expected to wait. So a line counts as behind, and an open-ended pause as forgotten, only
+#: after this many seconds.
 LONG_SECONDS = 3600
-#: The most tasks and sets with a dead upstream that are read, the newest first, and the most links below each.
+#: The maximum number of tasks and sets with a dead upstream to read (the newest first), and of links below each one.
 OWNERS, PARTS = 2_000, 1_000
 
 Reason = Literal[
@@ -37,7 +38,7 @@ class Holdup(NamedTuple):
 
     reason: Reason
     backend: str
-    #: The tasks, and since when it has been so. For "keys_paused" it counts the keys.
+    #: The number of tasks, and when the problem began. For "keys_paused" it is the number of keys.
     depth: Depth
     queue: str = ""
     function: str = ""
@@ -51,7 +52,7 @@ class Held(NamedTuple):
 
     backend: str
     survey: Survey
-    #: The lanes with a line that is due and under no pause. `depth.since` is that of the oldest such line.
+    #: The lanes that have a line that is due and not paused. `depth.since` is when the oldest such line became due.
     due: list[Backlog]
     behind_dead: list[Holdup]
 
@@ -60,7 +61,9 @@ _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SEL
 
 
 def of_database(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[Held]:
-    """Read one backend, or with None all that have limits or held tasks. Empty: the tables do not exist yet.
+    """Read one backend or, if `backend` is None, every backend that has limits or held tasks.
+
+    Returns an empty list if the tables do not exist yet.
 
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
@@ -96,9 +99,9 @@ def _due(execute: Execute, backend: str, survey: Survey) -> Iterator[Backlog]:
 
 
 _OWNER = f"SELECT owner_id FROM dhara_link WHERE status = {DEAD} AND {{}} ORDER BY owner_id DESC LIMIT 1"
-#: - `owner`: it jumps from one to the next, so a set with a million dead members is one step.
-#: - `waiting`: those of them that need a success, with their upstreams.
-#: - `cause`: a dead task in each upstream. A link stays DEAD when its task is revived, so only the task can tell.
+#: - `owner`: a skip scan over the owners of dead links, so a set with a million dead members takes one step.
+#: - `waiting`: the owners that need their upstreams to succeed, grouped by upstream.
+#: - `cause`: a dead task in each upstream. A link stays DEAD when its task is revived, so the task's state is checked.
 _BEHIND_DEAD = f"""/* dhara:stats_behind_dead */
 WITH RECURSIVE owner(id) AS (
     ({_OWNER.format("true")})
@@ -134,13 +137,16 @@ GROUP BY function ORDER BY function
 
 
 def _behind_dead(execute: Execute, backend: str) -> list[Holdup]:
-    """Tasks that wait directly for a dead one, by its function. Those further down the flow are not counted."""
+    """Count the tasks that wait directly for a dead task, by the dead task's function.
+
+    Tasks further down the flow are not counted.
+    """
     rows = execute(_BEHIND_DEAD, {"backend": backend})
     return [Holdup("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
 
 
 def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iterator[Holdup]:
-    """What needs attention.
+    """Yield the groups of held tasks that need attention.
 
     Args:
         is_served: whether a worker takes tasks from this queue.
@@ -157,7 +163,10 @@ def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iter
 
 
 def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[Holdup]:
-    """Workers declare the limits of their code. Those of the first release declare none, and take no held tasks."""
+    """Yield the problems of a queue that has a worker.
+
+    Workers declare the limits in their code. Workers of the first release declare none, and claim no held tasks.
+    """
     unknown = rules.in_code(held.backend).keys() - {limit.name for limit in held.survey.limits if limit.is_live}
     for function in sorted({each.lane.function for each in lanes}):
         own = [each for each in lanes if each.lane.function == function]
@@ -191,7 +200,7 @@ def _has_lasted(since: datetime | None, now: datetime, seconds: float) -> bool:
 
 
 def sentence(seen: Holdup) -> str:
-    """What is wrong, in the active language."""
+    """Describe the problem in the active language."""
     name, number = isolated(seen.limit or seen.function or seen.queue), seen.depth.number
     if seen.reason == "keys_paused":
         told = ngettext("%(number)s key of %(name)s is paused.", "%(number)s keys of %(name)s are paused.", number)

@@ -1,4 +1,7 @@
-"""The tasks that wait in lines: how many, since when, and under which limits.
+"""The tasks that wait under limits: how many there are, how long they have waited, and for which limits.
+
+A *line* consists of the waiting tasks that share the same limit keys. In this module, a *lane* is one function in one
+queue at one priority.
 
 Only the first task of each line is read, and counts stop early. So the cost does not grow with the length of the lines.
 """
@@ -17,9 +20,9 @@ from django_dhara.limits.keys import Lane, keys_of, split
 from django_dhara.models import IN_LINE
 from django_dhara.stats.current import COUNT_LIMIT, LANES
 
-#: The most lines that are read for a summary, and for one limit.
+#: The maximum number of lines to read for a summary, and for the details of one limit.
 FEW_LINES, MANY_LINES = 2_000, 20_000
-#: The most tasks that one statement counts, and the most lines whose tasks it reads.
+#: The maximum number of tasks that one statement counts, and of lines that it counts them in.
 COUNTED_TASKS, COUNTED_LINES = 100_000, 1_000
 
 
@@ -28,7 +31,7 @@ class Line(NamedTuple):
 
     lane: Lane
     text: str
-    #: Of its first task.
+    #: The `run_at` of the line's first task.
     run_at: datetime
     is_due: bool
 
@@ -37,9 +40,9 @@ class Depth(NamedTuple):
     """A number of held tasks, which includes those that are not due yet."""
 
     number: int = 0
-    #: Not all were counted: there may be more.
+    #: Whether counting stopped early, so that there may be more tasks.
     is_capped: bool = False
-    #: Since when the oldest has been due, of the lines that were read. None: none is due.
+    #: When the oldest task in the lines that were read became due; None if no task is due.
     since: datetime | None = None
 
     @property
@@ -54,7 +57,7 @@ def total(depths: Iterable[Depth]) -> Depth:
 
 
 class Backlog(NamedTuple):
-    """What waits in one lane."""
+    """The held tasks of one lane."""
 
     lane: Lane
     is_queue_paused: bool
@@ -90,7 +93,7 @@ ORDER BY run_at
 
 
 def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Backlog]:
-    """The lanes in which tasks wait. With `name` only those under this limit, and more of their lines."""
+    """Return the lanes that have held tasks. With `name`, return only lanes under that limit, and read more lines."""
     found = _read(execute, backend, dict(list(claimer.lanes(execute, backend).items())[:LANES]), FEW_LINES)
     if name is None:
         return found
@@ -126,7 +129,7 @@ def _due_since(line: Line) -> datetime | None:
 
 
 def _share_out(budget: int, wanted: Sequence[int]) -> list[int]:
-    """Those that want little get it, and the others get equal parts of the rest."""
+    """Divide a budget fairly: small requests are met in full, and the others share the rest equally."""
     shares = list(wanted)
     for served, place in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
         shares[place] = min(wanted[place], budget // (len(wanted) - served))
@@ -150,7 +153,7 @@ SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORD
 
 
 def depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
-    """Count the tasks of these lines. Those after the first `COUNTED_LINES` have "one or more"."""
+    """Count the tasks in each line. Lines beyond the first `COUNTED_LINES` are reported as "one or more"."""
     found = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
     if counted := lines[:COUNTED_LINES]:
         most = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
@@ -166,7 +169,7 @@ ORDER BY run_at, id LIMIT %(most)s
 
 
 def oldest(execute: Execute, backend: str, lines: Iterable[Line], most: int) -> list[tuple[Line, UUID, datetime]]:
-    """Line, id and `run_at` of the tasks in these lines that were due first."""
+    """Return the line, id and `run_at` of the earliest due tasks in these lines."""
     first = sorted(lines, key=lambda line: line.run_at)[:most]
     rows = execute(_OLDEST, _given_lines(backend, first, most)) if first else ()
     return [(first[place - 1], id_, run_at) for place, id_, run_at in rows]

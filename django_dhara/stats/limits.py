@@ -1,10 +1,10 @@
-"""Limits now: what is in force, who has the slots, who waits, and what is paused.
+"""The current state of limits: their effective values, the tasks that hold or wait for slots, and the pauses.
 
     with reading(database) as execute:
         survey(execute, backend)             # all limits, and the paused functions
         detail(execute, backend, "pdf")      # one limit with its keys and tasks
 
-It all needs the tables for which `can_hold` asks. The values of keys are arguments of tasks: show them through
+These functions need the tables that `can_hold` checks for. Key values come from task arguments, so show them through
 `shown_value`, and do not look one up for a user while `redaction.is_redacting()`.
 """
 
@@ -31,12 +31,12 @@ from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.stats.limit_backlog import Backlog, Depth, Line, total
 from django_dhara.tasks import registry
 
-#: The keys and the tasks that `detail` returns by default.
+#: The number of keys and of tasks that `detail` returns by default.
 KEYS, TASKS = 50, 20
-#: The most paused functions; keys of each kind to choose from; and rows of a table that are searched.
+#: The maximum numbers of paused functions to read, of keys of each kind to choose from, and of table rows to search.
 MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
 
-#: full: all slots are taken, or a rate has no token.
+#: "full" means that all slots are taken, or that a rate has no token left.
 Status = Literal["open", "full", "throttled", "paused"]
 
 
@@ -52,7 +52,10 @@ def reading(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
 
 
 def shown_value(value: str) -> str | None:
-    """None if it must not be shown. A key may be computed from any argument, so any redaction hides it."""
+    """Return a key's value, or None if it must be hidden.
+
+    A key may be computed from any argument, so all values are hidden whenever redaction is on.
+    """
     return None if value and redaction.is_redacting() else value
 
 
@@ -65,16 +68,16 @@ class Paused(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What somebody has set for exactly this limit or key."""
+    """The override that an operator has set on this particular limit or key."""
 
-    #: Of the row in `dhara_override`.
+    #: The id of the row in `dhara_override`.
     id: int | None = None
     number: int | None = None
     pause: Paused | None = None
 
 
 class KeySeen(NamedTuple):
-    """One key, or with an empty `value` a limit as a whole."""
+    """The state of one key or, if `value` is empty, of the limit as a whole."""
 
     value: str
     #: `room.number` is the number in force, and `room.pause` may be that of the whole limit.
@@ -93,7 +96,10 @@ class KeySeen(NamedTuple):
 
     @property
     def next_token_seconds(self) -> float | None:
-        """0: there is one. None: it is no rate, or one that has tokens for each key."""
+        """The seconds until the next token; 0 if one is available now.
+
+        It is None for a limit that is not a rate, and for a rate with `per` as a whole, whose tokens are per key.
+        """
         if self.room.per_second is None or (self.room.rule.per and not self.value):
             return None
         return max((1 - self.room.tokens) / self.room.per_second, 0.0)
@@ -104,21 +110,22 @@ class LimitSeen(NamedTuple):
 
     backend: str
     name: str
-    #: What the code says: that of the workers, or else of this process, or else of the last worker that had it.
+    #: The rule as declared in code: by the live workers, or else by this process, or else by the last worker that had
+    #: it.
     rule: Rule
     functions: list[str]
-    #: Whether a living worker has declared it.
+    #: Whether a live worker has declared the limit.
     is_live: bool
-    #: With `per`, its counts are those of all keys together, and it is only ever open or paused.
+    #: The limit as a whole. With `per`, the counts are totals over all keys, and the status is either open or paused.
     whole: KeySeen
-    #: How many keys have a number of their own, are paused, are throttled.
+    #: The numbers of keys that have an overridden value, that are paused, and that are throttled.
     changed_keys: int
     paused_keys: int
     throttled_keys: int
 
 
 class PausedFunction(NamedTuple):
-    """`waiting` lacks the tasks that are still PENDING, since no worker has come across them."""
+    """A paused function. `waiting` leaves out tasks that are still PENDING because no worker has seen them yet."""
 
     backend: str
     function: str
@@ -142,7 +149,7 @@ def survey(execute: Execute, backend: str) -> Survey:
 
 
 def known(execute: Execute, backend: str) -> dict[str, Declared]:
-    """The limits of workers and of this process, by name."""
+    """Return the limits that workers or this process have declared, by name."""
     with suppress(Exception):  # limits must be visible while a module is broken
         registry.discover()
     stored = rules.declared(execute, backend)
@@ -150,7 +157,8 @@ def known(execute: Execute, backend: str) -> dict[str, Declared]:
     return stored | own | {name: each for name, each in stored.items() if each.is_live}
 
 
-#: The keys that are special in some way, once for each way. The lower the rank, the more they matter.
+#: One row for each key and each of its states: paused, throttled, running, overridden or used. A lower rank is more
+#: important.
 _MARKED = f"""
     SELECT name, value, rank
     FROM (SELECT name, value, number, {PAUSED} AS is_paused FROM dhara_override
@@ -221,9 +229,9 @@ class TaskSeen(NamedTuple):
     id: UUID
     function: str
     queue: str
-    #: Of its key under this limit.
+    #: The value of the task's key under this limit.
     value: str
-    #: The start of its run; or, if it waits, when it is or was due.
+    #: When the run started or, for a waiting task, its due time.
     since: datetime
     worker_id: UUID | None = None
 
@@ -237,10 +245,11 @@ class Detail(NamedTuple):
     #: How many keys there are to page through, and whether there may be others.
     key_count: int
     has_more_keys: bool
-    #: The oldest first. That is not the order in which those that wait will start, since keys take turns.
+    #: Both lists are sorted oldest first. Waiting tasks may start in another order, because keys are served
+    #: round-robin.
     holders: list[TaskSeen]
     waiters: list[TaskSeen]
-    #: What else holds its tasks up.
+    #: The other pauses that block this limit's tasks.
     paused_functions: list[PausedFunction]
     paused_queues: list[str]
 
@@ -248,12 +257,12 @@ class Detail(NamedTuple):
 def detail(
     execute: Execute, backend: str, name: str, *, value: str = "", offset: int = 0, keys: int = KEYS, tasks: int = TASKS
 ) -> Detail | None:
-    """Read one limit. None: there is none of this name.
+    """Read the details of one limit. Returns None if there is no limit with this name.
 
     Args:
-        value: only this key, as `lines.value_of` writes it, and its tasks. It is returned even if nothing has it.
+        value: return only this key and its tasks, even if the key is unused. See `value_of` for the format.
         offset, keys: which keys to return.
-        tasks: the most holders, and the most waiters.
+        tasks: the maximum number of tasks in `holders`, and in `waiters`.
     """
     if (declared := known(execute, backend).get(name)) is None:
         return None

@@ -49,7 +49,7 @@ class Overview:
 
     @property
     def ready_since(self) -> datetime | None:
-        """Since when the oldest ready task has been ready. Paused queues do not count."""
+        """When the oldest ready task became ready. Paused queues do not count."""
         return min((q.ready_since for q in self.waiting or () if q.ready_since and not q.paused_at), default=None)
 
 

@@ -1,6 +1,6 @@
 """What needs attention, the worst first. Each item has a sentence, a time, and the queue or function it is about.
 
-It uses only the data that `past` and `present` have read.
+It uses only the data that `aggregates`, `current`, `schedules` and `held_problems` have read.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Kind = Literal[
     "schedule_dead", "late", "lost", "snapshot", "suspects", "retries", "unheard", held_problems.Reason,
 ]  # fmt: skip
 
-#: The most items of one kind.
+#: The maximum number of items of one kind that are listed individually.
 NAMED = 5
 
 
@@ -44,7 +44,7 @@ class Item:
 
     kind: Kind
     level: Level
-    #: In the active language. Names are between isolates; see `humanize.plain`.
+    #: In the active language. Names are wrapped in Unicode bidi isolates; see `humanize.plain`.
     sentence: str
     since: datetime | None
     backend: str = ""
@@ -86,7 +86,7 @@ _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
 
 
 def _few(items: list[Item]) -> Iterator[Item]:
-    """The worst items of a kind, and one item for the number of the others."""
+    """Yield the worst items of a kind, and then one item that says how many more there are."""
     yield from items[:NAMED]
     if (more := len(items) - NAMED) > 0:
         last = items[NAMED]
@@ -156,7 +156,7 @@ def _queue(queue: Waiting, facts: Facts) -> Item | None:
 
 
 def _trend(queue: str, facts: Facts, waited: float) -> str:
-    """Whether the wait grows, compared with tasks that started in the last minutes."""
+    """Say whether the wait is growing, compared with the median wait of the last 5 minutes."""
     lately = facts.lately.queues.get(queue) if facts.lately else None
     usual = lately.latency(0.5) if lately else None
     if usual is None:
@@ -184,7 +184,7 @@ class _Failure(NamedTuple):
     function: str
     tally: Tally
     range: Range
-    #: Its runs in the last 5 minutes, or in the period if these are not known.
+    #: The function's runs in the last 5 minutes, or in the whole period if those could not be read.
     lately: Tally
 
     @property
@@ -211,8 +211,10 @@ def _failing(facts: Facts) -> Iterator[Item]:
 
 
 def _failed(facts: Facts) -> Iterator[Item]:
-    """Functions that failed earlier. If they have succeeded since, it is only a notice; otherwise they may still
-    fail."""
+    """Report functions that failed earlier in the period.
+
+    If a function has succeeded recently, the item is only a notice. Otherwise the function may still be broken.
+    """
     for failure in _failures(facts):
         if failure.is_over:
             told = _(

@@ -35,7 +35,7 @@ class Event(NamedTuple):
     wait_seconds: float | None = None
 
 
-#: By the verb of an outcome. A task that was handed back did not run, so it is not counted.
+#: The column that counts each outcome, by its verb. A task that was handed back did not run, so it is not counted.
 _COUNTED_AS = {
     "complete": "completed",
     "fail": "failed",
@@ -127,7 +127,7 @@ class Recorder:
         self._counts[event.backend, event.queue, event.function].add(event)
 
     def add_completed(self, run: Run, seconds: float | None) -> None:
-        """The same for a run that has succeeded, without the cost of an event."""
+        """Count a successful run. This is faster than `add`, because it creates no `Event`."""
         claim = run.claim
         self._counts[run.alias, claim.queue, claim.function].count("completed", seconds, claim.waited)
 
@@ -151,8 +151,10 @@ class Recorder:
         self._state = sums, self._counts
 
     def totals(self) -> dict[Key, Counts]:
-        """The sums since the start, by backend, queue and function. Can be called from any thread. When the limit on
-        metrics series is reached, further pairs are counted as "other"."""
+        """Return the totals since the worker started, by backend, queue and function. Any thread may call this.
+
+        Once the limit on metric series is reached, new queues and functions are counted as "other".
+        """
         written, new = self._state
         sums = dict(written)
         for key, counts in list(new.items()):

@@ -1,4 +1,4 @@
-"""Merging of old statistics: minutes into 15 minutes, and those into two hours. So a week can be read in milliseconds.
+"""Rolls old statistics up from minutes to 15 minutes, and then to two hours, so that a week is quick to read.
 
 Each step is a single statement that deletes rows and adds their values to others. It happens completely or not at all,
 so nothing is lost or counted twice, even if several workers do it at once or one of them is killed.
@@ -16,15 +16,15 @@ MINUTES_STAY, QUARTERS_STAY, HOURS_STAY = "75 minutes", "25 hours", "35 days"
 HOURS = "2 hours"
 #: Workers write only to the current minute, so rows older than this do not change any more.
 MINUTE_IS_OVER = "2 minutes"
-#: The most rows that one statement deletes.
+#: The maximum number of rows that one statement deletes.
 BATCH = 1000
 #: The origin of the steps. It is a full hour in every time zone whose offset is a whole number of hours.
 ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
 _IS_THERE = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
 
-# Reading an hour is slow because of the histograms. So those of all workers for one minute and function are merged into
-# one worker's row. The counts stay in the rows of their workers.
+# Histograms make an hour of statistics slow to read. So the histograms of all workers for one minute and function are
+# merged into one worker's row. The counts stay in each worker's own row.
 _FOLD = f"""/* dhara:fold_minutes */
 WITH part AS MATERIALIZED (
     SELECT id, minute, backend, queue, function, run_histogram, wait_histogram FROM dhara_minute
@@ -87,7 +87,7 @@ _QUARTERS = _move(
     "dhara_quarter",
     "start",
     HOURS,
-    # The first 15 minutes of each two hours have the row that receives the others, so it is not deleted.
+    # The row for the first 15 minutes of each two hours receives the other rows, so it is not deleted.
     f"start < {_before(HOURS, QUARTERS_STAY)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
 )
 _PRUNE = f"""/* dhara:prune_quarters */

@@ -12,8 +12,8 @@ from typing import Literal
 BEHIND_SECONDS = 60
 #: After this time a queue without workers is reported. A deploy takes less.
 UNSERVED_SECONDS = 15
-#: A function is failing if at least this many of its runs failed, and at least this share. From the second share on,
-#: that is critical.
+#: A function is failing if at least `FAILED_RUNS` runs and `FAILED_SHARE` of all its runs failed. From `BROKEN_SHARE`
+#: on, the problem is critical.
 FAILED_RUNS, FAILED_SHARE, BROKEN_SHARE = 5, 0.1, 0.5
 
 
@@ -25,7 +25,7 @@ def queue_problem(waited: float, *, is_served: bool) -> Literal["unserved", "beh
 
 
 def failure_level(failed: int, completed: int) -> Literal["harm", "warning"] | None:
-    """How serious it is that a function has had so many failed and successful runs."""
+    """Return the severity for a function with these numbers of failed and successful runs; None if it is healthy."""
     share = failed / max(failed + completed, 1)
     if failed < FAILED_RUNS or share < FAILED_SHARE:
         return None

@@ -1,7 +1,7 @@
-"""Schedules and topics now: the next slots, and what needs attention.
+"""The current state of schedules and topics: the next slots, and what needs attention.
 
-Each rule stands here once, for the overview, the doctor, the API and the metrics. They use connections and time limits
-of their own, so most functions take an `execute`.
+The overview, the doctor, the API and the metrics share these rules. Each of them uses its own connection and time
+limit, so most functions take an `execute`.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from django_dhara.events import topics
 from django_dhara.stats.aggregates import LIMIT_SECONDS
 from django_dhara.tasks import registry
 
-#: A schedule is late if no worker has taken its slot for so many seconds.
+#: A schedule is late if its slot has been due for this many seconds and no worker has started it.
 SLOT_LATE_SECONDS = 60
-#: So many slots in a row that a schedule has skipped need attention.
+#: A schedule needs attention once it has skipped this many slots in a row.
 SKIPPED_SLOTS = 3
-#: Only events of so many seconds count for topics without subscribers.
+#: A topic without subscribers is reported only if its last event is at most this many seconds old.
 UNHEARD_SECONDS = 86_400
-#: The number of next slots, and the most functions and topics that are read.
+#: The number of upcoming slots to show, and the maximum number of functions and topics to read.
 NEXT, MAX_ROWS = 3, 1000
 
 _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
@@ -31,7 +31,7 @@ _IN_BACKEND = "(%(backend)s::text IS NULL OR backend = %(backend)s)"
 #: The latest time at which the next slot of a schedule is due. A worker that cannot start the slot moves only `due_at`,
 #: to the time of the next try.
 _LATEST_DUE = "next_slot + jitter_seconds * interval '1 second'"
-#: Since when the next slot has been due, in SQL.
+#: The time at which the next slot became due, in SQL.
 DUE_SINCE = f"CASE WHEN due_at IS NOT NULL THEN least(due_at, {_LATEST_DUE}) END"
 
 #: The status of a row of `dhara_schedule`, in SQL.
@@ -46,11 +46,11 @@ class Schedules(NamedTuple):
     active: int
     late: int
     paused: int
-    #: They have no further slot.
+    #: Schedules that have no slots left.
     ended: int
-    #: How long the slot of the most overdue one has been due.
+    #: How long the most overdue slot has been due.
     late_seconds: float
-    #: The most slots in a row that one of them has skipped.
+    #: The longest run of skipped slots among these schedules.
     skipped: int
 
 
@@ -77,7 +77,7 @@ def schedules(execute: Execute, backend: str | None) -> Schedules:
 
 
 class Next(NamedTuple):
-    """A slot to come."""
+    """An upcoming slot."""
 
     name: str
     due_at: datetime
@@ -92,15 +92,15 @@ ORDER BY due_at, name LIMIT {NEXT}
 
 
 def next_slots(execute: Execute, backend: str | None) -> list[Next]:
-    """The first slots to come."""
+    """Return the next few upcoming slots."""
     return [Next(*row) for row in execute(_NEXT, {"backend": backend})]
 
 
 class Troubled(NamedTuple):
     """Schedules of one function that need attention for the same reason.
 
-    late: no worker has taken their slot. skipping: they skip one slot after the other, since their last task has not
-    ended. dead: their last tasks are DEAD.
+    The reason is "late" if no worker has started their slot, "skipping" if they keep skipping slots because their last
+    task has not ended, and "dead" if their last tasks are DEAD.
     """
 
     reason: Literal["late", "skipping", "dead"]
@@ -110,13 +110,13 @@ class Troubled(NamedTuple):
     #: The name of one of them.
     name: str
     since: datetime | None
-    #: The most slots in a row that one of them has skipped.
+    #: The longest run of skipped slots among these schedules.
     skipped: int
-    #: Has a worker tried to start one of them, and failed?
+    #: Whether a worker has tried and failed to start one of them.
     has_failed: bool = False
 
 
-#: The last task that is DEAD, if the one before it is, too, or was deleted.
+#: When the schedule's last task died. It is NULL unless the task before that one is also DEAD or has been deleted.
 _DIED = """(
     SELECT last.finished_at FROM dhara_task AS last
     WHERE last.id = schedule.last_task_id AND last.state = 'DEAD' AND coalesce((
@@ -140,7 +140,7 @@ WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIM
 
 
 def troubled(execute: Execute, backend: str | None, name: str | None = None) -> list[Troubled]:
-    """What needs attention, of all schedules or of the one with this name."""
+    """Return the schedules that need attention. With `name`, check only that schedule."""
     return [Troubled(*row) for row in execute(_TROUBLED, {"backend": backend, "name": name})]
 
 
@@ -181,8 +181,8 @@ class Published(NamedTuple):
     is_recent: bool
 
 
-#: One index lookup for each topic, however many events there are. With `backend =` in the recursion, PostgreSQL would
-#: read the index from the first topic on, each time.
+#: Takes one index lookup per topic, however many events there are. With `backend =` in the recursive part, PostgreSQL
+#: would restart from the first topic at every step.
 _PUBLISHED = f"""/* dhara:stats_topics */
 WITH RECURSIVE known AS (
     (SELECT backend, topic FROM dhara_event WHERE {_IN_BACKEND} ORDER BY backend, topic LIMIT 1)
@@ -204,12 +204,12 @@ ORDER BY known.backend, known.topic
 
 
 def published(execute: Execute, backend: str | None) -> list[Published]:
-    """The topics of which events are stored, with the last event of each."""
+    """Return the topics that have stored events, with the last event of each."""
     return [Published(*row) for row in execute(_PUBLISHED, {"backend": backend})]
 
 
 def unheard(execute: Execute, backend: str | None) -> list[Published]:
-    """Topics that nobody subscribes to, though they were published lately."""
+    """Return the topics that had a recent event but have no subscribers."""
     found = [each for each in published(execute, backend) if each.is_recent and not each.was_heard]
     return [each for each in found if each.topic not in _subscribed()] if found else []
 
@@ -231,7 +231,7 @@ class Agenda(NamedTuple):
 
 
 def agenda(alias: str, backend: str | None) -> Agenda | None:
-    """Read all of it. None: the tables do not exist yet.
+    """Read the overview's data on schedules and topics. Returns None if the tables do not exist yet.
 
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.

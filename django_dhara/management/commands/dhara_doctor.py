@@ -24,7 +24,7 @@ class Command(flags.Command):
         "statement has a time limit of two seconds. Exit code: 2 if there are errors, 1 if there are warnings and "
         "--fail-on is warning, 0 otherwise."
     )
-    # The system checks examine the server, too; here their findings must not end the command.
+    # The system checks also examine the server. They are skipped so that their errors cannot abort this command.
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -14,7 +14,8 @@ from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.undo import Undo
 from django_dhara.tasks import registry
 
-#: Workers lock a row only for a moment. While the import waits for one, it keeps them from the others.
+#: Workers hold a row lock only briefly. The wait is limited because, while the import waits, it keeps workers from the
+#: rows that it has already locked.
 LOCK_TIMEOUT = "10s"
 
 

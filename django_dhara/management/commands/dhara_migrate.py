@@ -13,7 +13,7 @@ from django_dhara.management import flags
 from django_dhara.management.migrate_lock import Lock, alone, direct
 from django_dhara.management.migration_history import History, Name, unapplied
 
-#: Django's exceptions for migration files that do not fit together. Each message is one sentence.
+#: Django's exceptions for inconsistent migration files. Each message is one sentence.
 _UNFIT = (
     exceptions.BadMigrationError,
     exceptions.CircularDependencyError,
@@ -29,7 +29,7 @@ class Command(flags.Command):
         "run if an applied migration was renamed, deleted or changed, and names it. Exit code: 0 if all is well, 3 if "
         "another process was still running after --wait, 1 otherwise."
     )
-    # `migrate` runs them, including those for the database.
+    # `migrate` runs the system checks itself, including the database checks.
     requires_system_checks = ()
     tells_outages = False
 
@@ -90,7 +90,7 @@ class Command(flags.Command):
     def _check(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:
         history = History(connection)
         troubles = history.troubles(self._tolerated(connection, history, given))
-        # Names first: if an old file is missing, Django may be unable to plan what is not applied.
+        # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
         news = [] if history.missing else unapplied(connection, given["app_label"])
         _raise_for([f"{name} is not applied" for name in news] + troubles)
         self.stdout.write("All migrations are applied and unchanged.")
@@ -136,7 +136,7 @@ class Command(flags.Command):
 
 
 def _add_django_options(parser: CommandParser) -> None:
-    """Add Django's own options, which are passed on. Not --prune, which deletes the rows that are compared here."""
+    """Add the options that are passed on to `migrate`. --prune is left out: it deletes the rows compared here."""
     parser.add_argument("--plan", action="store_true", help="Only show the migrations that would run.")
     parser.add_argument("--fake", action="store_true", help="Mark migrations as applied without running them.")
     parser.add_argument(
@@ -187,7 +187,7 @@ def _connection(alias: str) -> BaseDatabaseWrapper:
 
 def _check_combination(given: dict[str, Any]) -> None:
     if given["check"]:
-        # A probe may set --check in the environment; it must not change what a person's other options mean.
+        # --check may come from the environment, for a probe. Fail rather than silently ignore the user's other options.
         others = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if given[name]]
         for name in others:
             raise CommandError(f"--check changes nothing and checks whole apps, so it cannot be combined with {name}.")

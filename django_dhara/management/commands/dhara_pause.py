@@ -66,7 +66,7 @@ class Command(flags.Command):
             raise CommandError(str(error)) from None
 
     def override(self, subject: Subject, given: dict[str, Any]) -> str:
-        """Change a function, a limit or a key. Returns the rest of a sentence about it."""
+        """Pause or resume a function, a limit or a key. Returns the message to print after its name."""
         if overrides.pause(subject, given["reason"], given["until"]):
             return "is paused. To undo this, run `manage.py dhara_resume`."
         return "is already paused. Its reason and end time were updated."
@@ -105,7 +105,7 @@ def _check_options(given: dict[str, Any]) -> None:
 
 
 def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
-    """What the options name: in words, and for `overrides`."""
+    """Return what the options refer to, as a label for messages and as a `Subject` for `overrides`."""
     database, path, name, key = backend.settings.database, given["function"], given["limit"], given["key"]
     known = limits.known(sql.on(database), backend.alias)
     if path is not None:
@@ -124,7 +124,11 @@ def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject
 
 
 def _check_function(backend: DharaBackend, path: str) -> None:
-    """Refuse a misspelt path. One that is paused may have left the code since, and a broken module cannot tell."""
+    """Reject a misspelled function path.
+
+    A paused path is accepted, because the function may have been removed since it was paused. So is a path whose module
+    fails to import, because it cannot be checked.
+    """
     paused = Override.objects.using(backend.settings.database).paused()
     if paused.filter(backend=backend.alias, is_function=True, name=path).exists():
         return

@@ -65,7 +65,7 @@ def _count(execute: sql.Execute, options: Options, backend: str, state: State, s
 
 
 def _delete(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
-    """Go on until nothing is left in any state: a deleted task may have been the last one that needed another."""
+    """Prune all states until nothing more is deleted, because deleting a task can free another task that it needed."""
     jobs = {
         state: maintenance.TaskPruning(options.database, backend, options, state, seconds)
         for state, seconds in maintenance.retention(options)

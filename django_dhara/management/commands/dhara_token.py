@@ -12,7 +12,7 @@ from django_dhara.encoding.payload import plain
 from django_dhara.management import flags
 from django_dhara.models import Token
 
-#: The most tokens in the list, the newest first.
+#: The maximum number of tokens to list, the newest first.
 _MAX_ROWS = 1000
 
 

@@ -14,7 +14,7 @@ from django_dhara.management.overview_text import Line
 from django_dhara.management.terminal import Terminal
 from django_dhara.stats import Overview
 
-#: Between two updates.
+#: The time between two updates.
 PAUSE_SECONDS = 2.0
 
 

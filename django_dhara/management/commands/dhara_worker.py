@@ -118,7 +118,7 @@ class Command(flags.Command):
                 signal.signal(number, lambda *_: worker.on_signal())
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
-            gc.freeze()  # what was imported stays, and need not be searched for garbage again and again
+            gc.freeze()  # imported objects live forever, so the garbage collector can skip them
         reloader = Reloader(worker.stop) if _reloads(given) else None
         self._report(log_lines.WORKER_STARTED, introduction=_description(worker), worker=worker.presence.name)
         if given["metrics_port"] is not None:

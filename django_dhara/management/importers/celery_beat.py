@@ -1,4 +1,4 @@
-"""The rows of django-celery-beat, and the entries of `beat_schedule`. A moved row is disabled, and says so."""
+"""Imports django-celery-beat's rows and `beat_schedule`. A moved row is disabled and marked in its description."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _row(row: Any) -> Translation:
     _check_is_needed(row)
     options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _loaded(row.headers or "{}")}
     if row.one_off:
-        options["expire_seconds"] = None  # it counts from the enqueue, which is now
+        options["expire_seconds"] = None  # it would count from the enqueue, which happens now
     found = _call(row.task, _loaded(row.args or "[]"), _loaded(row.kwargs or "{}"), options)
     if row.clocked_time:
         return _once(row, found, utc(max(row.clocked_time, row.start_time or row.clocked_time)))
@@ -49,7 +49,7 @@ def _is_tz_aware() -> bool:
 
 
 def _correct_times(row: Any) -> None:
-    """Beat means UTC by a naive time, while Django stores one as a time in TIME_ZONE. Restore what beat has meant."""
+    """Correct the row's naive times, which beat meant as UTC but Django stored as times in TIME_ZONE."""
     names = [] if _is_tz_aware() else ["last_run_at"]
     if not settings.USE_TZ:
         names += ["clocked_time"] if _is_tz_aware() else ["clocked_time", "start_time", "expires"]
@@ -84,7 +84,7 @@ def _loaded(text: str) -> Any:
 
 
 def _from_kombu(stored: dict[str, Any]) -> Any:
-    """The two values that Celery marks in another way than `contrib.celery`."""
+    """Decode UUIDs and bytes, the two types that Celery serializes differently from `contrib.celery`."""
     match stored:
         case {"__type__": "uuid", "__value__": {"hex": digits}}:
             return UUID(digits)
@@ -116,7 +116,7 @@ def _once(row: Any, found: Translation, when: datetime) -> Translation:
 
 
 def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
-    """The times of a row, and the first of them that beat has not sent."""
+    """Return a row's recurrence, and the first slot that beat has not sent yet."""
     last, start = utc(row.last_run_at or row.date_changed), row.start_time and utc(row.start_time)
     is_new = start is not None and (row.last_run_at is None or last < start)
     if row.interval_id:
@@ -149,7 +149,7 @@ def _entry(entry: Any) -> Translation:
 
 
 class _Entries(Table):
-    """`beat_schedule`, read like a table. Entries that beat has copied into its own table are left to that."""
+    """`beat_schedule`, read like a table. Entries that beat has copied into its own table are handled as rows of it."""
 
     def exists(self, database: str) -> bool:
         return any(self.read(database, lock=False))
@@ -187,7 +187,8 @@ ROWS = Table(
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
                last_run_at = coalesce({_FOR_BEAT.format("%(last_slot)s::timestamptz")}, last_run_at)""",
-    # The rows of `beat_schedule` were never moved. Beat would take their slots since the switch for missed.
+    # The rows for `beat_schedule` entries were never moved. Update their last run, or beat would treat their slots
+    # since the switch as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_FOR_BEAT.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",

@@ -19,10 +19,10 @@ SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
 
 
 def translated(line: str, notes: list[str]) -> str:
-    """Return a line that means for us what `line` means for django-q2.
+    """Return a cron line that has the same slots in Dhara as `line` has in django-q2.
 
     Raises:
-        Stays: there is none.
+        Stays: there is no equivalent line.
         ScheduleError: the line is not valid.
     """
     ours = cron(_rewritten(line)).line
@@ -35,10 +35,10 @@ def translated(line: str, notes: list[str]) -> str:
 
 
 def _rewritten(line: str) -> str:
-    """Rewrite the two differences that are known.
+    """Rewrite the line to account for the two known differences.
 
-    In croniter, a week with an open end, as in `1/2`, ends on Saturday; in cron it ends on Sunday. With two day fields,
-    croniter runs if either fits, while cron wants both if one begins with `*`, as `*/2` does.
+    In croniter, an open range of weekdays, such as `1/2`, ends on Saturday; in cron it ends on Sunday. If both day
+    fields are set, croniter runs when either matches, while cron requires both if one begins with `*`, as `*/2` does.
     """
     match line.split():
         case [minute, hour, day, month, weekday]:
@@ -60,7 +60,7 @@ def _compared(croniter: Any, theirs: str, ours: str) -> str:
 
 
 def _has_same_slots(croniter: Any, theirs: str, ours: str) -> bool:
-    """Compare in UTC, since the two differ in any case when clocks change."""
+    """Compare the slots in UTC, because croniter and Dhara differ anyway when the clocks change."""
     pairs = zip(_parts(theirs), _parts(ours), strict=False) if len(theirs.split()) == 5 else [(theirs, ours)]
     return all(
         their_slot == our_slot

@@ -1,6 +1,6 @@
 """The schedules of django-q2, and the tasks of its ORM broker.
 
-A moved schedule has no repeats left there, and a moved task has a lock that never ends.
+In django-q2's tables, a moved schedule is left with no repeats, and a moved task with a lock that never expires.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _OPTIONS = (
     "ack_failure", "broker", "cached", "chain", "cluster", "group", "hook", "iter_cached", "iter_count", "save", "sync",
     "task_name", "timeout",
 )  # fmt: skip
-#: Options without which work would be left undone.
+#: Options that prevent an import, because dropping them would leave work undone.
 _REFUSED = {
     "hook": "has a hook. Let the cluster run it, or remove the hook and follow the function with @on.",
     "chain": "is part of a chain. Let the cluster finish it.",
@@ -40,7 +40,7 @@ _REFUSED = {
 }
 #: Types of schedules that count in months.
 _MONTHS = {"M": 1, "BM": 2, "Q": 3, "Y": 12}
-#: The last slot of a schedule is found by counting.
+#: The maximum number of repeats. It is limited because the last slot is found by stepping through all slots.
 MAX_REPEATS = 100_000
 _NEVER = "'9000-01-01T00:00Z'"
 
@@ -71,7 +71,7 @@ class _Pickles:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """A function is pickled as its path, which may now be only an alias."""
+        """Look in the task registry first, because the pickled path of a function may now be only an alias."""
         return registry.known(f"{module}.{name}") or super().find_class(module, name)
 
 
@@ -115,7 +115,7 @@ def _schedule(row: Any) -> Translation:
 
 
 def _arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """They are Python literals: `1, 'a'`, and `{'x': 1}` or `x=1`."""
+    """Parse a schedule's arguments, which are Python literals: `1, 'a'` for args, `{'x': 1}` or `x=1` for kwargs."""
     try:
         args = ast.literal_eval(row.args or "()")
         call: Any = ast.parse(f"f({row.kwargs or ''})", mode="eval").body

@@ -1,7 +1,7 @@
 """Moves the rows of a table into our queue.
 
 A row is locked, written here and hidden from its old workers in one transaction. So exactly one queue has it at any
-time, and a second import does not see it, whatever has become of our task or schedule.
+time, and a second import does not see it, whatever has happened to the imported task or schedule.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Move:
 
     backend: DharaBackend
     report: Report
-    #: False: only report.
+    #: If False, this is a dry run that only reports.
     applies: bool
     #: Who may change the new schedules; see `Schedule.Source`.
     owner: str
@@ -62,7 +62,7 @@ class Move:
                 sql.on(database)(_TAKE.format(table=table), moved)
 
     def _batch(self, table: Table, rows: Sequence[Any]) -> dict[Any, int | None]:
-        """Returns the ids of the rows that were written, each with the id of its schedule if it is one."""
+        """Import a batch of rows. Returns a map from each imported row's id to its new schedule's id, or to None."""
         taken: dict[Any, int | None] = {}
         tasks = []
         for row in rows:
@@ -79,7 +79,7 @@ class Move:
         return taken
 
     def _checked(self, table: Table, row: Any) -> NewTask | tuple[Definition, Repeat] | None:
-        """Translate and report a row. None: it is not moved."""
+        """Translate a row and add it to the report. Returns None if the row is not moved."""
         label = f"{row.id} ({row.name})" if getattr(row, "name", None) else row.id
         try:
             found = table.translate(row)
@@ -128,7 +128,10 @@ class Move:
         return schedule.values_list("id", flat=True).get()
 
     def _insert(self, tasks: Sequence[NewTask]) -> None:
-        """`enqueue` would keep every task in memory until the commit, and merge the calls of a unique function."""
+        """Insert the tasks directly.
+
+        `enqueue` would keep every task in memory until the commit, and would merge the calls of a unique function.
+        """
         database, alias = self.backend.settings.database, self.backend.alias
         insert(sql.on(database), alias, None, tasks)
         for queue in {task.queue for task in tasks} - self._woken:

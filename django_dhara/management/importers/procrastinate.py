@@ -1,4 +1,4 @@
-"""The jobs of procrastinate. A moved one is cancelled there."""
+"""Imports the jobs of procrastinate. A moved job gets the status `cancelled` in procrastinate's table."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ JOBS = Table(
                                  WHERE other.lock = theirs.lock AND other.status = 'doing') AS is_blocked""",
     translate=_translate,
     take="status = 'cancelled'",
-    # Only one job with a queueing lock may wait.
+    # procrastinate allows only one waiting job per queueing lock.
     taken="""status = 'cancelled' AND NOT EXISTS (
         SELECT FROM procrastinate_jobs AS other
         WHERE other.queueing_lock = theirs.queueing_lock AND other.status = 'todo') AND NOT EXISTS (

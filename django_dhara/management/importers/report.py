@@ -1,4 +1,4 @@
-"""Says what comes of each row. Rows with the same outcome share an entry."""
+"""Reports the outcome for each row. Rows with the same outcome share an entry."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django_dhara.encoding.payload import plain
 Kind = Literal["schedule", "task", "needless", "stays"]
 MOVED: tuple[Kind, ...] = ("schedule", "task")
 
-#: More entries, or more ids of one entry, are not kept in memory: they are written in several parts.
+#: The report is flushed when it holds this many entries, or this many ids in one entry, to limit its memory use.
 MAX_KEPT = 1000
 #: How many rows an entry names, unless all are asked for.
 MAX_NAMED = 10
@@ -21,7 +21,7 @@ class Report:
     """Collects entries, and writes them line by line.
 
     Args:
-        names_all: name every row that stays.
+        names_all: list the id of every row that is not moved.
     """
 
     def __init__(self, write: Callable[[str], object], *, names_all: bool) -> None:

@@ -12,33 +12,34 @@ from django.db import connections
 from django_dhara.database import sql
 from django_dhara.management.importers.translation import Translation
 
-#: Rows that are in memory at once.
+#: The number of rows held in memory at a time.
 BATCH = 500
 
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A table of waiting tasks or of schedules. In the pieces of SQL, its row is called `theirs`."""
+    """A table of waiting tasks or of schedules. The SQL fragments refer to its row as `theirs`."""
 
     name: str
     id_type: str = "bigint"
-    #: The condition of the rows to move, and their order.
+    #: The WHERE condition that selects the rows to move, and their order.
     waiting: str
     order: str = "theirs.id"
-    #: What `translate` gets.
+    #: The columns that are passed to `translate`.
     columns: str = "theirs.*"
     joins: str = ""
     translate: Callable[[Any], Translation]
-    #: Assignments that hide a row from its workers. `schedule` is the id of the schedule that it has become, or NULL.
+    #: The SET clause that hides a row from the other queue's workers. In it, `schedule` is the id of the schedule that
+    #: the row has become, or NULL.
     take: str
-    #: The condition of a taken row that can return, and the assignments by which a task does.
+    #: For --undo: the WHERE condition for a moved row that can be restored, and the SET clause that restores a task.
     taken: str
     give_back: str
-    #: The id of the schedule that a row has become, as text, and the assignments by which it returns. They can use
-    #: the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
+    #: For --undo: SQL for the id (as text) of the schedule that a row has become, and the SET clause that restores the
+    #: row. The clause can use the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
     schedule_id: str = ""
     resume: str = ""
-    #: A statement that ends the way back.
+    #: A statement to run at the end of --undo.
     after_undo: str = ""
     #: Returns further parameters for `resume` and `after_undo`.
     undo_parameters: Callable[[], dict[str, Any]] = dict
@@ -48,10 +49,10 @@ class Table:
         return bool(found)
 
     def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
-        """The rows to move, in batches. With `lock`, no worker of theirs gets one until the transaction ends."""
+        """Return the rows to move, in batches. With `lock`, no worker can claim them until the transaction ends."""
         rows = f"FROM {self.name} AS theirs {self.joins} WHERE {self.waiting} ORDER BY {self.order}"
         if lock:
-            # A cursor locks a row only when it gets there. Locking all first lets it see every claim that came before.
+            # A cursor locks a row only when it reaches it. Locking all rows first lets it see every earlier claim.
             rows += " FOR UPDATE OF theirs"
             sql.on(database)(f"SELECT count(*) FROM (SELECT {rows}) AS locked", {})
         return batches(database, f"SELECT {self.columns} {rows}", {})

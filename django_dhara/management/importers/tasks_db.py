@@ -1,4 +1,4 @@
-"""The tasks of django-tasks-db. It has no state for a canceled task, so a moved one is FAILED there."""
+"""Imports the tasks of django-tasks-db. It has no canceled state, so a moved task is marked FAILED there."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MARK = "'Moved to Dhara by dhara_import.'"
 
 
 def _translate(row: Any) -> Translation:
-    run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after  # its value for "now"
+    run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after  # its marker for "now"
     task = find(row.task_path).using(queue_name=row.queue_name, priority=row.priority, run_after=run_after)
     arguments = json.loads(row.args_kwargs)
     found = Translation(task, arguments["args"], arguments["kwargs"])

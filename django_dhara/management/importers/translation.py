@@ -1,4 +1,4 @@
-"""What a row of another queue means in our terms."""
+"""The result of translating a row of another queue into a task or a schedule."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from django_dhara.tasks.backends import backend_of
 
 
 class Stays(Exception):
-    """A row is not moved. The message has the reason, and what to do."""
+    """Raised when a row cannot be moved. The message gives the reason and what to do."""
 
 
 class Needless(Exception):
-    """A row is not moved, and nothing is lost by that. The message says why."""
+    """Raised when a row does not need to be moved. The message says why."""
 
 
 @dataclass(frozen=True)
 class Repeat:
-    """What a schedule has beside its call."""
+    """The parts of a schedule other than its call."""
 
     name: str
     when: Recurrence
@@ -40,7 +40,7 @@ class Translation:
     task: Task
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
-    #: What will behave differently, in sentences.
+    #: Sentences that tell the user what will behave differently after the import.
     notes: list[str] = field(default_factory=list)
     repeat: Repeat | None = None
 
@@ -71,5 +71,5 @@ def find(name: str) -> Task:
 
 
 def attempts_of(task: Task) -> int:
-    """How many failed runs make a task DEAD."""
+    """Return the number of failed runs after which the task is DEAD."""
     return task.max_attempts or int(backend_of(task).settings.max_attempts)

@@ -1,4 +1,4 @@
-"""The way back: imported schedules, and imported tasks that still wait, return to the rows that they came from."""
+"""Undoes an import: restores the original rows of imported schedules and of imported tasks that still wait."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _RETURN = "/* dhara:undo_import */ UPDATE {table.name} SET {assignments} WHERE i
 
 @dataclass
 class Undo:
-    """The way back from one backend. It needs a transaction."""
+    """Undoes the import into one backend. It needs a transaction."""
 
     backend: DharaBackend
     report: Report
-    #: False: only report.
+    #: If False, this is a dry run that only reports.
     applies: bool
 
     def table(self, table: Table) -> None:
@@ -88,7 +88,7 @@ class Undo:
 
 
 def _slots_left(ours: Any) -> int | None:
-    """None: the schedule has no end."""
+    """Count the schedule's remaining slots. Returns None if it has no end or no next slot."""
     if ours.ends_at is None or ours.next_slot is None:
         return None
     return 1 + sum(1 for _ in islice(recurrence_of(ours).upcoming(utc(ours.next_slot)), MAX_REPEATS))
