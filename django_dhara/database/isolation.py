@@ -1,4 +1,4 @@
-"""Explains the conflicts of transactions above READ COMMITTED."""
+"""Adds an explanation to serialization failures in transactions above READ COMMITTED."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django_dhara.errors import IsolationError
 
 
 class SerializationFailure(IsolationError, OperationalError):
-    """An `IsolationError` that code which retries after Django's `OperationalError` catches, too."""
+    """An `IsolationError` that is also a Django `OperationalError`, so that existing retry loops catch it."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""SQL about the links between tasks, which the statements of `lifecycle/` and `flows/` both contain."""
+"""SQL fragments for the links between tasks, shared by the statements in `lifecycle/` and `flows/`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ NOT_COMPLETED = f"status IN ({OPEN}, {DEAD}, {CANCELED})"
 
 
 def has_link(owner: str, kind: str, status: int) -> str:
-    """SQL: does the owner have such a link? It looks from the end, since the beginning of a large set is done first."""
+    """SQL: whether the owner has a link of this kind and status.
+
+    The index is scanned backward, because the first members of a large set finish first.
+    """
     return f"""((SELECT true FROM dhara_link WHERE status = {status} AND owner_id = {owner} AND kind = '{kind}'
                  ORDER BY upstream_id DESC LIMIT 1) IS NOT NULL)"""
 
 
-#: Does a handler still wait for a set or a step that the row `link` leads to? Each dead member of a set asks this, so
-#: it looks at a limited number of the tasks that wait for the set.
+#: Whether a failure handler is still waiting for a set or step that the row `link` belongs to. This is evaluated for
+#: each dead member of a set, so it checks only a limited number of the tasks that wait for the set.
 _HAS_HELD_HANDLER = """EXISTS (
             WITH RECURSIVE whole(id) AS (
                 SELECT link.owner_id
@@ -27,14 +30,14 @@ _HAS_HELD_HANDLER = """EXISTS (
                 SELECT owner_id, kind FROM dhara_link WHERE upstream_id = whole.id ORDER BY owner_id LIMIT 10) AS up
             WHERE up.kind = 'AFTER'
               AND (SELECT state = 'HELD' AND awaits = 'dead' FROM dhara_task WHERE id = up.owner_id))"""
-#: Must this finished task stay? Pruning, discarding and deleting all ask this. It must while:
+#: Whether a finished task must be kept. Pruning, discarding and deleting all check this. A task is kept while:
 #:
-#: - A link does not say yet how it has ended, or its parts have not ended. Without its row it would count as canceled.
-#: - It is DEAD, and a task that waits for that is not released yet, even if it waits through a set or a step.
-#: - A task that has not completed, and so may still run or be revived, has its result among its arguments. The
-#:   exception is a failure that keeps that task from starting.
-#: - A follower has not completed. Followers have no links, but their parent is the task that they follow, and the
-#:   parent of a copy is its original. Their payloads are small, so no large payload of another child is read.
+#: - A link to it does not record its outcome yet, or its parts are unfinished. A missing row would count as canceled.
+#: - It is DEAD, and a failure handler that waits for it, directly or through a set or step, has not been released.
+#: - Its result is an argument of a task that has not completed, and so may still run or be revived. This does not apply
+#:   if it has failed and that failure prevents the other task from starting.
+#: - One of its followers (`@on(task)`) has not completed. Followers have no links, but their parent is the task that
+#:   they follow, and the parent of a copy is its original. Their payloads are small, so large payloads are skipped.
 IS_NEEDED = f"""(EXISTS (
     SELECT FROM dhara_link AS link
     WHERE link.upstream_id = dhara_task.id AND (
@@ -52,17 +55,18 @@ IS_NEEDED = f"""(EXISTS (
     WHERE child.parent_id = dhara_task.id
       AND CASE WHEN child.state <> 'COMPLETED' AND pg_column_size(child.payload) < 500 THEN child.payload ? 'ended' END
     OFFSET 0))"""
-#: The links that go with a task: its own, and its place in sets and among parts if it has succeeded.
+#: The links that are deleted with a task: those that it owns and, if it has succeeded, those that make it a member of a
+#: set or a part of another task.
 OWN_LINKS = f"""SELECT ctid FROM dhara_link WHERE {ANY_STATUS} AND owner_id = dhara_task.id
     UNION ALL
     SELECT ctid FROM dhara_link WHERE upstream_id = dhara_task.id AND kind = 'PART' AND status + 0 = {COMPLETED}
     OFFSET 0"""
-#: A CTE for a statement with the CTEs `deleted` and `own`, which has the `OWN_LINKS` of each task.
+#: A CTE that deletes those links. The statement must define the CTEs `deleted` and `own` (each task's `OWN_LINKS`).
 UNLINK = """, unlinked AS (
     DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(SELECT place FROM own WHERE id IN (SELECT id FROM deleted)))
 )"""
-#: A CTE for the statement that revives the tasks of the CTE `held`. Links that still said they had failed would be
-#: checked again each time that another member of their set ends. The sweep reopens those that are locked now.
+#: A CTE that reopens the links to the revived tasks in the CTE `held`. Links still marked as failed would be checked
+#: again whenever another member of their set ends. Locked links are skipped here, and reopened by the sweep.
 REOPEN = f""", reopened AS (
     UPDATE dhara_link SET status = {OPEN} WHERE ctid = ANY (ARRAY(
         SELECT link.* FROM held CROSS JOIN LATERAL (

@@ -1,7 +1,8 @@
 """Locks many tasks for one transaction, without the risk of a deadlock.
 
-A transaction that waits for one row while it holds others can deadlock with any that takes them in another order, such
-as a bulk change or a user's enqueue. So this waits only while it holds nothing, and gives everything back otherwise.
+A transaction that waits for one row while it holds others can deadlock with a transaction that locks them in another
+order, such as a bulk change or a user's enqueue. So this module waits for a row only while it holds no locks. If a
+later row stays locked, it releases all of its locks and starts again.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from django_dhara.database import sql
 
 Strength = Literal["UPDATE", "NO KEY UPDATE"]
 
-#: Seconds before each try to lock the remaining rows. Workers hold a row for one statement, which these outlast.
+#: The pause, in seconds, before each attempt to lock the remaining rows. Workers lock a row for only one statement, so
+#: these pauses are long enough to wait for them.
 PAUSES = (0.0, 0.0, 0.005, 0.02, 0.05, 0.1)
 
 _WAIT = "/* dhara:lock_one */ SELECT true FROM dhara_task WHERE id = %(id)s FOR {}"
@@ -30,14 +32,14 @@ WHERE CASE WHEN NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id FOR {} SK
 
 
 class RowsLocked(Exception):
-    """Another transaction holds a row. The caller must give back the locks that it has, and then try again."""
+    """Another transaction has locked one of the rows. The caller must release its own locks and then try again."""
 
 
 @contextmanager
 def locked(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
-    """An atomic block in which the rows of these tasks are locked, as far as they exist."""
+    """An atomic block in which the rows of these tasks are locked. Ids that do not exist are ignored."""
     execute, ordered = sql.on(database), sorted(ids)
-    busy = ordered  # two callers with the same tasks begin with the same one, and so take turns
+    busy = ordered  # sorted, so that two callers with the same tasks wait for the same row first
     while True:
         with transaction.atomic(using=database):
             if busy:
@@ -49,7 +51,7 @@ def locked(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[N
 
 
 def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
-    """Lock further tasks in a transaction that holds some already, and so must not wait.
+    """Lock more tasks in a transaction that already holds row locks, and therefore must not wait for others.
 
     Raises:
         RowsLocked
@@ -59,7 +61,7 @@ def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
 
 
 def _lock_free_ones(execute: sql.Execute, ids: list[UUID], strength: Strength) -> list[UUID]:
-    """Returns the tasks that other transactions keep locked."""
+    """Lock the rows that are free, and return the ids of those that other transactions still hold."""
     for seconds in PAUSES:
         if ids:
             sleep(seconds)

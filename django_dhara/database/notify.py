@@ -1,8 +1,8 @@
 """Wakes workers: NOTIFY after a commit, LISTEN in the worker. Wake-ups are only a hint; polling finds every task.
 
-NOTIFY is never sent in the caller's transaction. It would lock the whole database during the commit, until the commit
-is flushed to disk. It is sent after the commit on the same connection, at most once in 10 ms for each queue. A woken
-worker claims again after 10, 20 and 50 ms, which finds tasks enqueued in between.
+NOTIFY is never sent in the caller's transaction, because it would hold a global lock until the commit is flushed to
+disk. It is sent after the commit on the same connection, at most once every 10 ms for each queue. A woken worker claims
+again after 10, 20 and 50 ms, to find the tasks that were enqueued in between.
 
 The payload is the name of the queue. If the transaction has enqueued only one task, a second notification has its id.
 """
@@ -34,22 +34,22 @@ LOOK_AGAIN_SECONDS = (0.010, 0.020, 0.050)
 #: If the test token does not arrive within this many seconds, LISTEN does not work on this connection.
 SELF_TEST_SECONDS = 2.0
 
-#: A listener without notifications for this many seconds is tested again. All listeners receive each other's tokens, so
-#: there is about one test in that time, however many workers there are.
+#: A listener that has received no notifications for this many seconds is tested again. All listeners receive each
+#: other's test tokens, so there is about one test per interval, regardless of the number of workers.
 REPEAT_SECONDS = 60.0
 
 _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
 _TOKEN_MARK = "\x01"
-#: Workers of the first release take it for another worker's token.
+#: Workers of the first release ignore this notification, because it looks like another worker's test token.
 _TASK_MARK = f"{_TOKEN_MARK}task "
 
 _sent: dict[tuple[str, str], float] = {}
 
 
 def channel(alias: str) -> str:
-    """The channel of a backend. PostgreSQL cuts names above 63 bytes, so a long alias is hashed."""
+    """The notification channel of a backend. PostgreSQL truncates names to 63 bytes, so a long alias is hashed."""
     name = f"dhara_{alias}"
     return name if len(name.encode()) <= 63 else f"dhara_{hashlib.blake2b(alias.encode(), digest_size=16).hexdigest()}"
 
@@ -59,8 +59,8 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
 
     Args:
         database: the alias whose connection has just committed; it sends the notification.
-        alias: the backend.
-        queues: their names.
+        alias: the alias of the task backend.
+        queues: the names of the queues.
         prepare: see `prepared.py`.
         only_task: the id of the task, if the transaction has enqueued no other.
     """
@@ -69,7 +69,7 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
     if not due:
         return
     if now - _sent.get((alias, due[0]), -1.0) < 1.5 * QUIET_SECONDS:
-        only_task = ""  # a steady stream: workers have hardly caught up
+        only_task = ""  # tasks are arriving steadily, so this is unlikely to be the only one waiting
     if len(_sent) > 10_000:
         _sent.clear()
     _sent.update({(alias, queue): now for queue in due})
@@ -77,7 +77,7 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
 
 
 def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str = "") -> None:
-    """Wake the workers of these queues; on a worker's own session, too."""
+    """Wake the workers of these queues through `execute`, which may belong to a worker's own session."""
     match list(queues):
         case [queue] if only_task:
             execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_MARK + only_task})
@@ -98,12 +98,12 @@ class Listener:
     def __init__(self, connection: psycopg.Connection, alias: str) -> None:
         self.connection = connection
         self.hears: bool | None = None
-        #: The task of the last call of `heard`, if that was all it heard of.
+        #: The id of the task that the last call of `heard` received, if it received exactly one announcement.
         self.only_task: UUID | None = None
         self._channel = channel(alias)
         self._token = _TOKEN_MARK + secrets.token_hex(8)
         self._overdue = monotonic() + SELF_TEST_SECONDS
-        #: When to test it again, by the monotonic clock.
+        #: When to repeat the self-test, by the monotonic clock.
         self.test_at = inf
         connection.execute(f'LISTEN "{self._channel.replace(chr(34), chr(34) * 2)}"')
 
@@ -127,7 +127,7 @@ class Listener:
             text = notification.extra.decode("utf-8", "replace")
             if text == self._token:
                 self.hears = True
-            elif text.startswith(_TASK_MARK) and queues:  # it belongs to the queue before it
+            elif text.startswith(_TASK_MARK) and queues:  # a task id follows the notification for its queue
                 with suppress(ValueError):
                     task = UUID(text.removeprefix(_TASK_MARK))
             elif not text.startswith(_TOKEN_MARK):
@@ -138,7 +138,7 @@ class Listener:
         return queues
 
     def overdue(self) -> bool:
-        """Has the token just become overdue? True only once."""
+        """Whether the test token has failed to arrive in time. Returns True only once per test."""
         if monotonic() <= self._overdue:
             return False
         self._overdue = inf

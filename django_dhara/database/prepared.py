@@ -1,4 +1,4 @@
-"""Prepared statements on Django's connection for enqueues alone; see the option `PREPARED_ENQUEUES`."""
+"""Runs enqueues, and no other queries, as prepared statements on Django's connection; see `PREPARED_ENQUEUES`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,17 @@ from typing import Any, Self
 
 import psycopg
 
-#: A connection that lasts for one request would only pay for the preparation.
+#: Statements are prepared only after this many have run on a connection. On a connection that lasts for a single
+#: request, preparing would cost more than it saves.
 AFTER_STATEMENTS = 5
 
 
 def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any] | None:
-    """Run a query prepared, through Django's execute wrappers and its log. None: not on this connection, or not yet."""
+    """Run a query as a prepared statement, through Django's execute wrappers and query log.
+
+    Returns None, without running the query, if this connection cannot use prepared statements, or does not use them
+    yet.
+    """
     if connection.health_check_enabled:
         connection.close_if_health_check_failed()
     connection.ensure_connection()
@@ -35,13 +40,16 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
 
 @lru_cache(maxsize=256)
 def numbered(statement: str) -> tuple[str, list[str]]:
-    """The statement with $1, $2, ... and their names. psycopg would parse one of more than 4 kB at each call."""
+    """Convert named parameters to $1, $2, ..., and return the new statement and the names in order.
+
+    psycopg can do this itself, but it parses a statement of more than 4 kB again on every call.
+    """
     names = list(dict.fromkeys(filter(None, re.findall(r"%%|%\((\w+)\)s", statement))))
     return statement % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
 class _Cursors(dict[str, "_Cursor"]):
-    """The cursors of one connection, by statement. Each remembers how to convert its values."""
+    """The cursors of one connection, keyed by statement. Each cursor caches the type adapters for its statement."""
 
     def __init__(self, raw: psycopg.Connection[Any]) -> None:
         self._raw, self.left, self.may_prepare = raw, AFTER_STATEMENTS, False
@@ -51,7 +59,7 @@ class _Cursors(dict[str, "_Cursor"]):
 
     def count_down(self) -> None:
         self.left -= 1
-        if not self.left:  # a pooler reports a process id of its own
+        if not self.left:  # detect a pooler, which reports a different process id than the server
             self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
 
 

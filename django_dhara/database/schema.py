@@ -12,8 +12,9 @@ def can_hold(execute: Execute) -> bool:
 
 
 def if_present(table: str, column: str) -> str:
-    """SQL for a text column, or for NULL while the table lacks it: a name that is not found refers to the outer query.
+    """SQL that reads a text column, or NULL if the table does not have that column yet.
 
-    It spares frequent statements a look at the catalog.
+    This works because an unknown column name resolves to the outer query. It saves frequent statements a catalog
+    lookup.
     """
     return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"

@@ -1,8 +1,8 @@
 """A worker's own session with PostgreSQL. Functions never use it, and each statement has a deadline.
 
 It is a psycopg connection built from Django's connection parameters, so that custom database engines work. It uses
-autocommit and prepared statements. The deadline is enforced on this side: on a network that went silent no answer
-arrives, not even that of the server's own timeout.
+autocommit and prepared statements. The client enforces the deadline, because after a silent network failure no response
+arrives, not even the server's own timeout error.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ TRY_AGAIN = frozenset({"40P01", "40001", "55P03", "57014"})
 NOT_PREPARED = frozenset({"26000", "42P05"})
 #: The server is read-only (a standby, or the old primary after a failover): connect again to find the primary.
 READ_ONLY = "25006"
-#: The server cancels a statement after this share of the deadline. So a statement that waits for a lock is known to
-#: have done nothing. It also cannot stay in the server and claim tasks later, when nobody reads its answer.
+#: The server cancels a statement after this fraction of the client's deadline. The worker then knows that a statement
+#: that was waiting for a lock did nothing. This also stops a statement from claiming tasks after the worker has given
+#: up on it.
 SERVER_SHARE = 0.8
 
 _WHICH_SESSION = "/* dhara:pooler */ SELECT pg_backend_pid()"
@@ -37,7 +38,7 @@ _WHICH_SESSION = "/* dhara:pooler */ SELECT pg_backend_pid()"
 POOLER_LOOKS = 10
 
 
-#: A firewall may drop connections that are idle for long. With these settings the system notices that within a minute.
+#: A firewall may drop connections that stay idle for long. With these settings, the OS detects that within a minute.
 _KEEPALIVES = {"keepalives": 1, "keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
 
 
@@ -56,7 +57,7 @@ class Disconnected(Exception):
 
     @property
     def is_silence(self) -> bool:
-        """Did a statement or an attempt to connect time out? Another attempt may take as long again."""
+        """Whether a statement or a connection attempt timed out. If so, a retry may take just as long."""
         return isinstance(self.__cause__, (_Overdue, psycopg.errors.ConnectionTimeout))
 
 
@@ -77,9 +78,9 @@ class Session:
     """One connection that can be opened again after it was lost.
 
     Args:
-        alias: in DATABASES.
+        alias: the database alias.
         name: its application_name in `pg_stat_activity`.
-        deadline_seconds: for each statement.
+        deadline_seconds: the time limit for each statement.
         dsn: a connection string to use instead of the alias' parameters.
     """
 
@@ -88,17 +89,17 @@ class Session:
         self.name = name
         self.deadline_seconds = deadline_seconds
         self.dsn = dsn
-        #: Use prepared statements? Off behind a pooler, which may give each transaction another server session.
+        #: Whether to use prepared statements. False behind a pooler, which may switch server sessions at any time.
         self.prepares = True
-        #: Is there a pooler on the way? Then settings of the server session must not be changed or relied on.
+        #: Whether the connection goes through a pooler. If so, session settings must not be changed or relied on.
         self.is_pooled = False
         self._connection: _Connection | None = None
         self._cursors: dict[str, psycopg.RawCursor[Any]] = {}
-        #: Its purpose, for the metrics: the second word of names such as "dhara worker 0198...".
+        #: The session's purpose, used as a metric label: the second word of a name such as "dhara worker 0198...".
         self._what = (*name.split(), "")[1]
 
     def hurry(self) -> None:
-        """The worker stops: limit every statement, even the current one, to 2 seconds from its start."""
+        """Limit every statement, including the current one, to 2 seconds. Called when the worker is stopping."""
         self.deadline_seconds = min(self.deadline_seconds, 2.0)
 
     def is_overdue(self, since: float) -> bool:
@@ -173,10 +174,11 @@ class Session:
         return cursor
 
     def shares_sessions(self, other: Session) -> bool:
-        """Does a pooler share server sessions between this session and others, one transaction at a time?
+        """Whether a pooler in transaction mode shares server sessions between this session and others.
 
-        The check uses no LISTEN or SET, which would stay behind in a session that others use. A pooler gives out the
-        server session that was used last, which is the one that `other` has used, or a different one each time.
+        The check avoids LISTEN and SET, whose effects would remain in a shared session. It compares backend process ids
+        instead: such a pooler hands out either the most recently used server session, which `other` has just used, or a
+        different one each time.
         """
         if not self.is_pooled:
             return False
@@ -220,7 +222,7 @@ def _limited(session: Session, gen: Any) -> Any:
 
 def _connect(session: Session) -> _Connection:
     try:
-        # A custom engine may request a password from a service that is away.
+        # A custom engine may fetch the password from a service that is unavailable.
         parameters: dict[str, Any] = connections[session.alias].get_connection_params()
     except ImproperlyConfigured:
         raise
@@ -242,11 +244,12 @@ def _connect(session: Session) -> _Connection:
 
 
 def plain_parameters(alias: str, seconds: float) -> dict[str, str | int]:
-    """The connection parameters of an alias that can be sent as JSON to a process without Django; none if they cannot
-    be determined.
+    """Return the JSON-serializable connection parameters of an alias, for a process that runs without Django.
+
+    The result is empty if the parameters cannot be determined.
 
     Args:
-        seconds: to connect.
+        seconds: the connection timeout.
     """
     try:
         given = connections[alias].get_connection_params()
@@ -256,15 +259,15 @@ def plain_parameters(alias: str, seconds: float) -> dict[str, str | int]:
 
 
 def _in_time(given: Mapping[str, Any], seconds: float) -> dict[str, Any]:
-    """Parameters to add to the connection parameters `given`.
+    """Return the timeout, keepalive and failover parameters to add to the connection parameters `given`.
 
-    All hosts are tried within about `seconds`, with at least 2 seconds each. Of several hosts one that accepts writes
-    is chosen.
+    All hosts are tried within about `seconds`, but each gets at least 2 seconds. If there are several hosts, one that
+    accepts writes is chosen.
     """
     hosts = str(given.get("host") or given.get("hostaddr") or "").count(",") + 1
     most, own = max(2, int(seconds / hosts)), str(given.get("connect_timeout") or 0)
     added: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in given}
-    if own.isdecimal():  # else psycopg reports what is wrong with it
+    if own.isdecimal():  # otherwise psycopg reports the invalid value
         added["connect_timeout"] = min(int(own) or most, most)
     if hosts > 1 and not given.get("target_session_attrs"):
         added["target_session_attrs"] = "read-write"
@@ -281,17 +284,18 @@ def _prepare(connection: _Connection) -> None:
     ).fetchall()
     if recovering:
         raise psycopg.OperationalError("the server is a read-only standby")
-    session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a number of its own
+    session.is_pooled = pid != connection.info.backend_pid  # a pooler reports a different process id than the server
     if session.is_pooled:
-        # A pooler would pass our settings on to other clients. If its sessions use an isolation level above READ
-        # COMMITTED, more statements have to be tried again.
+        # A pooler would leak our settings to other clients, so change none. If its sessions use an isolation level
+        # above READ COMMITTED, statements will need more retries.
         session.prepares = False
         return
     if isolation != "read committed":
         connection.execute("SET default_transaction_isolation = 'read committed'")
     limit = str(max(int(session.deadline_seconds * SERVER_SHARE * 1000), 1))
-    # The best plan of our statements does not depend on their values. Planning a claim takes as long as claiming 50
-    # tasks. A plan that was made while a table was small must not read all of it when it has grown.
+    # Use generic plans: the best plan for our statements does not depend on their parameters, and planning a claim
+    # takes as long as claiming 50 tasks. Disable sequential scans, so that a plan made for a small table stays fast
+    # when the table grows.
     connection.execute(
         "SELECT set_config('statement_timeout', %s, false), "
         "set_config('plan_cache_mode', 'force_generic_plan', false), set_config('jit', 'off', false), "
@@ -301,11 +305,11 @@ def _prepare(connection: _Connection) -> None:
 
 
 def _is_server_side(error: psycopg.Error) -> bool:
-    """Did the server cause the error, not the statement? SQLSTATE 57P: shutdown, 53: resources, 08: connection, 25006:
-    read-only.
+    """Whether the error was caused by the server or the connection, rather than by the statement.
 
-    An error without a code was raised on this side: an operational one because of a lost connection, any other because
-    of our data.
+    The SQLSTATEs are 57P (shutdown), 53 (insufficient resources), 08 (connection) and 25006 (read-only). An error
+    without a SQLSTATE comes from the client: an operational error means a lost connection, and any other means invalid
+    data.
     """
     if error.sqlstate is None:
         return isinstance(error, (psycopg.OperationalError, psycopg.InterfaceError))

@@ -22,7 +22,7 @@ from django_dhara.database import prepared
 #: Runs one statement with named parameters and returns its rows.
 Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
 
-#: Replaced by the LIMIT after compiling, because Django writes limits into the text.
+#: A dummy LIMIT that is replaced after compiling, because Django writes limits directly into the SQL.
 _LIMIT = 987_654_321
 
 
@@ -75,11 +75,11 @@ def compiled(queryset: models.QuerySet[Any], alias: str, *, limit: str | None = 
 def array(values: Sequence[object]) -> str:
     """A PostgreSQL array literal, for a parameter that is cast to the array's type.
 
-    psycopg would look up the type of each element and dump each by itself. For a batch of settled runs that costs more
-    than everything else.
+    Given a list, psycopg would look up the type of each element and convert each one separately. That would be the most
+    expensive part of settling a batch of runs.
 
     Args:
-        values: None, texts, numbers, UUIDs, datetimes, bytes.
+        values: None, strings, numbers, UUIDs, datetimes or bytes.
     """
     kinds = set(map(type, values))
     if kinds <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
@@ -131,7 +131,7 @@ NOT_MIGRATED = frozenset({"42P01", "42703", "3F000"})
 
 @contextmanager
 def explained(alias: str) -> Iterator[None]:
-    """Explain errors that occur because `alias` lacks the tables of django_dhara or cannot have them.
+    """Add advice to errors that occur because `alias` is not a PostgreSQL database or has not been migrated.
 
     Raises:
         DatabaseError: with the class and the cause of Django's error.
@@ -181,7 +181,7 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
         with transaction.atomic(using=alias):
             before = _set(alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTEST)
             yield
-            if is_nested:  # otherwise they end with the transaction
+            if is_nested:  # otherwise the settings are reset when the transaction ends
                 _set(alias, before, "%(statement_timeout)s::text")
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "57014":
@@ -196,7 +196,7 @@ _SHORTEST = """CASE WHEN current_setting('statement_timeout') = '0' THEN %(state
 
 
 def _set(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str]:
-    """Change settings of the transaction; returns their previous values, since the transaction may be an outer one."""
+    """Change settings for this transaction. Returns the previous values, so that a nested block can restore them."""
     names = ", ".join(f"current_setting('{name}')" for name in settings)
     values = {name: timeout if name == "statement_timeout" else f"%({name})s::text" for name in settings}
     changes = ", ".join(f"set_config('{name}', {value}, true)" for name, value in values.items())
@@ -206,7 +206,7 @@ def _set(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str
 
 T = TypeVar("T")
 
-#: Rows of one statement.
+#: The default number of rows per statement.
 CHUNK = 5000
 
 

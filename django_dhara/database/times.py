@@ -1,4 +1,4 @@
-"""Times as the tables store them."""
+"""Converts datetimes to the form in which the tables store them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from django.utils import timezone
 
 
 def utc(when: datetime) -> datetime:
-    """A time of the project, in UTC. Without USE_TZ it is naive and means the time in TIME_ZONE."""
+    """Convert a datetime to UTC. A naive datetime, as used without USE_TZ, is interpreted in TIME_ZONE."""
     aware = timezone.make_aware(when, timezone.get_default_timezone()) if timezone.is_naive(when) else when
     return aware.astimezone(UTC)

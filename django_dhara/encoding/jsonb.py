@@ -1,4 +1,4 @@
-"""Normalisation of values for PostgreSQL's jsonb and Python's json. Pure functions.
+"""Normalizes values for PostgreSQL's jsonb and Python's json. All functions are pure.
 
 PostgreSQL aborts the caller's transaction if it refuses a value, so such values are refused here, before any SQL.
 Values that would come back changed are changed here, so that the result of `enqueue` equals what `get_result` reads
@@ -37,10 +37,10 @@ __all__ = ["MAX_DEPTH", "MAX_DIGITS", "UNFIT", "Walk", "compact", "fitting", "no
 #: against.
 MAX_DEPTH = 200
 
-#: The most digits of an integer. By default Python refuses to read longer ones (CVE-2020-10735).
+#: The maximum number of digits in an integer. By default Python refuses to parse longer ones (CVE-2020-10735).
 MAX_DIGITS = sys.int_info.default_max_str_digits
 
-#: Encodes a normalised value as JSON text.
+#: Encodes a normalized value as JSON text.
 compact = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
 #: Characters that PostgreSQL cannot store in text: NUL and lone surrogates, which UTF-8 does not have.
@@ -56,7 +56,7 @@ def storable(text: str) -> str:
 
 
 def scalar(value: object) -> str | None:
-    """The JSON text, in ASCII, of a small value that needs no normalisation. None for all other values."""
+    """The JSON text, in ASCII, of a small value that needs no normalization. None for all other values."""
     if type(value) is int:
         return str(value) if value.bit_length() < 64 else None
     if type(value) is str:
@@ -65,13 +65,13 @@ def scalar(value: object) -> str | None:
 
 
 def normalised(value: object, root: str, walk: "Walk") -> Any:
-    """Return the value as it will come back, made of plain lists, dicts, str, int, float, bool and None.
+    """Return the value as it will be read back from the database: plain lists, dicts, str, int, float, bool and None.
 
     It is one pass with one function per type. The path for an error message is built only when there is an error.
 
     Args:
         value: any object.
-        root: the name of the value, with which the path in a message begins.
+        root: the name of the value, used as the start of the path in error messages.
         walk: the rules for conversion, and the size limit.
 
     Raises:
@@ -94,10 +94,10 @@ def fitting(text: str, root: str, max_bytes: int) -> str:
 
 
 class Walk:
-    """The rules for one normalisation, and its size limit.
+    """The conversion rules and the remaining size budget for normalizing one value.
 
-    Each value counts with at most the bytes of its JSON text, so nothing that fits is refused. The limit also ends the
-    work early: an object that refers to one list a billion times is refused after at most `max_bytes` steps.
+    The size counted for a value never exceeds that of its JSON text, so nothing that fits is refused. The budget also
+    bounds the work: an object that refers to one list a billion times is refused after at most `max_bytes` steps.
     """
 
     __slots__ = ("left", "max_bytes", "mend", "strict")
@@ -128,7 +128,7 @@ class Walk:
 
 
 class _Refused(Exception):
-    """The value cannot be stored. Each container that the exception passes adds its part of the path."""
+    """The value cannot be stored. As the exception propagates, each enclosing container adds its part of the path."""
 
     def __init__(self, reason: str, error: type[PayloadError] = PayloadError) -> None:
         super().__init__(reason)
@@ -314,7 +314,7 @@ _BY_BASE: tuple[tuple[type, Callable[[Any, int], Any], _Rule], ...] = (
     (Sequence, lambda value, most: list(islice(value, most)), _list),
 )
 
-#: What to send instead, by the name of the class or a base class. Names, so that nothing needs to be imported.
+#: Advice on what to pass instead, keyed by the name of a class or base class. Using names avoids importing the classes.
 _REMEDIES = {
     "datetime.date": "send value.isoformat()",
     "datetime.time": "send value.isoformat()",

@@ -1,4 +1,4 @@
-"""Encoding of arguments, results and errors so that PostgreSQL can store them and Python can read them back. Pure.
+"""Pure functions that encode arguments, results and errors so that PostgreSQL can store them and Python can read them.
 
 `jsonb` explains which values are refused and which come back changed.
 """
@@ -38,7 +38,8 @@ __all__ = [
     "storable_result",
 ]
 
-#: Limits of `describe_exception`: exceptions (causes and members of groups), and notes and frames of each exception.
+#: How much `describe_exception` shows: the number of exceptions (including causes and group members), and the notes and
+#: frames of each.
 EXCEPTIONS_SHOWN = 20
 NOTES_SHOWN = 10
 OUTER_FRAMES_SHOWN = 15
@@ -51,7 +52,7 @@ MAX_CLASS_PATH = 255
 
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
 
-#: Places of code that is not the project's: Python, its frozen modules, and this package.
+#: Path prefixes of code that does not belong to the project: the standard library, frozen modules, and this package.
 _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname(django_dhara.__file__) + os.sep)
 
 # This descriptor ignores a `__name__` that a metaclass defines, which may raise.
@@ -92,7 +93,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
 
 
 def _of_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-    """The text of most calls, which have only ids, flags and short words, without a walk. Else None."""
+    """Encode a call whose arguments are all small scalars, as most are. Returns None for any other call."""
     texts: list[Any] = [*map(scalar, args)]
     named = [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
     if None in texts or (named and not all(map(all, named))):
@@ -125,7 +126,8 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def followed(text: str) -> str | None:
-    """The id of the task whose end the task with these arguments follows, or None; see `lifecycle/followers.py`."""
+    """For `@on(task)`: the id of the triggering task, as stored in this payload, or None; see
+    `lifecycle/followers.py`."""
     return _DECODER.decode(text).get("ended") if '"ended"' in text else None
 
 
@@ -145,7 +147,7 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
 
     Args:
         value: any object that JSON can hold.
-        name: the name of the value, with which the path in a message begins.
+        name: the name of the value, used as the start of the path in error messages.
         max_bytes: the largest size of the JSON text, in bytes.
 
     Raises:
@@ -154,7 +156,7 @@ def encode_value(value: object, name: str, *, max_bytes: int) -> str:
     return fitting(compact(normalised(value, name, Walk(max_bytes))), name, max_bytes)
 
 
-#: Keys of the metadata that callers cannot use: for the context of tracers, the slot of a schedule, and `rare_options`.
+#: Reserved metadata keys: for the trace context, the slot of a schedule, and `rare_options`.
 TRACE_KEY, SLOT_KEY, OPTIONS_KEY = "dhara.trace", "dhara.slot", "dhara.options"
 OWN_KEYS = {TRACE_KEY: "tracers", SLOT_KEY: "schedules", OPTIONS_KEY: "options"}
 
@@ -246,7 +248,7 @@ def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
 
 
 def plain(text: object) -> str:
-    """Escape control characters and line breaks, so that a name from outside cannot forge lines in the log."""
+    """Escape control characters and line breaks, so that untrusted text cannot forge log lines."""
     line = str(text)
     if line.isprintable():  # the usual case
         return line
@@ -290,7 +292,7 @@ _DECODER = JSONDecoder(parse_constant=_refuse_constant)
 
 
 def _loaded(text: str) -> Any:
-    """`decode` looks for spaces around the value, which takes as long as reading a short one."""
+    """Parse JSON. Try `raw_decode` first, because `decode` spends as long on whitespace as on parsing a short value."""
     value, end = _DECODER.raw_decode(text) if text[:1] == "{" else (None, -1)
     return value if end == len(text) else _DECODER.decode(text)
 
@@ -356,7 +358,8 @@ def _message(exc: BaseException) -> str:
 
 
 class _Budget:
-    """What a report may still show: the number of exceptions, each only once, and the bytes of each message."""
+    """Limits the size of a traceback report: the number of exceptions (each is shown once) and the bytes per
+    message."""
 
     def __init__(self, exceptions: int, message_bytes: int) -> None:
         self.left = exceptions

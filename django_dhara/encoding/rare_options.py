@@ -1,4 +1,4 @@
-"""Options that few tasks have. They are stored in the metadata, so that other tasks pay for no column."""
+"""Options that few tasks use. They are stored in the metadata, so that they do not need a column in every row."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RUN_NOW = "run_now"
 
 
 def added(metadata: str | None, task: object) -> str | None:
-    """The JSON text of a task's metadata, with these options if it has any."""
+    """Return the metadata as JSON text, with the task's rare options added if it has any."""
     options = {name: value for name in NAMES if (value := getattr(task, name, None)) is not None}
     return with_options(metadata, options) if options else metadata
 
@@ -33,7 +33,7 @@ def merged(metadata: str | None, entries: Mapping[str, Any]) -> str:
 
 
 def read(metadata: str | None, name: str) -> float | None:
-    """One of them from the JSON text of a row's metadata. None if it is not set, or is no positive number."""
+    """Read one option from a row's metadata (JSON text). Returns None if it is missing or not a positive number."""
     if not metadata or OPTIONS_KEY not in metadata:
         return None
     try:
@@ -54,7 +54,10 @@ def replace_key(metadata: str | None) -> bytes | None:
 
 
 def is_last_loss(row: str) -> str:
-    """SQL: does another lost run make this task DEAD? It compares jsonb, since a cast could fail for all other rows."""
+    """SQL: whether one more lost run would make this task DEAD.
+
+    The values are compared as jsonb, because a cast that failed for one row would fail the whole statement.
+    """
     return f"""coalesce(
         CASE WHEN {row}.metadata IS NOT NULL
              THEN to_jsonb({row}.lost + 1) >= {row}.metadata #> ARRAY['{OPTIONS_KEY}', 'max_lost'] END,

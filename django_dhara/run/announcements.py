@@ -1,5 +1,7 @@
-"""Builds the signals that a worker sends after the database has accepted an outcome. Without receivers nothing is
-built."""
+"""Builds the signals that a worker sends after the database has accepted an outcome.
+
+Signals that have no receivers are skipped.
+"""
 
 from __future__ import annotations
 
@@ -31,18 +33,18 @@ from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, S
 
 Call = Callable[[], Any]
 
-#: The most exceptions of a chain whose frames are cleared.
+#: The maximum number of chained exceptions whose frames are cleared.
 MAX_IN_CHAIN = 100
-#: The most exceptions that keep the local variables of their frames while they wait for receivers.
+#: At most this many exceptions keep their frames' local variables while they wait to be passed to signal receivers.
 MAX_WITH_LOCALS = 10
 
 
 class Raised:
-    """The exception of a run, kept until its receivers were called.
+    """Holds the exception of a run until the signal receivers have been called.
 
-    The frames of its traceback hold the function's local variables, and the run. The run does not hold the exception,
-    so both are freed as soon as nobody needs them. Freeing variables can run code of the project, so the control loop
-    must not call `forget`.
+    The traceback's frames refer to the function's local variables and to the run. The run does not refer back to the
+    exception, so there is no cycle and both are freed as soon as they are unused. Freeing variables can run user code,
+    so the control loop must not call `forget`.
     """
 
     __slots__ = ("__weakref__", "exception")
@@ -58,8 +60,8 @@ class Raised:
     def forget(self) -> None:
         """Drop the exception and clear its frames.
 
-        The frames have to be cleared, because an exception from a thread of `sync_to_async` is held by its own
-        traceback.
+        An exception raised in a `sync_to_async` thread is referenced by its own traceback, so it would not be freed
+        unless the frames are cleared.
         """
         exception, self.exception = self.exception, None
         self._with_locals.discard(self)
@@ -68,11 +70,11 @@ class Raised:
 
 
 def clear_locals(exception: BaseException) -> None:
-    """Clear the frames of an exception's traceback and of its causes. Files and lines stay."""
+    """Clear the local variables in the tracebacks of an exception and its causes. File names and line numbers stay."""
     chain = [exception]
-    with suppress(BaseException):  # attributes of an exception can be code of the project
+    with suppress(BaseException):  # reading an exception's attributes can run user code
         for error in chain:  # the loop appends to it
-            if isinstance(error, TaskTimeout):  # its function may still run
+            if isinstance(error, TaskTimeout):  # the function that timed out may still be running
                 error.__traceback__ = None
             place = error.__traceback__
             while place is not None:
@@ -84,8 +86,10 @@ def clear_locals(exception: BaseException) -> None:
 
 
 def _clear(frame: FrameType) -> None:
-    """Clear a frame, unless it still runs or belongs to a generator that may continue: before Python 3.13 that would
-    close the generator."""
+    """Clear a frame, unless it is still running or belongs to a suspended generator.
+
+    Before Python 3.13, clearing a generator's frame closes the generator.
+    """
     last = frame.f_code.co_code[frame.f_lasti] if frame.f_lasti >= 0 else None
     if last != opmap["YIELD_VALUE"]:
         with suppress(RuntimeError):
@@ -96,7 +100,7 @@ def of_settled(run: Run, outcome: Outcome, state: State, raised: Raised | None =
     """The signals for a run that ended in `state`, as calls for the signal thread.
 
     Args:
-        raised: the run's exception, if the run does not hold it itself; the last call forgets it.
+        raised: the run's exception, if it has been moved off the run. The last of the returned calls releases it.
     """
     calls: list[Call] = [
         partial(_with_facts, call, run, outcome, state) for call in _calls(run, outcome, state, raised or run)
@@ -105,11 +109,11 @@ def of_settled(run: Run, outcome: Outcome, state: State, raised: Raised | None =
 
 
 def _calls(run: Run, outcome: Outcome, state: State, source: Run | Raised) -> list[Call]:
-    if state is State.COMPLETED:  # nearly all of them
+    if state is State.COMPLETED:  # by far the most common case
         return [lambda: _finished(run, outcome, state, source)] if is_heard(task_finished, logging.INFO) else []
     calls: list[Call] = []
     match outcome:
-        # The failure of a run whose task is canceled is not announced.
+        # If the task was canceled, no signal is sent for the failure of its run.
         case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and is_heard(
             signals.attempt_failed, logging.INFO
         ):
@@ -162,14 +166,14 @@ def _finished(run: Run, outcome: Outcome, state: State, source: Run | Raised) ->
     if state is State.COMPLETED:
         announce(task_finished, run.backend, task_result=task_result)
     else:
-        # This order matters: a tool that reports exceptions sees this one before Django's receiver logs it, and reports
-        # it once.
+        # The order matters: an error tracker sees the exception in `task_dead` before Django's `task_finished` receiver
+        # logs it, and so reports it only once.
         _announce_with_exception(signals.task_dead, run, source, task_result=task_result)
         _announce_with_exception(task_finished, run, source, task_result=task_result)
 
 
 def _announce_with_exception(signal: Signal, run: Run, source: Run | Raised, **named: Any) -> None:
-    """Send the signal while the exception is being handled, because Django's receiver logs that one."""
+    """Send the signal from inside an `except` block, because Django's receiver logs the current exception."""
     exception = source.exception
     if exception is None:
         announce(signal, run.backend, **named)
@@ -178,7 +182,7 @@ def _announce_with_exception(signal: Signal, run: Run, source: Run | Raised, **n
     try:
         raise exception
     except BaseException as error:
-        error.__traceback__ = where  # without this frame, which each signal would add
+        error.__traceback__ = where  # keep this frame out of the traceback; each signal would add it again
         announce(signal, run.backend, **named)
 
 
@@ -196,7 +200,7 @@ def of_rescued(backend: type, database: str, rescued: list[Rescued]) -> list[Cal
     """The signals for tasks that the reaper rescued, as calls for the signal thread.
 
     Args:
-        database: the alias with the tasks; those that ended are read from there.
+        database: the alias of the queue's database, from which finished tasks are read.
     """
     return [partial(_rescued, backend, database, task) for task in rescued]
 
@@ -253,8 +257,8 @@ def of_summary(backend: type, worker: str, settled: int, failed: int) -> list[Ca
     """The signals for a worker's periodic summary, as calls for the signal thread.
 
     Args:
-        worker: its name.
-        settled, failed: runs since the last summary.
+        worker: the worker's name.
+        settled, failed: the numbers of runs since the last summary.
     """
     if not is_heard(signals.summed_up, logging.INFO):
         return []

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def delay(run: Run, error: BaseException, described: Error) -> float | None:
-    """Seconds until the next attempt, by the function's own policy or else the backend's. None: do not retry."""
+    """Return the seconds until the next attempt, or None if the task should not be retried.
+
+    The task's own backoff policy takes precedence over the backend's.
+    """
     if isinstance(error, Retry):
         return own_delay(error)
     default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
@@ -35,7 +38,7 @@ def delay(run: Run, error: BaseException, described: Error) -> float | None:
 
 
 def own_delay(error: Snooze | Retry) -> float:
-    """The delay of the exception in seconds, or `LAST_RESORT` if a subclass has set something that is no delay."""
+    """The exception's delay in seconds, or `LAST_RESORT` if a subclass has set an invalid delay."""
     try:
         seconds = float(error.delay)
     except BaseException:

@@ -1,14 +1,14 @@
 """Makes a checkpoint commit or roll back with the transactions that are open when the function saves it.
 
-Writing it at once on the function's connection would lock the task's row until the commit, and so block the renewal of
-the lease and `cancel()`. Instead it waits among the connection's `on_commit` callbacks, which Django drops at a
-rollback, and is written just before the commit.
+Writing the checkpoint immediately on the function's connection would lock the task's row until the commit, which would
+block lease renewal and `cancel()`. Instead, it is kept among the connection's `on_commit` callbacks, which Django drops
+on rollback, and is written just before the commit.
 
-That is possible only in a transaction on the queue's database that can update the task. In any other the checkpoint is
-stored right after the commit. If the worker dies in between, the next run repeats work, but it never skips any.
+This only works if the transaction is on the queue's database and can update the task. Otherwise the checkpoint is
+stored right after the commit. If the worker dies in between, the next run repeats some work, but never skips any.
 
-A transaction on another database that has only read so far has nothing to roll back, so a checkpoint does not wait for
-it. A function may keep one open for its whole run, to read through a cursor.
+A transaction on another database that has not written anything yet has nothing to roll back, so a checkpoint does not
+wait for it. A function may keep such a transaction open for its whole run, to read through a cursor.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class _Checkpoint:
 
 @dataclass(slots=True, eq=False)
 class _Callback:
-    """The `on_commit` callback of a checkpoint on one connection. `savepoints` is how many had been created by then."""
+    """A checkpoint's `on_commit` callback on one connection.
+
+    `savepoints` is the number of savepoints that the connection had created when the checkpoint was saved.
+    """
 
     checkpoint: _Checkpoint
     connection: Any
@@ -87,7 +90,10 @@ def current(run: Run) -> str | None:
 
 
 def warn_if_all_lost(run: Run) -> None:
-    """Call it when the function snoozes. A snooze uses no attempt, so the task could repeat the same work forever."""
+    """Warn if a function snoozes after all of its new checkpoints were rolled back.
+
+    Snoozing does not use up an attempt, so such a task could repeat the same work forever.
+    """
     if run.last_saved not in (None, run.resumed_at) and current(run) == run.resumed_at:
         log_lines.CHECKPOINTS_LOST.log_throttled(run.claim.function, function=run.claim.function, task_id=run.claim.id)
 
@@ -108,12 +114,15 @@ def _in_transaction() -> list[Any]:
 
 
 def _has_only_read(connection: Any) -> bool:
-    """PostgreSQL gives a transaction an id at its first write. Other databases do not tell."""
+    """Whether the transaction has written nothing so far.
+
+    PostgreSQL assigns a transaction id at the first write. For other databases this cannot be determined.
+    """
     if connection.vendor != "postgresql" or connection.run_on_commit or connection.needs_rollback:
         return False
     if (status := _status(connection)) != TransactionStatus.INTRANS:
         return status == TransactionStatus.IDLE  # it has not run a query yet
-    # Django's cursor could raise SoftTimeout before the checkpoint is saved.
+    # Use the raw cursor, because Django's could raise SoftTimeout before the checkpoint is saved.
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         return bool(cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NULL").fetchone())
 
@@ -122,19 +131,20 @@ def _wait_for_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     commits.intercept(connection, "commit", _commit)
     commits.intercept(connection, "savepoint_rollback", _savepoint_rollback)
     callback = _Callback(checkpoint, connection, connection.savepoint_state)
-    # A loop may save thousands in one transaction. Without a savepoint between two of them, only the later one matters.
+    # A loop may save thousands of checkpoints in one transaction. A checkpoint replaces the previous one unless a
+    # savepoint was created between them.
     last = connection.run_on_commit[-1][1] if connection.run_on_commit else None
     is_alone = isinstance(last, _Callback) and checkpoint.waits_for == last.checkpoint.waits_for == [connection]
     if is_alone and last and last.savepoints == callback.savepoints:
         connection.run_on_commit.pop()
     if connection.in_atomic_block:
         connection.on_commit(callback)
-    else:  # autocommit is switched off, and `on_commit()` refuses that
+    else:  # `on_commit()` raises an error when autocommit is turned off
         connection.run_on_commit.append((set(), callback, False))
 
 
 def _callbacks(connection: Any) -> Iterator[_Callback]:
-    """The callbacks of checkpoints that wait for this connection, the newest first."""
+    """The checkpoint callbacks that are waiting for this connection to commit, newest first."""
     return (callback for _, callback, _ in reversed(connection.run_on_commit) if isinstance(callback, _Callback))
 
 
@@ -151,9 +161,10 @@ def _drop_callbacks(connection: Any, since_savepoint: int = 0) -> None:
 
 
 def _savepoint_rollback(connection: Any, roll_back: Callable[[str], None], sid: str) -> None:
-    """Django drops callbacks only for the savepoints of `atomic()`, not for those of `savepoint()`.
+    """Roll back to a savepoint, and drop the checkpoints that were saved after it.
 
-    It numbers the savepoints of a connection, and the number is the end of the name.
+    Django drops callbacks only for savepoints created by `atomic()`, not by `savepoint()`. It numbers the savepoints of
+    a connection, and each savepoint id ends with that number.
     """
     roll_back(sid)
     if sid and (number := sid.rpartition("_x")[2]).isdecimal():

@@ -1,9 +1,9 @@
 """A child process, which runs one function at a time and can be killed whatever that function does.
 
-It is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a socket
-pair, over which both sides send tuples. The parent sends runs and changes of their state; the child sends progress,
-checkpoints and outcomes. A listening thread lets the function learn of a cancel, and ends the child when the parent is
-gone.
+The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
+socket pair, over which both sides send tuples. The parent sends runs and changes to their state; the child sends
+progress, checkpoints and outcomes. A listener thread passes cancellations on to the function, and exits the process
+when the parent is gone.
 """
 
 from __future__ import annotations
@@ -40,16 +40,15 @@ from django_dhara.telemetry import counters
 
 #: An idle child closes its connections after this many seconds, as an idle thread does.
 IDLE_SECONDS = 60.0
-#: The time that an idle child has to end normally after its parent has ended.
+#: How long an idle child is given to exit normally after its parent has exited.
 LEAVE_SECONDS = 1.0
-#: A cancel waits at most this long for a safe moment in the function's database work.
+#: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
 MAX_POSTPONED_SECONDS = 1.0
 _PR_SET_PDEATHSIG = 1
 
 
 def _process_state() -> tuple[str, str]:
-    """The state of the process that a function may change and the next one would notice: locale and working
-    directory."""
+    """The process-wide state that one function could change for the next: the locale and the working directory."""
     try:
         return locale.setlocale(locale.LC_ALL), str(Path.cwd())
     except OSError:  # the directory was deleted
@@ -57,7 +56,7 @@ def _process_state() -> tuple[str, str]:
 
 
 def main(socket: int) -> None:
-    """Run a child; Django is set up already.
+    """The entry point of a child process. Django has already been set up.
 
     Args:
         socket: the inherited file descriptor.
@@ -75,8 +74,10 @@ def main(socket: int) -> None:
 
 
 def _die_with_parent() -> None:
-    """Have the kernel kill this child when its parent dies (Linux only). That also ends one that is stuck in C.
-    Otherwise the listening thread ends the child."""
+    """Ask the kernel to kill this child when its parent dies, which works even if the child is stuck in C code.
+
+    This is only available on Linux. On other systems the listener thread exits the process.
+    """
     if sys.platform == "linux":
         parent = os.getppid()
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -95,17 +96,17 @@ class Child:
         self._answers: SimpleQueue[tuple[int, bool]] = SimpleQueue()
         self._asked = 0
         self._asking = threading.Lock()
-        #: The run whose function is being called, and the one to stop.
+        #: The run whose function is being called, and the run that should be stopped.
         self._current: Run | None = None
         self._to_stop: Run | None = None
         #: The asyncio task of the run, if its function is `async def`.
         self._coroutine: asyncio.Task[Any] | None = None
-        #: The main thread is sending. An exception in the middle of a message would corrupt all later ones.
+        #: True while the main thread sends a message. An exception at that point would corrupt all later messages.
         self._is_shielded = False
-        #: The function was in the middle of database work when the signal came, which therefore has to be sent again.
+        #: True if the stop signal arrived during a database operation, and so has to be sent again.
         self._is_postponed = False
         self._stop_by = 0.0
-        #: The last state of the run that the parent has sent, maybe while its function was still being imported.
+        #: The latest run state received from the parent. It may arrive while the function is still being imported.
         self._run_state: tuple[bool, ...] = ()
         self._context = isolation.own_context(contextvars.copy_context())
         self._process_state = _process_state()
@@ -119,16 +120,20 @@ class Child:
             self._context.copy().run(self._run, *arguments)
 
     def _take_signals(self) -> None:
-        """Reset signal handlers and timers. Functions run on the main thread here, so they can change these and leave
-        them changed."""
+        """Reset the signal handlers and timers.
+
+        Functions run on the child's main thread, so they can change these and may not restore them.
+        """
         for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
             signal.setitimer(timer, 0)
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, self._on_stop)
 
     def _restore(self) -> None:
-        """Restore the locale and the working directory if the run has changed them. Threads cannot do that, because
-        others run beside them."""
+        """Restore the locale and the working directory if the run has changed them.
+
+        This is not possible for functions that run on threads, because other functions are running at the same time.
+        """
         if _process_state() != self._process_state:
             name, folder = self._process_state
             with suppress(locale.Error, OSError):
@@ -158,7 +163,7 @@ class Child:
         unknown = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None
         if exception is not None:
-            announcements.clear_locals(exception)  # the exception and the run would hold each other
+            announcements.clear_locals(exception)  # break the reference cycle between the exception and the run
         self._send("ended", run.outcome, run.settled, unknown, counters.ENQUEUED.take())
 
     def _call(self, run: Run) -> Outcome:
@@ -195,16 +200,16 @@ class Child:
         return True
 
     def progress(self, run: Run, text: str) -> None:
-        """Send it to the parent, which writes it."""
+        """Send the progress to the parent, which stores it."""
         self._send("progress", text)
 
     def checkpoint(self, run: Run, text: str) -> None:
-        """Send it to the parent, which writes it and reports whether it was stored."""
+        """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""
         with self._asking:
             self._asked += 1
             self._send("checkpoint", self._asked, text)
             number, accepted = 0, False
-            while number != self._asked:  # older answers are for runs that were stopped while they waited
+            while number != self._asked:  # skip stale answers for runs that were stopped while waiting
                 number, accepted = self._answers.get()
         if not accepted:
             raise refusal(run)
@@ -213,7 +218,7 @@ class Child:
 
     def _send(self, *message: Any) -> None:
         if os.getpid() != self._pid:
-            os._exit(1)  # a process that a function has forked; the original process reports the outcome
+            os._exit(1)  # this process was forked by a function; the original process reports the outcome
         is_main = threading.current_thread() is threading.main_thread()
         if is_main:
             self._is_shielded = True
@@ -266,7 +271,7 @@ class Child:
 
     def _cancel_coroutine(self) -> None:
         coroutine = self._coroutine
-        if coroutine is not None:  # otherwise it checks `run.canceled` when it starts
+        if coroutine is not None:  # otherwise the coroutine checks `run.canceled` when it starts
             with suppress(RuntimeError):  # its loop has just ended
                 coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
 
@@ -277,8 +282,10 @@ class Child:
         return stacks.text(stacks.of_thread(threading.main_thread().ident))
 
     def _on_stop(self, number: int, frame: Any) -> None:
-        """Raise CancelledError in the function, as `async def` functions get it. Python calls this on the main thread
-        between two bytecode instructions."""
+        """Handle SIGTERM by raising CancelledError in the function, the same exception that `async def` functions get.
+
+        Python calls this handler on the main thread, between two bytecode instructions.
+        """
         if self._is_shielded:
             return
         exception = query_interrupt.exception_for(frame)

@@ -3,7 +3,7 @@
 `child_main.py` is the other side.
 
 Messages are pickled, which is safe between a process and its own child. Exceptions are sent as text, because unpickling
-one would run its code here.
+an exception would run its class's code in the parent.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ from django_dhara.run.execution import Run
 from django_dhara.states import HandedBack, Outcome
 from django_dhara.telemetry import counters
 
-#: How often it is checked whether a run is still wanted.
+#: How often the parent checks whether the current run should be stopped.
 TICK_SECONDS = 0.1
-#: How long before its timeout the stack of a function is recorded.
+#: A function's stack is recorded this many seconds before its timeout.
 LOOK_SECONDS = 0.3
-#: How long to wait for the end of a process that has closed its connection.
+#: How long to wait for a process to exit after it has closed its connection.
 LEFTOVER_SECONDS = 5.0
-#: A child that is not ready after this many seconds is given up.
+#: The parent gives up on a child that is not ready after this many seconds.
 START_SECONDS = 120.0
 
-#: Children use the database names of this process, because those of a test differ from the settings.
+#: The child's startup script. It takes the database names from the parent, because in tests they differ from the
+#: settings.
 _BOOT = """
 import json, sys
 fd, sys.path[:], names = json.loads(sys.argv[1])
@@ -59,7 +60,7 @@ main(fd)
 
 
 class ChildError(Exception):
-    """Replaces an exception that a function has raised in a child process; its text is the traceback there."""
+    """Stands in for an exception raised by a function in a child process. The message is the original traceback."""
 
 
 def _database_names() -> dict[str, Any]:
@@ -70,7 +71,7 @@ class ChildProcess:
     """One child process.
 
     Args:
-        folder: its working directory; None: that of this process.
+        folder: the child's working directory, or None to inherit it from this process.
     """
 
     def __init__(self, folder: str | None) -> None:
@@ -94,11 +95,11 @@ class ChildProcess:
                 start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
             )
             self._connection: Connection[Any, Any] = Connection(ours.detach())
-        #: How many runs it was given.
+        #: The number of runs that were sent to this child.
         self.tasks = 0
         self._run: Run | None = None
         self._guard = threading.Lock()
-        #: Callbacks that wait for its stack: requests that are not sent yet, and sent ones by number.
+        #: Callbacks waiting for the child's stack: requests not sent yet, and sent requests by their number.
         self._stack_requests: list[stacks.Tell] = []
         self._sent_requests: dict[int, stacks.Tell] = {}
         self._request_number = 0
@@ -115,7 +116,7 @@ class ChildProcess:
         return self._process.poll() is None
 
     def problem(self) -> str:
-        """Wait until the child is ready. If it is not, end it and return the reason; otherwise return ""."""
+        """Wait until the child is ready and return "". If it fails to start, kill it and return the reason."""
         if self._first_message() == ("ready", __version__):
             return ""
         if self.lives:
@@ -171,7 +172,7 @@ class ChildProcess:
         return self._connection.recv()
 
     def _send_state(self, run: Run) -> None:
-        """Send changes of the run's state to the child, and kill it if a canceled function does not end in time."""
+        """Send changes of the run's state to the child. Kill the child if a canceled function does not stop in time."""
         state = (run.canceled or run.lost, run.stopping, run.at_risk)
         if state != self._sent_state:
             if state[0] and not self._sent_state[0]:
@@ -184,8 +185,10 @@ class ChildProcess:
             self.kill(run)
 
     def _look(self, run: Run) -> None:
-        """Request the stack shortly before the timeout, because the child is killed then and cannot report where it
-        hung."""
+        """Request the function's stack shortly before its timeout.
+
+        The child is killed at the timeout, after which it can no longer report where the function was stuck.
+        """
         if not self._has_looked and (run.seconds or 0.0) > run.timeout - LOOK_SECONDS:
             self._has_looked = True
             self._stack_requests.append(partial(_remember, run))
@@ -207,16 +210,21 @@ class ChildProcess:
                 self._connection.send(("answer", number, True))
 
     def _judge_dead_child(self, run: Run) -> Outcome:
-        """The outcome of a run whose child has died. If the function had settled its task in its own transaction,
-        settling finds that out."""
+        """Return the outcome of a run whose child process has died.
+
+        If the function's own transaction had already settled the task, the worker detects that when it settles this
+        outcome.
+        """
         code = self.end(LEFTOVER_SECONDS)
         if run.canceled or run.abandoned or run.lost:
             return execution.judge(run, CancelledError())
         return execution.judge(run, ChildDied(f"the child process that ran it ended: {how_it_ended(code)}"))
 
     def ask(self, run: Run, tell: stacks.Tell) -> bool:
-        """Request the stack if the child runs this run; returns whether it does. From any thread: the one that serves
-        the child sends the request."""
+        """Request the child's stack if it is executing `run`, and return whether it is.
+
+        Safe to call from any thread: the request is sent by the thread that serves the child.
+        """
         with self._guard:
             is_busy_with_it = self._run is run
             if is_busy_with_it:
@@ -230,7 +238,7 @@ class ChildProcess:
             self._connection.send(("stack", self._request_number))
 
     def _answer_requests(self) -> None:
-        """Answer all open requests for a stack: the run has ended."""
+        """Answer all pending stack requests by reporting that the run has ended."""
         with self._guard:
             self._run = None
             waiting = [*self._stack_requests, *self._sent_requests.values()]
@@ -239,20 +247,20 @@ class ChildProcess:
             tell(stacks.ENDED)
 
     def kill(self, run: Run) -> None:
-        """Kill the child, and the processes that it has started, if it runs this run. From any thread."""
+        """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread."""
         with self._guard:
             if self._run is run:
                 self._kill()
 
     def close(self) -> None:
-        """Close the connection, so that an idle child ends; kill a busy one."""
+        """Close the connection, which makes an idle child exit. A busy child is killed."""
         with self._guard:
             if self._run is not None:
                 self._kill()
             self._connection.close()
 
     def end(self, seconds: float) -> int:
-        """Wait for the end of the process, kill it if it takes longer than `seconds`, and return its exit code."""
+        """Wait for the process to exit and return its exit code. Kill it if that takes longer than `seconds`."""
         try:
             return self._process.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -260,8 +268,11 @@ class ChildProcess:
             return self._process.wait()
 
     def _kill(self) -> None:
-        """Kill the process group. The child has its own session, so that includes all processes that functions have
-        started, except for daemons that left it."""
+        """Kill the child's process group.
+
+        The child has its own session, so the group contains every process that its functions have started, except for
+        daemons that have left the group.
+        """
         if self.lives:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -272,7 +283,7 @@ def _remember(run: Run, answer: dict[str, str]) -> None:
 
 
 def how_it_ended(code: int) -> str:
-    """An exit code of subprocess as text."""
+    """Describe the return code of a subprocess in words."""
     if code >= 0:
         return f"exit code {code}"
     try:

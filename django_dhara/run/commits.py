@@ -1,4 +1,4 @@
-"""Lets a run act just before one of Django's connections commits. Django has a hook only for the time after a commit.
+"""Lets a run execute code just before a Django connection commits. Django's own hook runs only after the commit.
 
 The methods are replaced on the connection object, and stay replaced. The replacements keep no state of their own, so
 they do nothing in later runs that do not need them.
@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 
 def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[..., None]) -> None:
-    """Have the method `name` call `replacement(connection, method, *arguments)`. Repeating this has no effect."""
+    """Patch the method `name` to call `replacement(connection, method, *arguments)`. Patching twice has no effect."""
     installed = vars(connection).setdefault("dhara_intercepted", set())
     if replacement not in installed:
         installed.add(replacement)
@@ -24,7 +24,10 @@ def intercept(connection: BaseDatabaseWrapper, name: str, replacement: Callable[
 
 @contextmanager
 def rollback_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """For code that runs before a commit. `atomic()` itself rolls back only if the commit raises a DatabaseError."""
+    """Roll back if the block raises any exception. Use this for code that runs just before a commit.
+
+    `atomic()` itself rolls back only if the commit raises a DatabaseError.
+    """
     try:
         yield
     except BaseException:

@@ -1,4 +1,4 @@
-"""What functions and signal receivers see of a run: the first argument of a function, and the result of its task."""
+"""Builds the `context` argument of a task function, and the `TaskResult` that signal receivers get for a run."""
 
 from __future__ import annotations
 

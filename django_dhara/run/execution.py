@@ -1,7 +1,8 @@
-"""One run: find the function, decode its arguments, call it, and turn the way it ended into an `Outcome`.
+"""Executes one run: finds the function, decodes its arguments, calls it, and converts the result to an `Outcome`.
 
-The control loop settles the outcome. Only the run of an atomic task settles it here, in the function's transaction.
-Whatever user code returns or raises becomes an outcome that can be stored. No exception reaches the thread of the run.
+The control loop settles the outcome, that is, writes it to the database. Atomic tasks are the exception: they are
+settled here, in the function's transaction. Anything that user code returns or raises becomes an outcome that can be
+stored, so no exception reaches the thread that executes the run.
 """
 
 from __future__ import annotations
@@ -61,25 +62,28 @@ from django_dhara.states import (
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
-#: What a call of a function gives: its outcome, or something that leads to it.
+#: An outcome, or a coroutine that returns one.
 Ended = TypeVar("Ended")
 
-#: Seconds until a task is ready again whose function does not exist in this process. A newer worker may have it.
+#: If a task's function does not exist in this process, the task is delayed by this many seconds. A worker with newer
+#: code may have the function.
 UNKNOWN_DELAY_SECONDS = 15.0
 
 _NOTHING = Completed("null")
 
 
 class Reporter(Protocol):
-    """Receives what a run reports while it runs: the control loop, or the database itself in tests."""
+    """Receives the start, progress and checkpoints of a run. In a worker this is the control loop; in tests it writes
+    directly to the database.
+    """
 
     def start(self, run: Run) -> bool:
-        """Store that the function is about to be called, then return. False: the run has lost its task."""
+        """Record that the function is about to be called. Returns False if the run has lost its lease."""
 
     def progress(self, run: Run, text: str) -> None: ...
 
     def checkpoint(self, run: Run, text: str) -> None:
-        """Store a checkpoint, then return.
+        """Store a checkpoint, and block until it is stored.
 
         Raises:
             LeaseLost: the run has lost its task.
@@ -103,9 +107,9 @@ class Run:
     on_begin: Callable[[Run], None] = lambda run: None
     #: Monotonic time at which this process received the claim.
     taken: float = 0.0
-    #: Monotonic time at which a thread took the run. It imports the function first.
+    #: Monotonic time at which a thread picked up the run, before importing the function.
     picked: float | None = None
-    #: The `threading.get_ident()` of that thread.
+    #: The `threading.get_ident()` of the thread that picked up the run.
     thread: int | None = None
     #: Monotonic times of the function's start and end.
     started: float | None = None
@@ -113,29 +117,30 @@ class Run:
     task: DjangoTask | None = None
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
-    #: The id of the task whose end this one follows, and its result, which the function gets.
+    #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
     followed: TaskResult | None = None
-    #: In which form it gets the results that are among its arguments; None: there are none.
+    #: The form in which the results of other tasks are passed as arguments. None if the arguments contain no results.
     inputs: str | None = None
     outcome: Outcome | None = None
-    #: What the function raised. Its traceback refers to this run, so the worker removes it when the run has ended.
+    #: The exception that the function raised. Its traceback refers to this run, so the worker clears this field when
+    #: the run has ended.
     exception: BaseException | None = None
     #: The task's new state, if the function's own transaction has settled it (`atomic=True`).
     settled: State | None = None
-    #: When to settle again, after the database has rejected even the minimal outcome of this run.
+    #: When to retry settling, after the database has rejected even the simplest form of this run's outcome.
     refused_until: float = 0.0
-    #: The database rejected it because of its data, not because a table is missing. The lease is no longer renewed.
+    #: True if the outcome was rejected because of its data rather than a missing table. The lease is no longer renewed.
     is_hopeless: bool = False
-    #: The task was canceled, or the run has lost it: the function should stop.
+    #: True if the function should stop, because the task was canceled or the run has lost its lease.
     canceled: bool = False
     #: The database cannot be reached, so the lease may end although this worker is alive.
     at_risk: bool = False
-    #: The control loop has decided the outcome (timeout, shutdown). What the function still returns is ignored.
+    #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
     abandoned: bool = False
     #: The run has exceeded its timeout, and another attempt follows.
     is_superseded: bool = False
-    #: The function has got an exception for that already; see `overdue.py`.
+    #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
     was_stopped: bool = False
     #: For an `async def` function: asgiref's key for the thread of its `sync_to_async` calls.
     sync_context: Any = None
@@ -147,10 +152,10 @@ class Run:
     unknown: bool = False
     #: The stack of a function in a child process, read shortly before its timeout.
     seen: str = ""
-    #: The checkpoint before the function's first `save_checkpoint()`, and the value of its last, stored or not.
+    #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`, even if not stored.
     resumed_at: str | None = None
     last_saved: str | None = None
-    #: The value of its last `progress()`, as JSON text.
+    #: The last value passed to `progress()`, as JSON text.
     last_progress: str | None = None
 
     @property
@@ -180,18 +185,18 @@ class Run:
 
     @property
     def survives_loss(self) -> bool:
-        """May the task run again if this run is cut off?"""
+        """Whether the task may run again if this run is lost or interrupted."""
         return (rare_options.read(self.claim.metadata, "max_lost") or getattr(self.task, "max_lost", None)) != 1
 
 
 def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
-    """Run a task: find its function, decode its arguments, check that it may start, call it, and judge how it ended.
+    """Run a task: find its function, decode its arguments, check that it may start, call it, and return the outcome.
 
-    A step returns an outcome if the run ends there. The later steps are then left out.
+    If a step returns an outcome, the run ends there and the remaining steps are skipped.
 
     Args:
-        call: calls the function by `execute` or `aexecute`, which judge what it raises: on this thread, on the event
-            loop or in a child process. What it returns is returned.
+        call: calls the function on this thread, on the event loop or in a child process. It uses `execute` or
+            `aexecute`, which convert exceptions to outcomes. Its return value is passed through.
     """
     try:
         return find(run) or decode(run) or admit(run) or call(run)
@@ -222,9 +227,10 @@ def decode(run: Run) -> Outcome | None:
 
 
 def admit(run: Run) -> Outcome | None:
-    """End a task that has expired. Send one to its line if it is paused, or was not taken under its function's limits.
+    """Cancel an expired task. Hand a task back if it is paused, or was claimed without applying its function's limits.
 
-    Tasks have no line yet if they are older than the limit, or come from a schedule or from the end of another task.
+    A task that is handed back for its limits gets its limit keys (the `line` column). Tasks lack these if they were
+    enqueued before the limit was added, or were created by a schedule or by the end of another task.
     """
     claim, task = run.claim, run.task
     if claim.is_expired:
@@ -240,7 +246,7 @@ def prepare(run: Run) -> Outcome | None:
 
 
 def execute(run: Run) -> Outcome:
-    """Call the plain function of a prepared run, and judge how it ended."""
+    """Call the synchronous function of a prepared run, and return its outcome."""
     if tracing.tracer is None:
         return _execute(run)
     with tracing.running(run) as record_outcome:
@@ -294,7 +300,7 @@ def _execute_atomic(run: Run) -> Outcome:
 
 
 async def aexecute(run: Run) -> Outcome:
-    """Call the `async def` function of a prepared run, and judge how it ended."""
+    """Call the `async def` function of a prepared run, and return its outcome."""
     if tracing.tracer is None:
         return await _aexecute(run)
     with tracing.running(run) as record_outcome:
@@ -324,7 +330,10 @@ async def _aexecute(run: Run) -> Outcome:
 
 
 def _refuse_if_replaced(run: Run) -> None:
-    """Cancel a task with `Unique(replace=True)` if a newer call has started. A copy has a key, and always runs."""
+    """Cancel a task with `Unique(replace=True)` if a newer call has started.
+
+    A copy of a task has an idempotency key, and always runs.
+    """
     key = rare_options.replace_key(run.claim.metadata)
     backend: Any = task_backends[run.alias]
     if key and run.claim.idempotency_key is None and not backend.start_unique(run.claim.id, key):
@@ -332,7 +341,7 @@ def _refuse_if_replaced(run: Run) -> None:
 
 
 def _read_results(run: Run) -> None:
-    """Read the results that the function gets: those among its arguments, or that of the end which it subscribes to."""
+    """Load the results that the function receives: those in its arguments, or that of the task that triggered it."""
     if run.inputs is not None:
         backend: Any = task_backends[run.alias]
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], backend.read_inputs(run.claim.id), run.inputs)
@@ -350,7 +359,7 @@ def begin(run: Run) -> Callable[[], Any]:
     return partial(_call, task.func, first + run.args, run.kwargs)
 
 
-#: Grows in a forked process. Asking for the process id around each call would take two system calls.
+#: Gets one more item in the child after each fork. Comparing process ids instead would cost two system calls per run.
 _forks: list[None] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _forks.append(None))
@@ -359,8 +368,8 @@ if hasattr(os, "register_at_fork"):
 def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call the function.
 
-    If the function forks and the child returns from it, too, the child exits here. The run and the sockets belong to
-    the parent.
+    If the function forks and the forked process also returns from it, that process exits here, because the run and the
+    sockets belong to the parent.
     """
     forks = len(_forks)
     try:
@@ -377,14 +386,14 @@ def _announce_start(run: Run) -> None:
     try:
         if is_heard(task_started, logging.INFO):
             announce(task_started, run.backend, task_result=result(run, State.RUNNING))
-    except BaseException:  # `send_robust` lets SystemExit and the like through
+    except BaseException:  # `send_robust` does not catch BaseExceptions such as SystemExit
         log_lines.RECEIVER_FAILED.log_throttled("", exc_info=True)
 
 
 def complete(run: Run, value: Any) -> Outcome:
     """Return the outcome of a function that returned `value`: always a success.
 
-    What cannot be stored of the value is changed or left out, with a warning.
+    Any part of the value that cannot be stored is changed or left out, with a warning.
     """
     if value is None:
         return _NOTHING
@@ -398,7 +407,7 @@ def complete(run: Run, value: Any) -> Outcome:
 
 
 def judge(run: Run, error: BaseException) -> Outcome:
-    """Return the outcome of a function that raised `error`. It never raises, and all text in it can be stored."""
+    """Return a storable outcome for a function that raised `error`. This never raises an exception."""
     run.exception = error
     if isinstance(error, Snooze):
         checkpoints.warn_if_all_lost(run)
@@ -422,7 +431,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
     The control loop must not call this: it calls the function's own backoff policy and reads source files.
 
     Args:
-        place: the traceback of where the function was.
+        place: a traceback that shows where the function was at the timeout.
     """
     error = TaskTimeout(f"no end after {run.timeout:g} s").with_traceback(place)
     described = describe(run, error)

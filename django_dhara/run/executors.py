@@ -1,8 +1,8 @@
-"""Runs functions: threads for plain ones, and one event loop for `async def`.
+"""Executes task functions: synchronous ones on threads, and `async def` ones on a single event loop.
 
-An executor takes runs and passes each ended one to `done`, a callback of the control loop. It does not use the queue's
-database. Each run has a fresh context, so that its language, time zone and context variables do not affect the next
-run.
+An executor accepts runs and passes each finished run to `done`, a callback of the control loop. It does not use the
+queue's database. Each run has a fresh context, so that its language, time zone and context variables do not affect the
+next run.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from django_dhara.telemetry import log_lines
 IDLE_SECONDS = 60.0
 #: An event loop that has not run for this many seconds is blocked by a function that does not await.
 BLOCKED_SECONDS = 1.0
-#: The number of threads that run brief functions, and the seconds without a started run after which another one joins.
+#: Very short functions run on this many threads. Another thread joins in if no run has started for this many seconds.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 Done = Callable[[Run], None]
-#: Calls the function of a run and returns its outcome; None: the event loop has to call it.
+#: Calls the function of a run and returns its outcome, or None if the function has to run on the event loop.
 Call = Callable[[Run], Outcome | None]
 #: Stops the worker with exit code 1 and logs the reason.
 Fail = Callable[[str], None]
@@ -56,16 +56,16 @@ def start_thread(name: str, serve: Callable[[], None], fail: Fail) -> threading.
 
 
 class Executor:
-    """Keeps runs until there is room for them, and runs them."""
+    """Queues runs until a slot is free, and then executes them."""
 
-    #: What functions run on, shown to people.
+    #: Where the functions run, as shown next to a stack trace.
     ground = "thread"
 
     def __init__(self) -> None:
         self._waiting: deque[Run] = deque()
 
     def submit(self, run: Run) -> None:
-        """Run it as soon as there is room."""
+        """Execute the run as soon as a slot is free."""
         raise NotImplementedError
 
     def replace(self, run: Run) -> bool:
@@ -73,7 +73,7 @@ class Executor:
         raise NotImplementedError
 
     def stop(self, run: Run) -> None:
-        """Stop the function if possible. The run is given up because the worker stops."""
+        """Stop the function if possible. Called when the worker abandons the run at shutdown."""
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs that have not started."""
@@ -90,11 +90,11 @@ class Executor:
             return None
 
     def show_stack(self, run: Run, tell: stacks.Tell) -> None:
-        """Call `tell` with the current stack of this run's function, on another thread and maybe later."""
+        """Call `tell` with the current stack of the run's function. The call may happen later, on another thread."""
         stacks.ask(tell, lambda: self._told(run))
 
     def place(self, run: Run) -> TracebackType | None:
-        """The current position of this run's function, if it runs."""
+        """A traceback that shows where the run's function is now, or None if it is not running."""
         found = stacks.as_traceback(self._stack(run))
         return None if _is_over(run) else found
 
@@ -113,17 +113,17 @@ class Executor:
 
 
 def _is_over(run: Run) -> bool:
-    """Has the run ended? Check this after reading its thread's stack, which may belong to another run by then."""
+    """Whether the run has ended. Check this after reading a stack, because the thread may have moved to another run."""
     return run.outcome is not None
 
 
 class PlainExecutor(Executor):
-    """Runs plain functions, a fixed number at once.
+    """Runs synchronous functions, a fixed number at a time.
 
     Args:
-        size: how many run at once.
-        done: called with each ended run, on the thread that ran it.
-        pass_on: called with a run whose function turned out to be `async def`; None: those run here, too.
+        size: the number of functions that run at the same time.
+        done: called with each finished run, on the thread that executed it.
+        pass_on: called with a run whose function turns out to be `async def`. If None, this executor runs those too.
         fail: called when one of its threads has died.
     """
 
@@ -132,12 +132,12 @@ class PlainExecutor(Executor):
         self.size = size
         self._done, self._pass_on, self._fail = done, pass_on, fail
         self._tickets: SimpleQueue[bool] = SimpleQueue()
-        #: Did recent functions take less than a millisecond? Set by the control loop.
+        #: True if recent functions took less than a millisecond. Set by the control loop.
         self.are_brief = False
 
     @property
     def is_ready(self) -> bool:
-        """Can anything run yet?"""
+        """Whether the executor is ready to run functions."""
         return True
 
     @property
@@ -160,7 +160,7 @@ class PlainExecutor(Executor):
             self._tickets.put(False)
 
     def _take(self, run: Run, call: Call) -> None:
-        """Process one run from its claim to its end; `call` starts its function by `_start`."""
+        """Process one run from start to finish. `call` must start the function through `_start`."""
         run.picked = now = monotonic()
         run.thread = threading.get_ident()
         run.outcome = execution.run_task(run, call) if _is_wanted(run, now) else HandedBack()
@@ -170,7 +170,7 @@ class PlainExecutor(Executor):
             self._done(run)
 
     def _start(self, call: Callable[[Run], Outcome], run: Run) -> Outcome | None:
-        """Call the function, unless the run is no longer wanted; None if the event loop has to call it."""
+        """Call the function, unless the run should no longer start. Returns None if it has to run on the event loop."""
         if run.is_async and self._pass_on is not None:
             return None
         return call(run) if _record_start(run) and _may_start(run) else HandedBack()
@@ -179,9 +179,9 @@ class PlainExecutor(Executor):
 class ThreadExecutor(PlainExecutor):
     """Runs each plain function on one of a fixed number of threads.
 
-    Threads that wait for the interpreter's lock slow down each other, and the control loop most of all: twenty of them
-    run short functions at half the speed of three. So threads are woken one by one, each by the one before it. While
-    functions are brief, more than `BRIEF_THREADS` take part only if no run was started for a moment.
+    Threads that compete for the GIL slow each other down, and the control loop most of all: twenty threads run short
+    functions half as fast as three. So threads are woken one at a time, each by the previous one. While functions are
+    very short, threads beyond `BRIEF_THREADS` join in only if no run has started for `MAX_WAIT_SECONDS`.
     """
 
     def __init__(self, size: int, done: Done, pass_on: Done, fail: Fail) -> None:
@@ -200,7 +200,7 @@ class ThreadExecutor(PlainExecutor):
         self._wake_one()
 
     def replace(self, run: Run) -> bool:
-        """Start another thread. The function itself cannot be stopped."""
+        """Start a replacement thread, because a thread that is stuck in a function cannot be stopped."""
         self._start_thread()
         return False
 
@@ -223,7 +223,7 @@ class ThreadExecutor(PlainExecutor):
         isolation.close_all()
 
     def _work(self, context: contextvars.Context) -> bool:
-        """Run the waiting runs one after the other; False if this thread was replaced."""
+        """Execute the waiting runs one after another. Returns False if this thread has been replaced."""
         while (run := self._next()) is not None:
             self._taken += 1
             if self._waiting:
@@ -260,12 +260,15 @@ def _call_here(run: Run) -> Outcome:
 
 
 def _is_wanted(run: Run, now: float) -> bool:
-    """Should the run start? Not if its lease may have expired while it waited, or if it was canceled or given up."""
+    """Whether the run should still start: its lease cannot have expired, and it is neither canceled nor abandoned."""
     return now <= run.lease_ends and not run.canceled and not run.abandoned
 
 
 def _record_start(run: Run) -> bool:
-    """Record the start in the database if another lost run would end the task; False if the lease is lost."""
+    """Record the start in the database if one more lost run would make the task DEAD.
+
+    Returns False if the lease has been lost.
+    """
     return not run.claim.tells_start or run.reporter.start(run)
 
 
@@ -273,9 +276,9 @@ _arecord_start = sync_to_async(_record_start, thread_sensitive=False)
 
 
 def _may_start(run: Run) -> bool:
-    """Mark the run as started, unless it is no longer wanted after the import of its function.
+    """Mark the run as started, unless it was canceled, abandoned or lost its lease while its function was imported.
 
-    The control loop may give a run up while its function is being imported. It sets `abandoned` before it reads
+    The control loop may abandon a run while its function is being imported. It sets `abandoned` before it reads
     `started`, while this function sets `started` before it reads `abandoned`. So at least one of them sees the other's
     change, and no function starts after its task has returned to the queue.
     """
@@ -288,11 +291,11 @@ def _may_start(run: Run) -> bool:
 
 
 class AsyncExecutor(Executor):
-    """Runs all `async def` functions on one event loop in a thread of its own, which starts with the first of them.
+    """Runs all `async def` functions on one event loop. The loop has its own thread, which is started on first use.
 
     Args:
-        size: how many run at once.
-        done: called with each ended run, on that thread.
+        size: the number of functions that run at the same time.
+        done: called with each finished run, on the event loop's thread.
         fail: called when the thread has died.
     """
 
@@ -365,8 +368,7 @@ class AsyncExecutor(Executor):
             except Exception:
                 raise  # not caused by a function: the loop's selector is broken, or the loop was closed
             except BaseException:
-                # If an asyncio task that a function has started raises SystemExit or KeyboardInterrupt, the loop stops,
-                # too.
+                # The loop also stops when an asyncio task started by a function raises SystemExit or KeyboardInterrupt.
                 log_lines.LOOP_STOPPED.log_throttled("", exc_info=True)
         self._loop.close()  # closes its selector and sockets, which would outlive a worker that runs in a test
 
@@ -430,7 +432,7 @@ async def _clean_up(run: Run) -> None:
     """Close the connections of the run's thread, which ends with the run."""
     try:
         await sync_to_async(_close_connections, thread_sensitive=True)(run)
-    except BaseException:  # canceled again, or a connection does not close: the run has ended anyway
+    except BaseException:  # canceled again, or a connection failed to close; the run has ended either way
         function = run.claim.function
         log_lines.CONNECTIONS_STUCK.log_throttled(function, function=function, exc_info=True)
 

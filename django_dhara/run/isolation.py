@@ -1,4 +1,4 @@
-"""Resets Django's connections between two runs on one thread, so that nothing of a run affects the next one.
+"""Resets Django's connections between runs on the same thread, so that one run cannot affect the next.
 
 Django's own `close_old_connections()` does not undo an open transaction, disabled autocommit or a `SET search_path`,
 and does not notice a dead socket. Language, time zone and context variables need no reset, because each run has a
@@ -42,8 +42,7 @@ _ALTERS_SESSION = re.compile(
 
 
 class _Threads(threading.local):
-    """Has this thread ever opened a connection? If not, there is nothing to reset, which makes most functions
-    cheaper."""
+    """Tracks whether this thread has ever opened a connection. If it has not, the reset between runs is skipped."""
 
     connected = False
 
@@ -53,7 +52,7 @@ _watching = False
 
 
 def watch() -> None:
-    """Start to notice statements that change a session. Only for worker processes."""
+    """Start watching for SQL statements that change session state. Call this only in worker processes."""
     global _watching
     connection_created.connect(_watch_connection, dispatch_uid="django_dhara.run.isolation")
     _watching = True
@@ -64,13 +63,14 @@ def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     connection.dhara_altered = False  # type: ignore[attr-defined]
     connection.dhara_fresh = _visible_state(connection)  # type: ignore[attr-defined]
     if _notice not in connection.execute_wrappers:
-        # Not at the end: the connection may open inside an `execute_wrapper()` block, which then removes the last one.
+        # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
+        # wrapper when it exits.
         connection.execute_wrappers.insert(0, _notice)
     commits.intercept(connection, "commit", overdue.guard_commit)
 
 
 def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    # str() of a statement composed by psycopg, as for the name of a tenant's schema, is not its SQL.
+    # For a statement composed with psycopg.sql (to quote a tenant's schema name, say), str() does not return the SQL.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
     if "SAVEPOINT" not in text:  # `atomic()` must be able to clean up
         overdue.raise_if_superseded()
@@ -81,10 +81,10 @@ def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
 
 
 def own_context(inherited: Context) -> Context:
-    """The context that this thread copies for each run. It has caches of its own, as a thread of a web server does.
+    """Return the context that this thread copies for each run, with its own cache connections like a web server thread.
 
-    Django keeps them in the context. So all threads would share those of the main thread or, with newer versions of
-    asgiref, each run would make new ones, with new connections.
+    Django stores cache connections in the context. Without this, all threads would share the main thread's connections
+    or, with newer versions of asgiref, each run would open new ones.
     """
     context = inherited.copy()
     for alias in caches:
@@ -96,8 +96,10 @@ def own_context(inherited: Context) -> Context:
 
 
 def fresh_numbers() -> None:
-    """Give this context a new decimal context. A copied context shares that of the original, so the precision that one
-    function sets would round the sums of the next."""
+    """Give this context a new decimal context.
+
+    A copied context shares the original's decimal context, so a precision set by one function would affect the next.
+    """
     decimal.setcontext(decimal.Context())
 
 
@@ -114,7 +116,7 @@ def before_run() -> None:
 
 
 def after_run(function: str) -> None:
-    """Undo what the run of `function` left behind on this thread's connections, and log it if it is a mistake."""
+    """Undo any state that `function` left on this thread's connections. Log mistakes, such as an open transaction."""
     if _watching and not _threads.connected:
         return
     for connection in connections.all(initialized_only=True):
@@ -164,7 +166,7 @@ def _is_altered(connection: BaseDatabaseWrapper) -> bool:
     return bool(connection.dhara_altered or _visible_state(connection) != connection.dhara_fresh)  # type: ignore[attr-defined]
 
 
-#: Settings of the session that a server reports after each change; search_path since PostgreSQL 18.
+#: Session settings that the server reports to the client whenever they change (search_path since PostgreSQL 18).
 _REPORTED = (
     b"search_path", b"TimeZone", b"DateStyle", b"IntervalStyle", b"client_encoding", b"application_name",
     b"default_transaction_read_only", b"standard_conforming_strings", b"session_authorization", b"is_superuser",
@@ -181,7 +183,8 @@ def _visible_state(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
 
 
 def _drop(connection: BaseDatabaseWrapper) -> None:
-    """Close the connection whatever state Django believes it to be in. A pool gets it back closed."""
+    """Close the connection, regardless of the state that Django has recorded. A pooled connection is returned
+    closed."""
     connection.in_atomic_block = connection.needs_rollback = connection.closed_in_transaction = False
     connection.savepoint_ids.clear()
     connection.atomic_blocks.clear()
@@ -194,14 +197,16 @@ def _drop(connection: BaseDatabaseWrapper) -> None:
 
 
 def _session(connection: BaseDatabaseWrapper) -> Any:
-    """The open psycopg connection behind it; None if it is closed, or belongs to another kind of database."""
+    """The underlying psycopg connection, or None if it is closed or the database is not PostgreSQL."""
     raw = connection.connection
     return raw if isinstance(raw, PsycopgConnection) and not raw.closed else None
 
 
 def _is_dead(connection: BaseDatabaseWrapper) -> bool:
-    """Has the server closed the session? It sends nothing to an idle session until it ends it, so a readable socket is
-    a dead one."""
+    """Whether the server has closed the session.
+
+    The server sends nothing to an idle session until it terminates it, so a readable socket means a dead session.
+    """
     raw = _session(connection)
     if raw is None:
         return isinstance(connection.connection, PsycopgConnection)

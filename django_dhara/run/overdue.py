@@ -1,4 +1,4 @@
-"""Stops a thread that has exceeded its timeout from writing beside the task's next attempt.
+"""Stops a thread that has exceeded its timeout from writing to the database while the task's next attempt runs.
 
 Python cannot stop a thread. So the thread's next query or commit through Django raises `TaskTimeout`. That happens only
 once, so that the transaction rolls back and the function can still clean up.
@@ -21,16 +21,19 @@ if TYPE_CHECKING:
 
 
 def stop_if_retried(run: Run, outcome: Outcome) -> None:
-    """Call it with the outcome of an overdue run before that is settled. The last attempt may still finish its work."""
+    """Mark a timed-out run as superseded if another attempt will follow. Call this before settling the outcome.
+
+    The last attempt is allowed to finish its work.
+    """
     has_attempts = run.claim.failures + 1 < run.claim.max_attempts
     run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)
 
 
 def spare_cleanup(run: Run) -> None:
-    """Call it before an `async def` function is canceled, since the function gets a CancelledError of its own.
+    """Let a canceled `async def` function run queries while it cleans up. Call this before canceling the function.
 
-    Only a `sync_to_async` call that is running at that moment has to be stopped. Later calls are the function's
-    cleanup. They run on the same thread, in the order of their submission.
+    The function gets a CancelledError, so only a `sync_to_async` call that is already running needs to be stopped.
+    Later calls belong to the function's cleanup. All of them run on one thread, in the order they were submitted.
     """
     thread = SyncToAsync.context_to_thread_executor.get(run.sync_context) if run.sync_context else None
     if thread is None:
@@ -40,7 +43,7 @@ def spare_cleanup(run: Run) -> None:
 
 
 def raise_if_superseded() -> None:
-    """Call it before a query."""
+    """Raise TaskTimeout, once, if another attempt supersedes the current run. Call this before each query."""
     run = current_run.get()
     if run is not None and run.is_superseded and not run.was_stopped and not soft_timeout.would_be_swallowed():
         run.was_stopped = True
@@ -48,7 +51,7 @@ def raise_if_superseded() -> None:
 
 
 def guard_commit(connection: Any, commit: Callable[[], None]) -> None:
-    """Replaces `commit()`, which does not pass through execute wrappers."""
+    """Wrap `commit()` with the same check as queries, because commits do not pass through execute wrappers."""
     if not connection.in_atomic_block:
         with commits.rollback_on_error(connection):
             raise_if_superseded()

@@ -1,11 +1,11 @@
-"""Runs plain functions in child processes, so that they can block the interpreter and can be killed.
+"""Runs synchronous functions in child processes, where they can be killed and cannot block the worker's interpreter.
 
-Each child is a fresh interpreter (see `child_main.py`), not a fork: a fork inherits connections, locks and threads in
-whatever state they are. Each child has a thread here that sends it one run at a time and waits for its end. So the
-control loop works as with threads and never waits for a child.
+Each child is a fresh interpreter (see `child_main.py`), not a fork, because a fork would inherit connections, locks and
+threads in an arbitrary state. For each child, a thread in the worker sends it one run at a time and waits for the
+outcome. So the control loop works the same way as with threads, and never waits for a child.
 
-An overdue function is killed together with its child. A canceled one gets a CancelledError, and is killed if it has not
-ended after CANCEL_SECONDS. Only a child that dies by itself costs its run an attempt, and only that run.
+A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
+is still running after CANCEL_SECONDS. If a child dies unexpectedly, only the task that it was running loses an attempt.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from django_dhara.states import Outcome
 IDLE_TICK_SECONDS = 1.0
 #: A child that is not ready after this many seconds is logged, and does not count as a slot.
 LATE_SECONDS = 5.0
-#: The worker stops after this many failed starts in a row. Between them it waits, longer each time.
+#: The worker stops after this many consecutive failures to start a child. The pause grows with each failure.
 MAX_FAILURES, PAUSE_SECONDS = 5, 0.5
-#: How long idle children have to end by themselves.
+#: How long idle children are given to exit before they are killed.
 CLOSE_SECONDS = 2.0
 
 
@@ -42,11 +42,11 @@ class ProcessExecutor(PlainExecutor):
     """Runs each plain function in one of a fixed number of child processes.
 
     Args:
-        size: how many children there are.
+        size: the number of child processes.
         done, pass_on: as for `PlainExecutor`.
         ring: called when a child is ready.
         fail: called with a reason when children do not start, or a thread that serves one has died.
-        max_tasks: a child is replaced after this many runs; 0: never.
+        max_tasks: a child is replaced after this many runs, or never if this is 0.
 
     Raises:
         ImproperlyConfigured: the settings have no module that a child could import.
@@ -69,15 +69,16 @@ class ProcessExecutor(PlainExecutor):
         super().__init__(size, done, pass_on, fail)
         self._ring = ring
         self._max_tasks = max_tasks
-        #: The working directory of new children, even if a coroutine changes that of this process.
+        #: The working directory for new children. It is saved here because a coroutine may change the worker's
+        #: directory.
         self._folder: str | None = None
         with suppress(OSError):  # it was deleted
             self._folder = str(Path.cwd())
         self._closed = False
         self._children: set[ChildProcess] = set()
-        #: Since when each thread without a child has been starting one.
+        #: For each thread that is currently starting a child: the time at which it began.
         self._starts: dict[int, float] = {}
-        #: Runs whose functions are being imported, and those of them that took too long.
+        #: Runs whose functions are being imported, and runs that were abandoned because the import took too long.
         self._importing: set[Run] = set()
         self._given_up: set[Run] = set()
         self._guard = threading.Lock()
@@ -90,7 +91,7 @@ class ProcessExecutor(PlainExecutor):
 
     @property
     def slots(self) -> int:
-        """The number of children, including those being replaced unless that takes long."""
+        """The number of children, including those that are being replaced, unless the replacement is late to start."""
         late = monotonic() - LATE_SECONDS
         return max(self.size - sum(since < late for since in list(self._starts.values())), 0)
 
@@ -101,7 +102,8 @@ class ProcessExecutor(PlainExecutor):
     def replace(self, run: Run) -> bool:
         """Kill the child that runs this overdue function, so that another one takes its place.
 
-        Functions are first imported in this process. During that import only the thread can be given up.
+        A function is first imported in the worker's own process. If the run times out during that import, its thread is
+        abandoned and replaced instead.
         """
         with self._guard:
             is_importing = run in self._importing
@@ -114,20 +116,23 @@ class ProcessExecutor(PlainExecutor):
         return not is_importing
 
     def stop(self, run: Run) -> None:
-        """Kill the child that runs it."""
+        """Kill the child that is executing the run."""
         for child in list(self._children):
             child.kill(run)
 
     def show_stack(self, run: Run, tell: stacks.Tell) -> None:
-        """Ask the run's child for the stack, or read that of the thread here while the function is being imported."""
+        """Ask the run's child for its stack. While the function is being imported, read the importing thread's
+        stack."""
         if run in self._importing:
             super().show_stack(run, tell)
         elif not any(child.ask(run, tell) for child in list(self._children)):
             tell(stacks.ENDED)
 
     def place(self, run: Run) -> TracebackType | None:
-        """The position during the import of the function. Later ones come from the child before the timeout; see
-        `_look`."""
+        """Return a traceback only while the function is being imported.
+
+        After that, the child sends its stack shortly before the timeout; see `ChildProcess._look`.
+        """
         return super().place(run) if run in self._importing else None
 
     def close(self) -> None:
@@ -179,7 +184,7 @@ class ProcessExecutor(PlainExecutor):
     def _serve_one(self, child: ChildProcess, run: Run) -> bool:
         self._importing.add(run)
         self._take(run, partial(self._start, partial(self._perform, child)))
-        isolation.close_all()  # the import of the function or its backoff may have opened connections here
+        isolation.close_all()  # importing the function or calling its backoff policy may have opened connections
         with self._guard:
             self._importing.discard(run)
             is_given_up = run in self._given_up
@@ -191,7 +196,7 @@ class ProcessExecutor(PlainExecutor):
         return child.perform(run)
 
     def _new_child(self) -> ChildProcess | None:
-        """Start a child; None if the worker ends or children do not start."""
+        """Start a child. Returns None if the worker is stopping or no child can be started."""
         reason = ""
         for failures in range(MAX_FAILURES):
             sleep(PAUSE_SECONDS * failures)

@@ -1,4 +1,4 @@
-"""Decides how a cancel interrupts a plain function in a child process, so that its connections stay usable."""
+"""Decides how to interrupt a canceled synchronous function in a child process so that its connections stay usable."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ _DATABASE = ("psycopg.", "django.db.backends.", "django.db.transaction.")
 
 
 class QueryInterrupted(CancelledError, KeyboardInterrupt):
-    """A CancelledError during a query. psycopg cancels the query and reads its answer only for a KeyboardInterrupt."""
+    """A CancelledError raised during a query.
+
+    It is also a KeyboardInterrupt, the only exception for which psycopg cancels the query and reads the response.
+    """
 
 
 def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
-    """The exception to raise in this frame. None: it is in the middle of database work, so try again in a moment."""
+    """The exception to raise in this frame, or None if a database operation is in progress and the caller must
+    retry."""
     if frame is None:
         return CancelledError
     module = _module(frame)

@@ -1,4 +1,4 @@
-"""One thread for receivers of signals and log handlers: code of the project that is no task."""
+"""The thread for user code other than tasks: signal receivers and log handlers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SignalThread:
     Receivers and log handlers belong to the project and may be slow, so they must not run on the control loop.
     """
 
-    #: With more waiting calls than this the worker claims nothing new, since receivers are slower than the functions.
+    #: The worker stops claiming tasks while more calls than this are waiting, so that the receivers can catch up.
     FULL = 10_000
 
     def __init__(self, fail: Fail) -> None:

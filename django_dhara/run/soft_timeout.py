@@ -1,7 +1,8 @@
-"""Raises `SoftTimeout` in a function that has run for too long, once, so that it can save what it has.
+"""Raises `SoftTimeout` once in a function that has run for too long, so that the function can save its work.
 
-A coroutine gets it at its `await`. The main thread, on which a child process runs functions, gets it by a signal, which
-also ends a wait. Other threads get it when they next run Python code.
+In a coroutine, the exception is raised at the current `await`. On the main thread, where a child process runs its
+functions, it is raised by a signal handler, which also interrupts blocking calls. On other threads it is raised the
+next time they run Python code.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from psycopg import Cursor, ServerCursor
 from django_dhara.errors import SoftTimeout
 from django_dhara.run import stacks
 
-#: How often the alarms are checked while there are any.
+#: The interval for checking alarms, while any are set.
 CHECK_SECONDS = 0.02
-#: An exception in these packages would leave a connection half used, which the function needs to save its work;
-#: `logging` would swallow it. So it waits until the function has left them, or until `raise_if_due`.
+#: Raising inside these packages could break a connection that the function needs to save its work, and `logging` would
+#: swallow the exception. So it is delayed until the function leaves these packages, or `raise_if_due` is called.
 _FRAGILE = (
     "psycopg",
     "psycopg_binary",
@@ -39,10 +40,10 @@ _FRAGILE = (
     "importlib",
     "logging",
 )
-#: These functions of Django would swallow it, or drop the other callbacks of a commit.
+#: These Django functions would swallow the exception, or skip the remaining `on_commit` callbacks.
 _CALLBACKS = {"on_commit", "run_and_clear_commit_hooks", "send_robust"}
 
-#: When each thread is due to get the exception, by the monotonic clock. Whoever removes an entry decides.
+#: Each thread's deadline, by the monotonic clock. Only the code that removes an entry may raise the exception.
 _alarms: dict[int, float] = {}
 _lock = threading.Lock()
 _watcher: threading.Thread | None = None
@@ -58,7 +59,7 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
             _set_alarm(seconds)
             return function()
         finally:
-            with _lock:  # what the watcher has sent arrives here at the latest, and not in the next run
+            with _lock:  # an exception sent by the watcher is raised here at the latest, never in the next run
                 _alarms.pop(threading.get_ident(), None)
     finally:
         if handler is not None:
@@ -66,7 +67,11 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
 
 
 def raise_if_due() -> None:
-    """Call it before fragile work. A function that does little else is never found outside of that."""
+    """Raise SoftTimeout if this thread's deadline has passed.
+
+    Call this before entering code that must not be interrupted (see `_FRAGILE`). The watcher may never find a safe
+    moment in a function that spends nearly all of its time in such code.
+    """
     if not (_alarms and _is_due(thread := threading.get_ident())):
         return
     if not would_be_swallowed() and _alarms.pop(thread, None) is not None:
@@ -81,10 +86,10 @@ def would_be_swallowed() -> bool:
 
 @cache
 def _check_before_queries() -> None:
-    """Make psycopg's cursors call `raise_if_due`, from the first use of a soft timeout in this process on.
+    """Patch psycopg's cursors to call `raise_if_due`. This happens the first time the process uses a soft timeout.
 
-    A function's own connection has no execute wrappers, and a thread that runs one query after another lets other
-    threads run only while it is inside psycopg.
+    Connections that a function opens itself have no execute wrappers. The watcher cannot interrupt them either: a
+    thread that runs queries back to back releases the GIL only while it is inside psycopg.
     """
     for cursor, name in ((Cursor, "execute"), (Cursor, "executemany"), (ServerCursor, "execute")):
         setattr(cursor, name, _checking(getattr(cursor, name)))
@@ -95,7 +100,7 @@ def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
     def checked(*args: Any, **kwargs: Any) -> Any:
         if _alarms and _is_due(threading.get_ident()):
             caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
-            if caller and _is_in(caller, "psycopg") and caller.f_code.co_name == "execute":  # that of the connection
+            if caller and _is_in(caller, "psycopg") and caller.f_code.co_name == "execute":  # `Connection.execute()`
                 caller = caller.f_back
             if _can_raise_in(caller):
                 raise_if_due()
@@ -142,7 +147,7 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 def _can_raise_in(frame: FrameType | None) -> bool:
-    """Is this frame inside the function, and in nothing fragile?"""
+    """Whether this frame is inside the task function, and not inside code that must not be interrupted."""
     for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
         if each.f_globals is globals():
             return each.f_code is call.__code__ and depth > 0
@@ -171,7 +176,11 @@ async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 class _Timed:
-    """Stands in for a coroutine. Only a cancel ends a wait in asyncio, so it turns its own into the exception."""
+    """Wraps a coroutine to deliver a soft timeout.
+
+    In asyncio only cancellation can interrupt an `await`, so this cancels the asyncio task and then converts that
+    cancellation to SoftTimeout.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._coroutine = coroutine
@@ -191,13 +200,13 @@ class _Timed:
         self._rings = self._task.cancel()
 
     def throw(self, error: BaseException) -> Any:
-        # The end of a TaskGroup stops its tasks only for a real cancel.
+        # A TaskGroup that is waiting for its tasks stops them only if it gets a real CancelledError.
         modules = {frame.f_globals.get("__name__") for frame, _ in stacks.of_coroutine(self._coroutine)}
         if isinstance(error, asyncio.CancelledError) and "asyncio.taskgroups" not in modules and self.take_cancel():
             error = SoftTimeout()
         return self._coroutine.throw(error)
 
     def take_cancel(self) -> bool:
-        """Was the task canceled by `ring`, and by nobody else? True only once."""
+        """Whether `ring` was the only cause of the task's cancellation. Returns True only once."""
         rings, self._rings = self._rings, False
         return rings and not self._task.uncancel()

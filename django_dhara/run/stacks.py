@@ -1,7 +1,7 @@
-"""Shows the current stacks of threads and coroutines: as text for people, and as the traceback of an overdue run.
+"""Captures the current stacks of threads and coroutines, as readable text or as the traceback of a timed-out run.
 
-This reads source files, so each request gets a thread of its own beside the control loop. The code runs while its
-frames are read, so a line may be one behind. Values of variables are never read.
+Formatting a stack reads source files, so each request runs on its own thread, not on the control loop. The code keeps
+running while its frames are read, so line numbers may be slightly out of date. Variables are never read.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any
 from django_dhara import _moved
 from django_dhara.encoding.payload import clean_text
 
-#: The most frames of a stack, of which the innermost are kept, and the most bytes of its text.
+#: The maximum number of frames in a stack (the innermost are kept), and the maximum size of its text.
 FRAMES, MAX_BYTES = 60, 20_000
-#: The module that calls functions, and its functions inside which code of the project runs.
+#: The module that calls task functions, and the functions in it that run user code.
 _CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
-#: Takes an answer, which is stored in `Command.answer`.
+#: A callback that receives the answer to a stack request. The answer is stored in `Command.answer`.
 Tell = Callable[[Any], None]
 
-#: Answers if there is no stack.
+#: The possible answers when no stack is available.
 ELSEWHERE, WAITS, ENDED, SILENT = (
     {"problem": problem} for problem in ("not running here", "not started", "ended", "silent")
 )
@@ -36,7 +36,7 @@ def ask(tell: Tell, look: Callable[[], Any]) -> None:
 
 
 def beside(call: Callable[[], Any]) -> None:
-    """Call it on a thread of its own, or here if no thread can be started."""
+    """Run `call` on a new thread, or on the current thread if no thread can be started."""
     try:
         threading.Thread(target=call, name="dhara-stack", daemon=True).start()
     except RuntimeError:
@@ -57,7 +57,7 @@ def of_all() -> dict[str, str]:
 
 
 def of_thread(ident: int | None) -> Frames:
-    """The stack of a run on a thread of this process, from the call of its function; empty if there is no such
+    """The stack of a run on the given thread, starting at the call of its function. Empty if there is no such
     thread."""
     frame = sys._current_frames().get(ident or 0)  # noqa: SLF001
     return _from_call(_inwards(frame)) if frame else []
@@ -77,7 +77,7 @@ def as_traceback(frames: Frames) -> TracebackType | None:
 
 
 def _from_call(frames: Frames) -> Frames:
-    """Remove the frames outside of the function's call: threads and loops, which are the same for every run."""
+    """Remove the outer frames of the thread or event loop, which are the same for every run."""
     for index, (frame, _) in enumerate(frames):
         if frame.f_globals.get("__name__") == _CALLER and frame.f_code.co_name in _STEPS:
             return frames[index:]

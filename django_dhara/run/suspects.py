@@ -1,7 +1,7 @@
 """Runs suspects in a child process: tasks that were running when a worker died, one of which may have killed it.
 
-If a function kills its process, nothing else ends, and only its own run fails. The child runs plain functions and
-coroutines. It starts with the first suspect, and ends when none has come for a while.
+In a child, a function that kills its process fails only its own run. The child runs both synchronous functions and
+coroutines. It is started for the first suspect, and exits after it has been idle for a while.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from django_dhara.telemetry import log_lines
 
 #: A child without suspects ends after this many seconds.
 IDLE_SECONDS = 60.0
-#: A child that is not ready after this many seconds is given up.
+#: The worker gives up on a child that is not ready after this many seconds.
 MAX_WAIT_SECONDS = 20.0
-#: After that, suspects run together with other functions for this many seconds.
+#: After a child has failed to start, suspects run alongside other functions for this many seconds.
 TOGETHER_SECONDS = 60.0
 
 
 class SuspectProcess:
-    """One place for a suspect: at most one child, while it is needed. A worker has several of these.
+    """A slot for one suspect, with a child process that exists only while it is needed. A worker has several slots.
 
     Args:
         done: called with each ended run, on the thread that ran it.
@@ -38,9 +38,9 @@ class SuspectProcess:
 
     def __init__(self, done: Done, *, ring: Callable[[], None], fail: Fail, max_tasks: int) -> None:
         self._done, self._ring, self._fail, self._max_tasks = done, ring, fail, max_tasks
-        #: The executor with the child; None: there is no child.
+        #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
-        #: When there was a suspect last.
+        #: When this slot was last used by a suspect.
         self._used = 0.0
         self._together_until = 0.0
         self._problem = ""
@@ -51,8 +51,7 @@ class SuspectProcess:
         return [] if self.ground is None else self.ground.children
 
     def open(self) -> bool:
-        """Start a child for a suspect if there is none; False if the suspect has to run together with other
-        functions."""
+        """Start a child if there is none. Returns False if the suspect has to run alongside other functions instead."""
         self._used = monotonic()
         if self.ground is None and self._used >= self._together_until:
             try:
@@ -64,8 +63,10 @@ class SuspectProcess:
         return self.ground is not None
 
     def check(self, now: float, *, is_busy: bool) -> list[Run]:
-        """End an idle child, and give up one that does not start; returns runs that have to run elsewhere. Call it
-        regularly."""
+        """Stop a child that is idle or has failed to start. Call this regularly.
+
+        Returns the runs that now have to be executed elsewhere.
+        """
         ground = self.ground
         if ground is None:
             return []

@@ -1,4 +1,4 @@
-"""Recognizes a call that has returned without running the body of the function, so that the task does not complete."""
+"""Detects a call that returned without running the function's body, so that the task is not marked as completed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 _GENERATOR = "it contains `yield`. Remove that, or loop over the generator in another function."
 _COROUTINE = "it is `async def`, but a decorator around it is not. Use a decorator that supports `async def`."
-#: The attribute that has the code of each kind of object, and the reason why nothing ran.
+#: For each type of lazy object: the attribute that holds its code, and the explanation of why the body did not run.
 _LAZY: dict[type, tuple[str, str]] = {
     GeneratorType: ("gi_code", _GENERATOR),
     AsyncGeneratorType: ("ag_code", _GENERATOR),
