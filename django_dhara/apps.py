@@ -35,9 +35,11 @@ class DharaConfig(AppConfig):
 
 
 def _end_at_sigterm() -> None:
-    """Make SIGTERM end our commands while Django starts, even as process 1. For that process the kernel ignores signals
-    without a handler, so a container without an init would run until the end of its grace period and be killed. The
-    commands install their own handlers later."""
+    """Make SIGTERM stop our management commands during Django's startup, even when they run as PID 1.
+
+    The kernel ignores signals for PID 1 unless it has a handler, so a container without an init process would keep
+    running until it is killed at the end of its grace period. The commands install their own handlers later.
+    """
     is_ours = len(sys.argv) > 1 and sys.argv[1].startswith("dhara_")
     if os.getpid() == 1 and is_ours and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))

@@ -1,6 +1,6 @@
 """The `django.tasks` backend.
 
-`@task` imports this module and creates backends while apps load. So neither may import a model.
+`@task` imports this module and creates backends while apps are loading, so neither step may import a model.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MAX_REMEMBERED = 10_000
 
 
 def _cache_key(task: DjangoTask) -> tuple[Any, ...] | None:
-    """The key of a task in the cache: everything that validation depends on. None: validate it each time."""
+    """The validation cache key of a task: every value that validation depends on. None if it must not be cached."""
     is_plain = isinstance(task.func, FunctionType) and type(task.priority) is int and type(task.queue_name) is str
     return (task.func, task.queue_name, task.takes_context, task.priority) if is_plain and not task.run_after else None
 
@@ -135,7 +135,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def atomic(self) -> AbstractContextManager[object]:
-        """A block of which all enqueues take effect, or none."""
+        """Return a context manager in which either all enqueues take effect or none do."""
         return nullcontext()
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> Sequence[TaskResult]:
@@ -143,11 +143,11 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
-        """The results among the arguments of a task; see `inputs.filled`."""
+        """Load the results of other tasks that this task takes as arguments; see `inputs.filled`."""
         raise NotImplementedError
 
     def start_unique(self, task: UUID, key: bytes) -> bool:
-        """Record the start of a task with `Unique(replace=True)`. False: a newer call with its key has started."""
+        """Record the start of a task with `Unique(replace=True)`. Returns False if a newer call has already started."""
         raise NotImplementedError
 
     def flow_of(self, member: TaskResult) -> Flow:
@@ -155,7 +155,7 @@ class QueueBackend(BaseTaskBackend):
         return Flow(member)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
-        """The number of tasks in each state that occurs in a flow."""
+        """Count the tasks of a flow by state. States without tasks are left out."""
         raise NotImplementedError
 
     def waits_for(self, task: UUID) -> str | None:
@@ -177,14 +177,14 @@ class DharaBackend(QueueBackend):
     def enqueue(  # type: ignore[override]  # in the stubs a result is generic
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
-        """Enqueue one call; see `enqueue_many()`, through which a subclass gets all of them."""
+        """Enqueue one call. In a subclass every call goes through `enqueue_many()`, so overriding that is enough."""
         _check_installed()
         args = tuple(args)
         result = self._enqueue_plain(self, task, args, kwargs) if type(self) is DharaBackend else None
         return result or super().enqueue(task, args, kwargs)
 
     def enqueue_many(self, calls: Iterable[Call]) -> Sequence[TaskResult]:
-        """Insert tasks in the caller's transaction, a thousand in each statement; see `enqueue.enqueue`.
+        """Insert tasks in the caller's transaction, a thousand per statement; see `enqueue/general.py`.
 
         Raises:
             ImproperlyConfigured: the app is not installed, so there is no table.

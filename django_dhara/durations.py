@@ -1,4 +1,4 @@
-"""Lengths of time. Wherever django_dhara takes one, it may be a number of seconds or a timedelta."""
+"""Durations. Wherever django_dhara accepts a duration, it may be a number of seconds or a timedelta."""
 
 import math
 from datetime import timedelta
@@ -12,7 +12,7 @@ SMALLEST_TIMESTAMP = 10**9
 def to_seconds(value: object) -> float:
     """Return a number or a timedelta as seconds.
 
-    Any other value gives NaN, which is outside of every range. So the caller's check of the range also refuses it.
+    Any other value returns NaN, which is outside every range, so the caller's range check rejects it.
     """
     if isinstance(value, timedelta):
         return value.total_seconds()
@@ -36,7 +36,7 @@ def length_of(value: object, name: str) -> timedelta:
     """Return seconds or a timedelta as a timedelta.
 
     Raises:
-        ValueError: the value is neither. The message has `name`, the name of the argument.
+        ValueError: the value is neither. The message refers to the argument as `name`.
     """
     length = to_timedelta(value)
     if length is None:

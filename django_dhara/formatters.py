@@ -14,7 +14,7 @@ from typing import Any
 
 from django_dhara.encoding.payload import plain
 
-#: Attributes that every record has. All others come from `extra`.
+#: The standard attributes of a log record. All others come from `extra`.
 _OWN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
@@ -35,7 +35,7 @@ class LineFormatter(logging.Formatter):
         return _indented(super().formatStack(stack_info))
 
     def format(self, record: logging.LogRecord) -> str:
-        known, record.exc_text = record.exc_text, None  # the formatter of another handler stores its own text here
+        known, record.exc_text = record.exc_text, None  # another handler's formatter may have cached its text here
         try:
             return super().format(record)
         finally:
@@ -104,5 +104,5 @@ def _current_task() -> str | None:
     return None if task is None else str(task)
 
 
-#: By the value of `--log-format`.
+#: The formatter for each value of `--log-format`.
 FORMATTERS: dict[str, type[logging.Formatter]] = {"text": LineFormatter, "json": JSONFormatter}

@@ -1,4 +1,4 @@
-"""Hooks carry what a caller knows, such as its user, tenant or language, into the run of each task."""
+"""Hooks pass the caller's context, such as the user, tenant or language, on to the run of each task."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Locale(Hook):
     """Runs each task in the language and the time zone that were active at its enqueue."""
 
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
-        zone = getattr(timezone.get_current_timezone(), "key", None)  # a fixed offset has no name to find it by
+        zone = getattr(timezone.get_current_timezone(), "key", None)  # a fixed-offset time zone has no key
         return {"language": translation.get_language(), "time_zone": zone}
 
     @contextmanager
@@ -68,7 +68,7 @@ def load(path: str) -> Hook:
 
 
 def metadata_of(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
-    """What these hooks add to a task, and its own metadata, which has the last word."""
+    """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
     found: dict[str, Any] = {}
     for path in paths:
         added: object = load(path).metadata(task)

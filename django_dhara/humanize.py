@@ -49,12 +49,12 @@ def _two(large: str, unit: str, small: int) -> str:
     return f"{large} {unit % small}" if small else large
 
 
-#: Unicode's isolates. Around a name in a sentence, they keep a right-to-left name from reordering the text next to it.
+#: Unicode's directional isolates. They stop a right-to-left name from reordering the text around it.
 NAME_BEGINS, NAME_ENDS = "\u2068", "\u2069"
 
 
 def isolated(name: object) -> str:
-    """Format a name for a sentence: between isolates, and cut if it is very long."""
+    """Format a name for use in a sentence: wrap it in directional isolates, and truncate it if it is very long."""
     return f"{NAME_BEGINS}{clipped(name)}{NAME_ENDS}"
 
 
@@ -69,7 +69,7 @@ NO_BREAK = "\u00a0"
 
 
 def plain(sentence: str) -> str:
-    """Remove isolates from a sentence, for output that would show them."""
+    """Remove the directional isolates from a sentence, for output that would display them."""
     return sentence.replace(NAME_BEGINS, "").replace(NAME_ENDS, "")
 
 
@@ -107,7 +107,7 @@ def short_time(seconds: float | None) -> str:
 
 
 def rate(number: float) -> str:
-    """Format a rate with about three digits. One below a hundredth becomes "<0.01"."""
+    """Format a rate with about three significant digits. A positive rate below 0.01 becomes "<0.01"."""
     if 0 < number < 0.01:
         return f"<{pointed('0.01')}"
     if number >= 99.5 or number == 0:

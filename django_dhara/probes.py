@@ -1,8 +1,8 @@
 """Probes for the web process: `path("dhara/", include("django_dhara.probes"))` adds `livez` and `readyz`.
 
-`livez` answers if the process does. It checks nothing else, and everybody may read it. `readyz` checks that the
-database answers and is migrated. With `?worker` (any worker), `?worker=NAME` or `?queue=NAME` it also checks that a
-worker's control loop is running. It needs authorization (see `access/gate.py`), and checks at most once a second.
+`livez` succeeds whenever the process responds. It checks nothing else, and needs no authorization. `readyz` checks that
+the database responds and is migrated. With `?worker` (any worker), `?worker=NAME` or `?queue=NAME` it also checks that
+a worker's control loop is running. It needs authorization (see `access/gate.py`), and checks at most once a second.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ app_name = "dhara_probes"
 
 #: How long an answer is reused, and the time limit for each statement.
 FRESH_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
-#: The most answers that are kept. Callers choose the questions, so there is no other limit.
+#: The maximum number of cached results. Callers choose the query parameters, so the cache would otherwise be unbounded.
 MAX_QUESTIONS = 100
 #: Longest name or HOST:PID in a query.
 MAX_CHARACTERS = 300
 
 
 class Recent:
-    """A cache of answers for one second. Only one caller runs a check at a time; the others wait for its answer."""
+    """Caches probe results for one second. Only one request runs a check at a time; the others wait for its result."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from django_dhara import models
     from django_dhara.flows import Flow
 
-#: Django's status for each of our states. Django has fewer, and no others can be added.
+#: Django's status for each of our states. Django has fewer statuses, and its enum cannot be extended.
 STATUS = {
     State.PENDING: TaskResultStatus.READY,
     State.HELD: TaskResultStatus.READY,
@@ -83,7 +83,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         __getattr__ = celery_hints.missing_attribute
 
     def __post_init__(self) -> None:
-        """Skip what Django does here: the arguments are already normalised."""
+        """Skip Django's normalization, because the arguments are already normalized."""
 
     @property
     def return_value(self) -> Any:
@@ -95,7 +95,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         """
         if self.state == State.COMPLETED and self.reason:
             raise ResultMissing(f"Task {self.id} of {self.task.module_path} has completed. {self.reason}")
-        return super(TaskResult, self).return_value  # a class with slots is a copy, which super() does not find
+        return super(TaskResult, self).return_value  # bare super() fails in a dataclass with slots
 
     @property
     def attempts(self) -> int:
@@ -147,7 +147,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         watch = backend_of(self.task).watch(self.id, _seconds(timeout))
         if not watch.is_in_transaction:
             return watch, False
-        self.refresh()  # only this connection sees what `run_all()` has done in a TestCase
+        self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
         part = watch.undone_part() if self.state == State.COMPLETED else None
         return watch, part.has_failed if part else self.is_finished
 
@@ -170,7 +170,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     def _refresh_after_wait(self) -> None:
         try:
             self.refresh()
-        except OperationalError:  # the wait has outlasted Django's connection
+        except OperationalError:  # Django's connection was dropped during the wait
             connection = connections[backend_of(self.task).settings.database]
             if not connection.autocommit:
                 raise
@@ -193,7 +193,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
 
 
 def _failure(result: TaskResult) -> str:
-    """The id and function of a DEAD or CANCELED task, and why it is so."""
+    """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
     last = result.errors[-1] if result.errors else None
     error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
     why = (result.is_canceled and result.reason) or error
@@ -253,8 +253,8 @@ def from_row(
 
     Args:
         attempts: its failed and lost runs, oldest first.
-        imports: whether the module of its function may be imported. If not, `missing_task` stands in for a function
-            that this process does not know yet.
+        imports: whether the function's module may be imported. If not, `missing_task` stands in for a function that
+            this process has not loaded yet.
     """
     attempts = list(attempts)
     errors = [TaskError(exception_class_path=a.error_class, traceback=a.traceback) for a in attempts]
@@ -285,7 +285,7 @@ def from_row(
 
 
 def in_django_time(value: datetime | None, alias: str) -> datetime | None:
-    """Convert a time that the worker's own session read to what Django's connection `alias` would return."""
+    """Convert a datetime read by the worker's own session to the form that Django's connection would return."""
     if value is None or timezone.is_naive(value):
         return value
     zone = connections[alias].timezone
@@ -293,7 +293,7 @@ def in_django_time(value: datetime | None, alias: str) -> datetime | None:
 
 
 def end_canceled(errors: list[TaskError]) -> None:
-    """Append TaskCanceled to the errors of a canceled task, unless its function raised that last."""
+    """Append TaskCanceled to the errors of a canceled task, unless it is already the last error."""
     path = "django_dhara.errors.TaskCanceled"
     if not errors or errors[-1].exception_class_path != path:
         errors.append(TaskError(exception_class_path=path, traceback=""))
@@ -357,7 +357,7 @@ def missing_task(path: str) -> DjangoTask:
 
 
 def enqueued_task(task: DjangoTask, **changes: Any) -> DjangoTask:
-    """Return `task` as its row describes it: a relative `run_after` has become a time."""
+    """Return `task` as it was stored, with a relative `run_after` replaced by the absolute time."""
     is_relative = isinstance(task, Task) and not isinstance(task.delay, NoDelay)
     return changed(task, delay=NoDelay(), **changes) if is_relative else task
 

@@ -62,10 +62,13 @@ _LOGGERS = {
 
 
 def is_heard(signal: Signal, level: int) -> bool:
-    """Whether any receiver has an effect. If none has, no TaskResult is built, which would cost more than many runs.
+    """Whether sending the signal would have any effect.
+
+    If not, callers skip building the TaskResult, which can cost more than the run itself.
 
     Args:
-        level: the level of the log record. Receivers that only log count if a handler takes this level.
+        level: the level at which the signal is logged. A receiver that only logs counts if a handler accepts this
+            level.
     """
     for target in _loggers_of(signal):  # noqa: SIM110 - runs for every task: a generator would double the cost
         if target is None or _writes(target, level):
@@ -74,8 +77,11 @@ def is_heard(signal: Signal, level: int) -> bool:
 
 
 def _writes(logger: logging.Logger, level: int) -> bool:
-    """Whether a handler would write a record. `isEnabledFor` is not enough: Django's logger is enabled for INFO, but
-    its only handler for that level is the console, which is off without DEBUG."""
+    """Whether any handler would write a record at this level.
+
+    `isEnabledFor` is not enough: Django's logger is enabled for INFO, but its only handler for that level is the
+    console, which is off unless DEBUG is set.
+    """
     if not logger.isEnabledFor(level):
         return False
     at: logging.Logger | None = logger
@@ -99,7 +105,7 @@ def calls_user_code(signal: Signal) -> bool:
     return None in _loggers_of(signal)
 
 
-#: For each signal: its receivers at the last call, and the logger that each of them writes to.
+#: A cache for `_loggers_of`: each signal's receivers when it was last checked, and the logger of each receiver.
 _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
 
 
@@ -124,9 +130,9 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
 #: The run of that task.
 current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
-#: Set in a worker, which logs a summary each minute in place of some records. Elsewhere every record is written.
+#: Set in a worker, where repeated records are replaced by a summary each minute. Other processes log every record.
 sums_up = threading.Event()
-#: The fields of the log record about the run that a signal is being sent for.
+#: While a signal is being sent: the log fields of the run that the signal is about.
 facts: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
 

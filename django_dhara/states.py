@@ -37,7 +37,7 @@ NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
 #: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.
 DISCARDED = "It was discarded."
-#: How the warning about a result that was left out begins, and the reason of its COMPLETED task. The cause follows.
+#: The prefixes for a result that could not be stored: of the warning, and of the task's reason. The cause is appended.
 STORED_AS_NULL, NOT_STORED = "stored as null: ", "Its result could not be stored: "
 
 
@@ -163,10 +163,12 @@ class Interrupted:
 
 @dataclass(frozen=True, slots=True)
 class HandedBack:
-    """The worker claimed the task but did not start it, because it is stopping or does not know the path. The task is
-    PENDING for `delay` seconds, and nothing is counted.
+    """The worker claimed the task but did not start it, for example because it is stopping or lacks the function.
 
-    With `line` it is HELD there: its function is paused, or has limits that the task was not taken under.
+    The task is PENDING for `delay` seconds, and no attempt is counted.
+
+    If `line` is set, the task becomes HELD with those limit keys instead. This happens if its function is paused, or
+    has limits that were not applied when the task was claimed.
     """
 
     delay: float = 0.0

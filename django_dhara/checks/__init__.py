@@ -1,7 +1,7 @@
 """System checks.
 
-settings.py      of the settings and the database server
-declarations.py  of schedules, subscribers and the options of tasks
+settings.py      checks the settings and the database server
+declarations.py  checks schedules, subscribers and the options of tasks
 """
 
 from typing import TYPE_CHECKING

@@ -58,9 +58,9 @@ def _scheduled() -> list[Task]:
 
 
 def _database(task: DjangoTask | None) -> str | None:
-    """The alias of the database that has the tasks of this function; None without a Dhara backend."""
+    """The alias of the database that stores this function's tasks, or None if its backend is not a DharaBackend."""
     backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
-    # `settings` raises if one of the options is wrong, which another check reports.
+    # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
     return conf.usable(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
 
 
@@ -78,7 +78,7 @@ def _check_schedules(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
-    """Build the row as a worker does when it starts."""
+    """Check that the schedule can be stored, by building its row as a worker does at startup."""
     name = declared_name(task.module_path, recurrence)
     try:
         declared_definition(task, recurrence)
@@ -121,7 +121,10 @@ def _is_just_now(when: datetime) -> bool:
 
 
 def _check_limits() -> Iterator[CheckMessage]:
-    """Functions may have other names for the argument that is the key, so it only matters whether there is one."""
+    """Check that all functions that share a limit define it in the same way.
+
+    They may use different names for the key argument, so only the presence of `per` is compared.
+    """
     uses: dict[tuple[str, str], dict[Rule, str]] = {}
     for path, task in sorted(registry.limited.items()):
         for limit in task.limits:
@@ -137,7 +140,7 @@ def _check_limits() -> Iterator[CheckMessage]:
 
 
 def _followers() -> dict[str, dict[str, Task]]:
-    """The functions that follow the end of a task, by the path of its function."""
+    """The followers (`@on(task)`) of each function, keyed by that function's path."""
     found: dict[str, dict[str, Task]] = {}
     for (path, _), followers in registry.followers.items():
         found.setdefault(path, {}).update(followers)
@@ -187,7 +190,7 @@ def _check_loops() -> Iterator[CheckMessage]:
 
 
 def _loop(start: str, followers: dict[str, Any]) -> list[str]:
-    """The shortest way from a function over its followers back to it; empty if there is none."""
+    """The shortest cycle of followers that leads from `start` back to it, or an empty list if there is none."""
     ways, seen = [[start]], set[str]()
     for way in ways:
         for path in followers.get(way[-1], ()):
@@ -200,7 +203,7 @@ def _loop(start: str, followers: dict[str, Any]) -> list[str]:
 
 
 def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
-    """An event has the same arguments for all subscribers, so each must take what the others require."""
+    """Check that each subscriber accepts the arguments that the others require, since all get the same arguments."""
     required = {name: None for each in subscribers for name in _required(each)}
     for subscriber in subscribers:
         try:

@@ -1,10 +1,10 @@
-"""System checks. Mistakes in the settings are Errors; what may be intended is a Warning.
+"""System checks. A definite mistake in the settings is an Error; anything that may be intentional is a Warning.
 
-There are four, so that no message appears twice:
+There are four check functions, divided so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
 - `check_project` checks what all aliases share.
-- `check_declared` checks schedules, limits and subscribers; see `schedule_checks`.
+- `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`.
 
 Each id has a section in docs/reference/checks.md. Models are imported only after the app is known to be installed.
@@ -47,7 +47,7 @@ _PATHS = ("redact",)
 
 
 def install() -> None:
-    """Register the checks, and import Django's own for tasks: without the admin, nothing else in a project does."""
+    """Register the checks. Also import Django's own task checks, which are otherwise loaded only through the admin."""
     register(check_project)
     register(check_databases, Tags.database)
     if _has_tasks_api():
@@ -312,7 +312,7 @@ def check_databases(
 
 
 class Server(NamedTuple):
-    """The server's settings, and those of the table of tasks. `logged` is None if the table does not exist."""
+    """The settings of the database server and of the task table. `logged` is None if the table does not exist."""
 
     version: int
     recovering: bool

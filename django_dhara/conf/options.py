@@ -131,12 +131,13 @@ class Options:
 
     @property
     def renew_seconds(self) -> float:
-        """Pause between renewals: a third of the lease, so two more attempts fit before it expires."""
+        """The interval between lease renewals: a third of the lease, which leaves time for two retries."""
         return self.lease_seconds / 3
 
     @property
     def deadline_seconds(self) -> float:
-        """Time limit for a statement of the control loop: below a third of the lease, so two more attempts fit."""
+        """The time limit for a control loop statement: under a third of the lease, which leaves time for two
+        retries."""
         return min(self.lease_seconds * 0.3, 10.0)
 
 
@@ -230,7 +231,7 @@ def variable(name: str, environ: Mapping[str, str] | None = None) -> str:
 
 
 def shown(raw: Any) -> str:
-    """Format a value for a message. Long ones are cut; Python refuses to print integers of more than 4,300 digits."""
+    """Format a value for an error message, truncating long ones. Python cannot print integers of over 4,300 digits."""
     try:
         text = repr(raw)
     except ValueError:
@@ -295,7 +296,7 @@ def _whole(raw: Any) -> int:
 
 
 def _real(raw: Any) -> float:
-    """Every option that is not a whole number is a duration."""
+    """Parse a duration. Every numeric option that is not an integer is a duration."""
     try:
         number = float(raw) if isinstance(raw, str) else to_seconds(raw)
     except ValueError:

@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.conf.options import Problem, number, parsed, shown
 
-#: The fewest characters of a secret that a person chooses.
+#: The minimum length of a secret that is set by hand.
 MIN_SECRET = 16
 
 
@@ -118,7 +118,7 @@ def problems() -> Iterator[Problem]:
 
 
 def usable() -> Project:
-    """Read the settings, with the default in place of each invalid value: a page or a log line must not fail."""
+    """Read the settings, using the default for each invalid value. For pages and logging, which must not fail."""
     values: dict[str, Any] = {}
     for key, raw in _given().items():
         if name := _name(key):

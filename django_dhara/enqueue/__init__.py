@@ -1,7 +1,7 @@
-"""Inserts the rows of calls, in the caller's transaction.
+"""Inserts new tasks in the caller's transaction.
 
-plain.py    the short way, for one call without rare options
-general.py  all other calls, and many at once
+plain.py    the fast path, for a single call without rare options
+general.py  all other calls, and bulk enqueues
 rows.py     checks a call, and builds its row
 """
 

@@ -55,10 +55,10 @@ class AliasWarning(RuntimeWarning):
 
 
 class Enqueued(Sequence[TaskResult]):
-    """The results of a bulk, in the order of its calls.
+    """The results of a bulk enqueue, in the order of the calls.
 
-    Each is built when it is first read. Callers who enqueue thousands of tasks rarely read them, and building them all
-    would take as long as validating the calls.
+    Each result is built on first access. Callers that enqueue thousands of tasks rarely read the results, and building
+    them all would take as long as validating the calls.
     """
 
     def __init__(self, backend: DharaBackend, rows: Sequence[Row]) -> None:
@@ -83,7 +83,7 @@ class Enqueued(Sequence[TaskResult]):
 
     @cached_property
     def upstreams(self) -> After:
-        """These tasks for `after`. All who wait for them share one set."""
+        """These tasks as a value for `after`. Cached, so that all tasks that wait for them share one set."""
         return of_ids(row.result.id if row.result else row.id for row in self._rows)
 
     def _result(self, row: Row) -> TaskResult:
@@ -133,7 +133,7 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
             connect(connection.alias, waiting)
     first = {row.twin_key: row for row in new}
     for row in rows:
-        if row.enqueued_at is None and row.result is None:  # an equal call is in the same bulk
+        if row.enqueued_at is None and row.result is None:  # a duplicate of another call in this bulk enqueue
             row.result = duplicate(_result(backend, first[row.twin_key]))
 
 
@@ -152,9 +152,10 @@ def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
 
 
 def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
-    """Return the error to raise for a conflict in a bulk.
+    """Return the error to raise for an idempotency conflict in a bulk enqueue.
 
-    If `error` names a task of this bulk, that task was rolled back. The new error names the two calls instead.
+    If `error` names a task from the same bulk enqueue, that task was rolled back, so the new error describes the two
+    conflicting calls instead.
     """
     position = next((number for number, row in enumerate(rows) if row.id == str(error.task_id)), None)
     if position is None:
@@ -203,19 +204,20 @@ def _level_of_caller() -> int:
     return level
 
 
-#: How often a bulk with keys is retried after a deadlock with a transaction that holds keys of several enqueues.
+#: How often a bulk enqueue with idempotency keys is retried after a deadlock. Deadlocks can occur with a transaction
+#: that takes its keys in several separate enqueues.
 MAX_DEADLOCKS = 5
 
 
 class _Pruned(Exception):
-    """A task that had a key of this bulk was pruned.
+    """An existing task that had one of the keys of this bulk enqueue was pruned in the meantime.
 
-    Inserting that key now, after greater ones, could cause a deadlock. So the whole bulk starts again.
+    Inserting that key now would break the sort order of the keys and could deadlock, so the bulk enqueue starts over.
     """
 
 
 def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    # Every bulk inserts its keys in the same order. Otherwise two bulks with common keys could deadlock.
+    # Always insert keys in sorted order. Otherwise two bulk enqueues with keys in common could deadlock.
     keyed = any(row.key is not None for row in rows)
     ordered = sorted(rows, key=lambda row: (row.function, row.key) if row.key else ()) if keyed else rows
     if len(ordered) <= CHUNK and not keyed:
@@ -234,7 +236,11 @@ def _insert_many(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
 
 
 def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], *, is_sorted: bool) -> None:
-    """Sorted rows all get the same time of their enqueue. Their ids, which follow the calls, then decide the order."""
+    """Insert the rows in chunks.
+
+    Rows that were sorted by key all get the same enqueue time, so that their ids, which are in call order, decide the
+    order in which they run.
+    """
     now = None
     for start in range(0, len(rows), CHUNK):
         chunk = rows[start : start + CHUNK]
@@ -264,7 +270,7 @@ def _insert(
 def _insert_fresh(
     connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row], now: datetime | None = None
 ) -> None:
-    """Insert the rows whose keys are free. Sets `enqueued_at` of these, and None for the others."""
+    """Insert the rows whose keys are not taken. Sets `enqueued_at` on those rows, and resets it to None on the rest."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
     place = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
@@ -303,7 +309,7 @@ def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
 
 
 def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
-    """Return the result for `row`, whose key the task `existing` has: a copy of `result`, marked as a duplicate.
+    """Return a copy of `result` marked as a duplicate, for a `row` whose key belongs to the task `existing`.
 
     Raises:
         IdempotencyConflict: `existing` has other arguments.
@@ -316,7 +322,7 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
             function=row.function,
             key=row.key or "",
         )
-    # Calls of one bulk that have the same key share the row, but each gets a result of its own.
+    # Calls with the same key in one bulk enqueue share a row, but each gets its own result object.
     return duplicate(result)
 
 
@@ -341,15 +347,18 @@ def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list
     on_commit(connection, len(rows), partial(_committed, backend, rows))
 
 
-#: A note on Django's connection: how many tasks it has enqueued since its last commit, rolled back or not.
+#: An attribute on Django's connection: the number of tasks enqueued since its last commit, including rolled-back ones.
 _COUNT = "dhara_enqueued"
 
 
 def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[bool], None]) -> None:
-    """Call `committed` when an enqueue of so many tasks has committed, with whether the transaction had only one."""
+    """Call `committed` after the transaction commits. Its argument is True if the transaction enqueued only one task.
+
+    `tasks` is the number of tasks in the current enqueue.
+    """
     if not connection.in_atomic_block and not connection.autocommit:
-        # Django runs no `on_commit` callbacks when the caller commits by hand. `committed` stays False, and workers
-        # find the task by polling.
+        # Django runs no `on_commit` callbacks when the caller commits manually. The result's `committed` stays False,
+        # and workers find the task by polling.
         return
     notes = vars(connection)
     notes[_COUNT] = notes.get(_COUNT, 0) + tasks

@@ -1,6 +1,6 @@
-"""The most common enqueue, from start to end: one call without a key, a time, metadata or anything to wait for.
+"""The fast path for the most common enqueue: a single call without a key, a start time, metadata or dependencies.
 
-`general.py` does the same for any number of any calls, with more steps in between.
+`general.py` handles all other calls, and bulk enqueues.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ _other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED - 
 def enqueue_plain(
     backend: DharaBackend, task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> TaskResult | None:
-    """Enqueue a plain call. For any other it does nothing and returns None."""
+    """Enqueue a call through the fast path. Returns None, without doing anything, if the call does not qualify."""
     options = backend.settings
     if type(task) is not Task or any(_other_options(task)) or type(task.delay) is not NoDelay:
         return None
-    if task.metadata is not None or options.hooks or tracing.tracer is not None:  # these two add metadata
+    if task.metadata is not None or options.hooks or tracing.tracer is not None:  # hooks and tracers add metadata
         return None
     backend.validate_task(task)
     bind_arguments(task, args, kwargs)

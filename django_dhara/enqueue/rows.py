@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def check(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
-    """Validate a call and return the values of its columns. Without a caller, hooks add no metadata.
+    """Validate a call and return its row. If `has_caller` is False, hooks add no metadata.
 
     Raises:
         InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
@@ -27,7 +27,7 @@ def check(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
 
 
 def check_all(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
-    """The same for many calls. What depends only on their task is done once."""
+    """Like `check`, for many calls. Work that depends only on the task is done once per task."""
     tasks, options = {id(call.task): call.task for call in calls}, backend.settings
     builders = {key: _builder(backend, task) for key, task in tasks.items()}
     return [_row(call, builders[id(call.task)], options) for call in calls]

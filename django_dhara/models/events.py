@@ -11,7 +11,7 @@ from django_dhara.models.bounds import readable
 
 
 class Event(models.Model):
-    """An event and its tasks, one for each subscriber. No subscriber gets an event twice: its row names them."""
+    """A published event, with one task per subscriber. The row lists the subscribers, so none gets the event twice."""
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4, editable=False, help_text="A UUIDv7.")
     backend = models.CharField(help_text="The alias in TASKS that stores it.")

@@ -1,4 +1,4 @@
-"""Which task waits for which; `flows/__init__.py` explains it."""
+"""The dependencies between tasks. See `flows/__init__.py` for the design."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from django_dhara.models.bounds import readable
 
 
 class Link(models.Model):
-    """The owner waits for the upstream. Each of them is a task or a set; a set is only an id in this table."""
+    """A dependency: the owner waits for the upstream. Each is either a task or a set, which exists only as an id
+    here."""
 
     class Kind(models.TextChoices):
         AFTER = "AFTER", "The owner starts after the upstream"
@@ -16,7 +17,7 @@ class Link(models.Model):
         WATCH = "WATCH", "A process waits for the result of the upstream"
 
     class Status(models.IntegerChoices):
-        """How the upstream has ended, with all its parts. Only COMPLETED is final: the others can be out of date."""
+        """The outcome of the upstream, including its parts. Only COMPLETED is final; the others may be out of date."""
 
         OPEN = 0
         DEAD = 1
@@ -35,7 +36,7 @@ class Link(models.Model):
     class Meta:
         db_table = "dhara_link"
         default_permissions = ()
-        # To find all links of an owner, name all statuses.
+        # To use this index for all links of an owner, a query has to list every status.
         indexes = (models.Index(name="dhara_link_owner", fields=("status", "owner_id", "upstream_id")),)
 
     def __str__(self) -> str:
@@ -43,7 +44,7 @@ class Link(models.Model):
 
 
 class Sweep(models.Model):
-    """Where the sweep of links continues, and when. There is one row."""
+    """The position and the next due time of the periodic sweep over links. The table has a single row."""
 
     id = models.SmallIntegerField(primary_key=True)
     place = models.JSONField(null=True, help_text="Empty: at the beginning.")

@@ -1,7 +1,7 @@
-"""Limits: what the code declares, what people have changed, and what workers keep for each key.
+"""Limits: their declarations in code, operators' overrides, and the state that workers keep for each key.
 
-Overrides and keys have separate tables. People write overrides in transactions of any length, and workers only read
-them. So no worker waits for a request.
+Overrides and keys have separate tables. Operators write overrides in transactions that may be long, and workers only
+read them, so a worker never has to wait for a web request.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PAUSED = "paused_at IS NOT NULL AND coalesce(paused_until > statement_timestamp(
 
 
 class Limit(models.Model):
-    """A limit or a rate, as one version of the code declares it. `limits/rules.py` says which is in force."""
+    """A limit or a rate, as declared by one version of the code. `limits/rules.py` decides which version applies."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -46,7 +46,7 @@ class OverrideQuerySet(models.QuerySet["Override"]):
 
 
 class Override(models.Model):
-    """Another number or a pause, for a limit or one of its keys; or the pause of a function."""
+    """An operator's change: a different number or a pause for a limit or one of its keys, or a pause for a function."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -74,7 +74,7 @@ class Override(models.Model):
 
 
 class LimitKey(models.Model):
-    """A key that was used lately. It does not count slots: those are counted in the task table."""
+    """The state of a recently used limit key. Slots in use are not stored here, but counted in the task table."""
 
     pk = models.CompositePrimaryKey("key", "backend")
     key = models.CharField(help_text="See `limiting/lines.py`.")

@@ -1,4 +1,4 @@
-"""What people did and may do: changes of many tasks, tokens of the HTTP API, applied migrations."""
+"""Administrative records: bulk changes, tokens for the HTTP API, and applied migrations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django_dhara.models.bounds import readable
 
 
 class BulkChange(models.Model):
-    """A change of all tasks that match a search, which is made in batches: its progress, and who started it."""
+    """A change that is applied in batches to all tasks matching a search. Stores its progress and who started it."""
 
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     verb = models.CharField()
@@ -60,9 +60,9 @@ class Token(models.Model):
 
 
 class AppliedMigration(models.Model):
-    """A migration of any app, recorded by `dhara_migrate` when it applied or first found it. Nothing else reads this.
+    """A migration of any app, recorded when `dhara_migrate` applied it or first saw it. Only that command reads this.
 
-    It is read before migrations run, so newer versions of the code must work with the columns that are here.
+    The table is read before migrations run, so future versions of the code must work with the current columns.
     """
 
     id = models.BigAutoField(primary_key=True)

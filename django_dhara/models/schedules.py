@@ -1,4 +1,4 @@
-"""Schedules, and what came of each of their slots.
+"""Schedules, and the outcome of each of their slots.
 
 A slot is a time at which a schedule is due, such as 3:00 of each day.
 """
@@ -15,12 +15,12 @@ from django_dhara.models.bounds import readable
 
 class ScheduleManager(models.Manager["Schedule"]):
     def get_queryset(self) -> models.QuerySet[Schedule]:
-        """`by_api` is read only when it is used, because the tables of the previous release lack it."""
+        """Defer `by_api`, so that queries also work on the previous release's table, which lacks that column."""
         return super().get_queryset().defer("by_api")
 
 
 class Schedule(models.Model):
-    """A call that is enqueued again and again."""
+    """A call that is enqueued on a recurring schedule."""
 
     class Source(models.TextChoices):
         CODE = "CODE", _("Code")
@@ -31,7 +31,7 @@ class Schedule(models.Model):
     backend = models.CharField(help_text="The alias in TASKS whose workers run it.")
     name = models.CharField()
     source = models.CharField(choices=Source.choices, help_text="Who made it, and may change it.")
-    #: Not a further `source`, because the previous release cannot show a source that it does not know.
+    #: This is a separate column rather than another `source` value, which the previous release could not display.
     by_api = models.BooleanField(null=True, help_text="For PROGRAM: the HTTP API made it. Empty: not known.")
     function = models.CharField(help_text="The dotted path of the function.")
     payload = models.JSONField(help_text='{"args": [...], "kwargs": {...}}')
@@ -49,7 +49,8 @@ class Schedule(models.Model):
     created_at = models.DateTimeField(db_default=Now())
     changed_at = models.DateTimeField(db_default=Now())
     paused_at = models.DateTimeField(null=True)
-    #: A worker computes the next slot outside the database. It writes it only if nobody has changed the row since.
+    #: For optimistic locking: a worker computes the next slot in Python, and saves it only if the revision is
+    #: unchanged.
     revision = models.BigIntegerField(db_default=1)
     next_slot = models.DateTimeField(null=True, help_text="Empty: it does not run again.")
     due_at = models.DateTimeField(null=True, help_text="The next slot with its jitter.")
@@ -89,7 +90,7 @@ class Schedule(models.Model):
 
 
 class Slot(models.Model):
-    """What came of one slot of a schedule."""
+    """The outcome of one slot of a schedule."""
 
     class Outcome(models.TextChoices):
         STARTED = "STARTED", _("Enqueued")

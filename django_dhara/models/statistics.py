@@ -1,4 +1,4 @@
-"""Numbers of settled runs; see `stats`."""
+"""Aggregated statistics of settled runs; see `stats`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django_dhara.models.bounds import readable
 
 
 class Aggregate(models.Model):
-    """Numbers of settled runs of one function in one queue during a period; see `stats`."""
+    """Statistics for the settled runs of one function in one queue during a period; see `stats`."""
 
     id = models.BigAutoField(primary_key=True)
     backend = models.CharField()
@@ -31,7 +31,7 @@ class Aggregate(models.Model):
 
 
 class Minute(Aggregate):
-    """The numbers of one worker for one minute."""
+    """The statistics of one worker for one minute."""
 
     minute = models.DateTimeField()
     worker_id = models.UUIDField()
@@ -50,7 +50,8 @@ class Minute(Aggregate):
 
 
 class Quarter(Aggregate):
-    """The numbers of all workers for 15 minutes, added up from `Minute`; after a day for two hours."""
+    """The statistics of all workers for 15 minutes, summed from `Minute`. After a day, rows are merged into two
+    hours."""
 
     start = models.DateTimeField()
 

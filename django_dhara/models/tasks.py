@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 #: `pending().trusted()` and `pending().suspects()`, for statements that the ORM cannot write. Each has an index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
-#: The same for `awaiting()` and `in_line()`, and for `limited()`, whose index has `FIRST_KEY` in it.
+#: SQL for `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` is an expression in the index for `limited()`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"
 LIMITED, FIRST_KEY = "line IS NOT NULL AND awaits IS NULL AND finished_at IS NULL", "left(line, strpos(line, E'\\n'))"
 
@@ -46,7 +46,7 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.pending().filter(run_at__gt=Now())
 
     def held(self) -> TaskQuerySet:
-        """No index has all of them: use `awaiting()` and `in_line()` on large tables."""
+        """All HELD tasks. No single index covers them, so use `awaiting()` and `in_line()` on large tables."""
         return self.filter(state=State.HELD)
 
     def awaiting(self) -> TaskQuerySet:
@@ -54,11 +54,11 @@ class TaskQuerySet(models.QuerySet["Task"]):
         return self.held().filter(awaits__isnull=False)
 
     def in_line(self) -> TaskQuerySet:
-        """Tasks that wait under a limit, or since their function was paused."""
+        """Tasks that are waiting for a limit, or because their function was paused."""
         return self.held().filter(awaits__isnull=True)
 
     def limited(self) -> TaskQuerySet:
-        """Tasks that are in a line or were taken from one, and have not ended."""
+        """Unfinished tasks that have limit keys (`line`) and are not waiting for other tasks."""
         return self.filter(line__isnull=False, awaits__isnull=True, finished_at__isnull=True)
 
     def suspects(self) -> TaskQuerySet:
@@ -98,7 +98,7 @@ _Manager = models.Manager.from_queryset(TaskQuerySet)
 
 class TaskManager(_Manager["Task"]):
     def get_queryset(self) -> TaskQuerySet:
-        """New columns are read only when they are used, or after `defer(None)`, so that older tables work too."""
+        """Defer the new columns, so that queries also work on older tables. Use `defer(None)` to load them."""
         return TaskQuerySet(self.model, using=self._db, hints=self._hints).defer(*NEW_COLUMNS)  # type: ignore[attr-defined]
 
 
@@ -119,7 +119,8 @@ class Task(models.Model):
     parent_id = models.UUIDField(null=True, help_text="The task whose run enqueued this one.")
     enqueued_at = models.DateTimeField(db_default=Now())
 
-    # Columns that change come last: PostgreSQL logs an updated row from the first changed byte on.
+    # Frequently updated columns come last, because PostgreSQL writes an updated row to the WAL from its first changed
+    # byte onward.
     run_at = models.DateTimeField(db_default=Now(), help_text="Not before this time.")
     failures = models.IntegerField(db_default=0, help_text="Runs ended by an error or a timeout.")
     lost = models.IntegerField(db_default=0, help_text="Runs whose lease ran out.")
@@ -158,7 +159,7 @@ class Task(models.Model):
             ("snooze_task", "Can put pending tasks off"),
         )
         constraints = (
-            # It also keeps the first release from reviving a task as PENDING that has to wait for others.
+            # This also stops the first release from reviving a task as PENDING while it has to wait for other tasks.
             models.CheckConstraint(
                 name="dhara_task_state",
                 condition=Q(state__in=(State.PENDING, State.RUNNING, State.COMPLETED, State.DEAD), awaits__isnull=True)
@@ -222,13 +223,13 @@ class Task(models.Model):
             models.Index(
                 name="dhara_task_finished", fields=("state", "finished_at"), condition=Q(finished_at__isnull=False)
             ),
-            # It covers all columns that dead letters are grouped by, so counting 50,000 of them reads only the index.
+            # Covers every column that dead letters are grouped by, so counting 50,000 of them is an index-only scan.
             models.Index(
                 name="dhara_task_dead",
                 fields=("backend", "function", "error_class", "error_fingerprint", "finished_at"),
                 condition=Q(state=State.DEAD),
             ),
-            # Tasks that use no limits, flows or expiry have no entry in the rest.
+            # The remaining indexes contain only tasks that use limits, flows or expiry.
             models.Index(
                 name="dhara_task_lines",
                 fields=("backend", "queue", "function", "priority", "line", "run_at", "id"),

@@ -8,7 +8,7 @@ from django_dhara.models.bounds import readable
 
 
 class UniqueKey(models.Model):
-    """The newest task with a key; see `Unique` and `unique/keys.py`."""
+    """The most recent task for each unique key; see `Unique` and `unique/keys.py`."""
 
     key = models.BinaryField(primary_key=True, help_text="A hash of the function and of chosen arguments.")
     task_id = models.UUIDField()
@@ -25,7 +25,7 @@ class UniqueKey(models.Model):
 
 
 class UniqueStart(models.Model):
-    """The newest task of a key that has started, for `Unique(replace=True)`. Older tasks must not run after it."""
+    """For `Unique(replace=True)`: the newest started task for each key. Older tasks with that key must not run."""
 
     key = models.BinaryField(primary_key=True)
     task_id = models.UUIDField()

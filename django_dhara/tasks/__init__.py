@@ -1,14 +1,14 @@
-"""`@task`, and what belongs to a task before it has a row. Importing this package loads no model.
+"""`@task`, and everything about a task before it is stored. Importing this package loads no models.
 
 definition.py    `@task`, `Task` and `Call`
 options.py       converts and checks the options of `@task` and `using()`
 arguments.py     checks the arguments of a call against the function
 after.py         the value of `using(after=..., when=...)`
 calls.py         `enqueue_many()`
-rows.py          builds the row of a new task, wherever it comes from
+rows.py          builds the row of a new task, however it is created
 registry.py      the tasks that this process knows
 backends.py      the backends in TASKS
-celery_hints.py  errors for people who use Celery's names
+celery_hints.py  error messages that explain what to use instead of Celery's names
 """
 
 from typing import TYPE_CHECKING

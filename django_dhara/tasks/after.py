@@ -1,4 +1,4 @@
-"""What a task waits for: the value of `using(after=..., when=...)`."""
+"""The dependencies of a task, called its upstreams: the value of `using(after=..., when=...)`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from django_dhara.compat import InvalidTask, TaskResult
 When = Literal["succeeded", "dead", "ended"]
 WHEN = ("succeeded", "dead", "ended")
 
-#: More upstreams than these become a set.
+#: A task links directly to at most this many upstreams. Larger numbers are grouped into a `TaskSet`.
 MAX_DIRECT = 10
 
 
 @dataclass(slots=True, eq=False)
 class TaskSet:
-    """Many tasks under one id, which they get when the first task waits for them."""
+    """A group of tasks with a shared id. The id is assigned when a task first waits for the group."""
 
     members: tuple[str, ...] = field(repr=False)
     id: str = ""
@@ -26,7 +26,7 @@ class TaskSet:
 
 @dataclass(frozen=True, slots=True)
 class After:
-    """The ids of single tasks, and sets."""
+    """The upstreams of a task: the ids of individual tasks, and sets of tasks."""
 
     tasks: tuple[str, ...] = ()
     sets: tuple[TaskSet, ...] = ()
@@ -38,12 +38,12 @@ class After:
             yield from each.members
 
 
-#: For tasks that are inserted HELD, and whose links the caller adds in the same transaction: a set without members.
+#: A placeholder (an empty set) for tasks that are inserted as HELD and linked later in the same transaction.
 LINKED_LATER = After(sets=(TaskSet(()),))
 
 
 class EmptyStage(list[Any]):
-    """The results of no calls. Who waits for them waits for what those calls would have waited for."""
+    """The result of `enqueue_many()` with no calls. A task that waits for it inherits the upstreams of that call."""
 
     def __init__(self, upstreams: After) -> None:
         super().__init__()
@@ -51,10 +51,10 @@ class EmptyStage(list[Any]):
 
 
 def after_of(given: object) -> After:
-    """Read results, ids, what `enqueue_many` has returned, and lists of these.
+    """Convert results, ids, return values of `enqueue_many`, or lists of these, to an `After`.
 
     Raises:
-        InvalidTask: (Django's) it is something else.
+        InvalidTask: (Django's) `given` is none of these.
     """
     if isinstance(given, After):
         return given

@@ -1,4 +1,4 @@
-"""Checks that the arguments of a call fit its function. The signature is read once, and each form is checked once."""
+"""Checks that the arguments of a call match the function's signature. Signatures and successful checks are cached."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from django_dhara.compat import DjangoTask
 from django_dhara.errors import ArgumentsError
 
-#: For each function. One with `**kwargs` may have any number of forms.
+#: The maximum number of argument forms cached per function. A function with `**kwargs` can have unlimited forms.
 MAX_FORMS = 100
 
 
@@ -18,7 +18,7 @@ class _Shape(NamedTuple):
     """The arguments that a function accepts."""
 
     signature: Signature | None
-    #: The forms that have fitted: the number of positional arguments, and the names of the others.
+    #: The argument forms known to be valid. A form is the number of positional arguments, plus the keyword names.
     forms: set[tuple[object, ...]]
 
 
@@ -48,7 +48,7 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
         shape.forms.add(form)
 
 
-#: Options, ours and Celery's, that people pass to `enqueue()` by mistake.
+#: Options of django_dhara and Celery that are often passed to `enqueue()` by mistake.
 _OPTIONS = {"countdown", "eta", "idempotency_key", "priority", "queue", "queue_name", "run_after"}
 
 
@@ -57,7 +57,7 @@ def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
 
 
 def _without_context(found: Signature) -> Signature:
-    """The signature that callers see: the worker passes the context."""
+    """The signature without the `context` parameter, which the worker supplies."""
     return found.replace(parameters=[*found.parameters.values()][1:])
 
 

@@ -74,7 +74,8 @@ def our_backend(alias: str) -> DharaBackend:
 
 
 def backend_class() -> type[DharaBackend]:
-    """`DharaBackend`, for `isinstance` and as the sender of signals. Its module imports this one."""
+    """Import `DharaBackend` lazily, because its module imports this one. Used for `isinstance` and as a signal
+    sender."""
     from django_dhara.backend import DharaBackend
 
     return DharaBackend

@@ -1,4 +1,4 @@
-"""Many calls at once: `enqueue_many`, and the checks of what callers pass."""
+"""`enqueue_many()`, and helpers that validate the calls and ids that callers pass."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
 
 
 def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
-    """The calls as a list. Raises TypeError, which names `place`, if one is something else."""
+    """Return the calls as a list. If an item is not a `Call`, raise a TypeError that names the function `place`."""
     given: object = calls
     found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
     for call in found:
@@ -59,7 +59,7 @@ def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
 
 
 def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
-    """The calls with further upstreams. Most of them have the same task, which is copied once."""
+    """Return the calls with `upstreams` added. Calls usually share one task, so each task is copied only once."""
     copies: dict[int, Task] = {}
     for key, task in {id(call.task): call.task for call in calls}.items():
         if not isinstance(task, Task):
@@ -69,7 +69,7 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
 
 
 def id_of(task: object) -> UUID:
-    """The id of a result, or the id that was given, as a UUID."""
+    """Return the UUID of a task, given either its result or its id."""
     task_id = getattr(task, "id", task)
     if isinstance(task_id, UUID):
         return task_id

@@ -1,4 +1,4 @@
-"""Celery's names that we do not have. Using one raises an error that names our equivalent."""
+"""Hints for Celery users. Using a Celery name that django_dhara lacks raises an error that names the equivalent."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Never, ParamSpec, TypeVar
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: The tasks that the Celery layer brings along. Their arguments contain those of other tasks.
+#: The built-in tasks of the Celery layer. Their arguments contain the arguments of other tasks.
 BUILT_IN_TASKS = ("celery.errback", "celery.map", "celery.starmap")
 
 _CONTEXT = "Use @task(takes_context=True): the function's first parameter, context, has {}."
 
-#: By the class on which somebody looks for them.
+#: Hints for Celery's attributes, keyed by the name of our class and then by the attribute.
 _ATTRIBUTES = {
     "Task": {
         "apply_async": "Use enqueue(...) with the arguments, and using(...) before it for options: "
@@ -80,7 +80,7 @@ _OPTIONS = {
 
 
 def missing_attribute(thing: object, name: str) -> Never:
-    """Use it as `__getattr__` of a class.
+    """A `__getattr__` implementation that adds a hint to the AttributeError for Celery's attribute names.
 
     Raises:
         AttributeError: always. For one of Celery's names, the message says what to use instead.
@@ -97,7 +97,7 @@ def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> N
     """Refuse Celery's options, and say what to use instead.
 
     Args:
-        place: what the options were passed to, for the message.
+        place: the name of the function that received the options, for the error message.
         known: the valid options.
 
     Raises:
@@ -109,7 +109,7 @@ def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> N
 
 
 def explained(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a function that takes options as keyword arguments: it refuses Celery's with an explanation."""
+    """Decorate a function so that it rejects Celery's options as keyword arguments, with a hint on what to use."""
     known = signature(function).parameters
 
     @wraps(function)

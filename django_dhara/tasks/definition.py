@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from django_dhara.schedules.options import Recurrence, Times
     from django_dhara.unique import Unique
 
-#: For the arguments of a schedule in code, as JSON.
+#: The maximum size, as JSON, of the arguments of a schedule that is declared in code.
 MAX_SCHEDULED_BYTES = 1_000_000
 
 
@@ -80,7 +80,7 @@ class Task(DjangoTask):
     stored_name: str | None = field(default=None, compare=False)
     #: Earlier names or paths. Rows that have one of them run this function.
     aliases: Sequence[str] = field(default=(), compare=False)
-    # Set in copies, in which `ROUTES` must not undo what `using()` has changed.
+    # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
 
     if not TYPE_CHECKING:  # type checkers must report unknown names
@@ -112,7 +112,7 @@ class Task(DjangoTask):
         return self.stored_name or f"{self.func.__module__}.{self.func.__qualname__}"
 
     def get_backend(self) -> Any:
-        return task_backends[self.backend]  # Django imports it at each call
+        return task_backends[self.backend]  # Django's own method repeats an import on every call
 
     @celery_hints.explained
     def using(
@@ -176,7 +176,10 @@ class Task(DjangoTask):
         return replace(self, **changes)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the function's path, as Django 6.1 does. `backoff` and `limits` may have lambdas, and are left."""
+        """Pickle the function by its path, as Django 6.1 does.
+
+        `backoff` and `limits` are left out, because they may contain lambdas.
+        """
         options = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("func", "backoff", "limits")}
         return _unpickled, (registry.path_of(self), options)
 
@@ -317,8 +320,8 @@ def task(
 
 
 def _schedules(task: Task) -> tuple[Recurrence, ...]:
-    """The schedules of a task, checked: each has a name if there are several, and arguments that fit the function."""
-    from django_dhara.schedules.options import to_recurrence  # a plain cron line has no class that could parse it
+    """Return the task's validated schedules. Their arguments must fit the function, and several need distinct names."""
+    from django_dhara.schedules.options import to_recurrence  # needed to parse a plain cron string
 
     given: Any = task.schedule  # Django's own `@task` takes any value
     is_several = isinstance(given, Iterable) and not isinstance(given, str | bytes | Mapping)

@@ -23,24 +23,25 @@ if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit
     from django_dhara.tasks.definition import Task
 
-#: A key is part of an index entry, which PostgreSQL limits to about 2,700 bytes.
+#: The maximum length of a key. Keys are indexed, and PostgreSQL limits an index entry to about 2,700 bytes.
 MAX_KEY_LENGTH = 255
-#: A later date is probably a mistake, and code that reads dates near the year 9999 fails.
+#: A longer delay is probably a mistake, and dates near the year 9999 break the code that reads them.
 MAX_DELAY = timedelta(days=36_500)
 
 
 class LimitOption:
-    """The base class of `Limit` and `Rate`. A task recognizes them by it, without importing `limits/`."""
+    """The base class of `Limit` and `Rate`. It lets a task recognize them without importing `limits/`."""
 
 
 class UniqueOption:
-    """The base class of `Unique`. A task recognizes it by this, without importing `unique/`."""
+    """The base class of `Unique`. It lets a task recognize that option without importing `unique/`."""
 
     __slots__ = ()
 
 
 class Delay(timedelta):
-    """The type of `Task.delay`. In Celery `delay` is a method, so a call of it raises an error that names `enqueue`."""
+    """The type of `Task.delay`. In Celery `delay` is a method, so calling it raises an error that suggests
+    `enqueue`."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Never:
         raise TypeError(
@@ -54,7 +55,7 @@ class NoDelay(Delay):
 
 
 def convert_options(task: Task) -> None:
-    """Give each option the one type that the rest of the code reads, such as seconds for a timeout.
+    """Convert each option to the single type that the rest of the code expects, such as seconds for a timeout.
 
     Raises:
         InvalidTask: (Django's) a value cannot be converted.
@@ -98,7 +99,7 @@ def _backoff(value: object, option: str) -> object:
 
 
 def _key(value: object, option: str) -> object:
-    """A primary key is a natural idempotency key, whichever type it has."""
+    """Accept a UUID or an integer as text, because primary keys make natural idempotency keys."""
     return str(value) if isinstance(value, UUID) or _whole(value) else value
 
 
@@ -112,7 +113,7 @@ _CONVERSIONS: dict[str, Callable[[object, str], object]] = {
 
 
 def check_options(task: Task) -> None:
-    """Raises InvalidTask (Django's), which names the value."""
+    """Validate the task's options. Raises Django's InvalidTask, with a message that names the invalid value."""
     _check_priority(task.priority)
     _check_budgets(task)
     _check_names(task)
@@ -162,7 +163,7 @@ def _check_waiting(task: Task) -> None:
 
 
 def _check_priority(priority: object) -> None:
-    """Refuse what Django's check cannot compare. Django checks the range."""
+    """Reject values that Django's own range check cannot compare."""
     if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
         raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
 
@@ -210,17 +211,17 @@ def check_queue(name: object, label: str) -> None:
     """Check that a queue can have this name.
 
     Args:
-        label: what the error message calls the name.
+        label: how the error message refers to the name.
 
     Raises:
-        PayloadError: it cannot.
+        PayloadError: the name is not valid.
     """
     text = payload.check_text(name, label, max_length=MAX_QUEUE_NAME_LENGTH)
-    if "," in text or text != text.strip():  # the worker's --queues is a list with commas
+    if "," in text or text != text.strip():  # the worker's --queues flag is a comma-separated list
         raise PayloadError(f"{label} {text!r} must not contain a comma, or start or end with a space")
 
 
 class TaskLimits(tuple["AnyLimit", ...]):
-    """The checked limits of a task. Each has a name, and one with `fifo` is the first."""
+    """The validated limits of a task. Every limit has a name, and a limit with `fifo` comes first."""
 
     __slots__ = ()

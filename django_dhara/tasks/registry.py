@@ -22,17 +22,17 @@ _tasks: dict[str, DjangoTask] = {}
 #: The paths of known tasks: `async def` functions and plain functions.
 async_paths: set[str] = set()
 plain_paths: set[str] = set()
-#: The tasks that follow when a task of a function ends in a state; see `topics.on`.
+#: The followers of each (function, final state): the tasks that `@on` enqueues at that point; see `topics.on`.
 followers: dict[tuple[str, str], dict[str, Task]] = {}
 #: The tasks that have limits, by path.
 limited: dict[str, Task] = {}
 #: The current name for each alias.
 _aliases: dict[str, str] = {}
-#: They create tasks that no decorator could create at its import. Each search calls them, so they must be idempotent.
+#: Callbacks that create tasks which cannot be created at import time. They run repeatedly, so they must be idempotent.
 loaders: list[Callable[[], None]] = []
 _discovery = Lock()
 _discovered = False
-#: Why a module could not be imported.
+#: The error message, if the `tasks` module of an app could not be imported.
 _problem = ""
 
 
@@ -54,7 +54,7 @@ def register(task: Task) -> None:
 
 
 def path_of(task: DjangoTask) -> str:
-    """Where the function of a task is, whatever its name."""
+    """The dotted path of the task's function, even if the task has a custom name."""
     return f"{task.func.__module__}.{task.func.__qualname__}"
 
 
@@ -90,7 +90,10 @@ def known(path: str) -> DjangoTask | None:
 
 
 def _as_bound(task: DjangoTask) -> DjangoTask:
-    """The task that the module's name refers to. After `report = report.using(priority=5)` that is the copy."""
+    """The task that the function's name is bound to in its module.
+
+    After `report = report.using(priority=5)`, that is the copy.
+    """
     found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
     return found if isinstance(found, DjangoTask) and found.func is task.func else task  # type: ignore[misc]
 
@@ -122,7 +125,7 @@ def imported(backend: str) -> list[str]:
 
 
 def aliases(backend: str) -> list[str]:
-    """The aliases of these tasks."""
+    """The aliases of this backend's tasks whose module is already imported."""
     return [alias for alias, path in list(_aliases.items()) if path in _tasks and _tasks[path].backend == backend]
 
 
@@ -171,7 +174,7 @@ def resolve(path: str) -> DjangoTask:
 
 
 def is_reachable(path: str) -> bool:
-    """Whether another process can import this path. It cannot for functions in `__main__`, and for lambdas."""
+    """Whether another process can import this path. False for lambdas and for functions in `__main__`."""
     module_name, _, _ = path.rpartition(".")
     return module_name not in ("", "__main__") and all(part.isidentifier() for part in path.split("."))
 

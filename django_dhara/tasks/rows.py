@@ -1,9 +1,9 @@
-"""Builds the row of a new task from its options. Every origin of a task uses `RowBuilder`.
+"""Builds the row of a new task from its options. All ways of creating a task use `RowBuilder`.
 
-The origins are calls (`enqueue/rows.py`), the slots of schedules (`schedules/tick.py`) and followers
-(`lifecycle/followers.py`). Two shortcuts give the same rows: `enqueue/plain.py` inserts calls that have none of the
-rarer options, and a copy repeats the columns of a row that was built here. `tests/enqueue/test_origins.py` compares
-them all.
+Tasks are created by calls (`enqueue/rows.py`), by schedules (`schedules/tick.py`) and as followers
+(`lifecycle/followers.py`). Two shortcuts produce the same rows: `enqueue/plain.py` inserts calls that have none of the
+rarer options, and copying a task reuses the columns of a row that was built here. `tests/enqueue/test_origins.py`
+compares them all.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Row:
     timeout: float | None
     delay_seconds: float | None
     unique: Unique | None = None
-    #: Calls with the same key are duplicates.
+    #: The hash that identifies a unique task. Calls with the same hash are duplicates.
     twin_key: bytes | None = None
     #: The tasks that it waits for: those of `after`, and those whose results are among its arguments.
     after: After | None = None
@@ -49,7 +49,7 @@ class Row:
     awaits: str | None = None
     line: str | None = None
     expires: datetime | timedelta | None = None
-    #: When the row was inserted. None before that, and if another task has its key.
+    #: When the row was inserted. None until then, and it stays None if another task already has the key.
     enqueued_at: datetime | None = None
     committed: bool = False
     result: TaskResult | None = None
@@ -72,7 +72,7 @@ class RowBuilder:
     """Builds rows for one task. The work that does not depend on the arguments is done once.
 
     Args:
-        has_caller: False for tasks that no code enqueues directly. Hooks then add no metadata.
+        has_caller: False for tasks that are not enqueued directly by user code. Hooks add no metadata to those.
         own_metadata: entries under the reserved keys, such as the slot of a schedule.
 
     Raises:
@@ -101,11 +101,11 @@ class RowBuilder:
 
         Args:
             input_ids: the tasks whose results are among the arguments.
-            line: the keys of its limits, if they were computed elsewhere. With an empty string, the task gets them
-                when it is first claimed.
+            line: the task's limit keys, if they were computed elsewhere. An empty string means that they are computed
+                when the task is first claimed.
 
         Raises:
-            InvalidTask: (Django's) the options do not fit each other, or these arguments.
+            InvalidTask: (Django's) the options conflict with each other, or with these arguments.
         """
         task = self._task
         row = Row(task, encoded, new_id_as_text(), *self._fields)
@@ -125,7 +125,7 @@ def _metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str
 
 
 def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
-    """Add what decides whether the task is inserted, and when it may start."""
+    """Add the fields that determine whether the task is inserted, and when it may start."""
     if task.unique and (input_ids or task.after):
         raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
     row.expires = task.expires
@@ -166,7 +166,7 @@ def _line(task: Task, row: Row) -> str:
 
 
 def one_time_options(task: DjangoTask) -> list[str]:
-    """The names of the task's options that make sense for a single call only, not for every slot or every end."""
+    """The names of the task's options that make sense only for a single call, not for a schedule or a follower."""
     names = [name for name in ("idempotency_key", "run_after", "after", "when") if getattr(task, name, None)]
     return [*names, "expires"] if isinstance(getattr(task, "expires", None), datetime) else names
 
@@ -177,13 +177,13 @@ def without_options(task: DjangoTask, names: list[str]) -> DjangoTask:
 
 
 class NewTask(NamedTuple):
-    """The values of a task's columns, as PostgreSQL reads them."""
+    """The column values of a new task, in the form that the INSERT statement takes."""
 
     id: str
     function: str
     queue: str
     priority: int
-    #: The time before which it does not start, or the seconds from now. Both None: now.
+    #: The earliest start, as a time or as seconds from now. If both are None, the task can start immediately.
     run_at: datetime | None
     delay: float | None
     payload: str
@@ -192,10 +192,10 @@ class NewTask(NamedTuple):
     max_attempts: int
     timeout: float | None
     metadata: str | None
-    #: With one of these two it is HELD.
+    #: The task is inserted as HELD if either of these is set.
     line: str | None = None
     awaits: str | None = None
-    #: Like `run_at` and `delay`, for the time at which it expires.
+    #: When the task expires, as a time or as seconds from now.
     expires_at: datetime | None = None
     expires_in: float | None = None
 

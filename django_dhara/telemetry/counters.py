@@ -1,7 +1,7 @@
-"""Counters of this process for the metrics: numbers in memory that are updated where things happen.
+"""In-memory counters for the metrics of this process.
 
-Nothing is counted here for each run, since a worker's `stats.Recorder` adds up settled runs. These counters are for
-enqueued tasks, and for rare or batched events: a statement, a lost lease, a rescue, a new session.
+Individual runs are not counted here, because a worker's `stats.Recorder` aggregates settled runs. These counters are
+for enqueued tasks, and for rare or batched events: statements, lost leases, rescues and new sessions.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-#: The most pairs of queue and function with their own time series; further ones are counted as `OTHER`. Queues may be
-#: created at run time, and each name would add a time series for ever. Set by `DHARA["METRICS_MAX_SERIES"]`.
+#: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. Queues can
+#: be created at run time, and each new name would add a permanent series. Set by `DHARA["METRICS_MAX_SERIES"]`.
 most_series = 200
 OTHER = "other"
 
@@ -26,7 +26,7 @@ class Counts:
     """A counter for each combination of labels.
 
     Args:
-        labels: their names. Beyond `most_series` combinations the last two are counted as `OTHER`.
+        labels: the label names. Beyond `most_series` combinations, all labels but the first are counted as `OTHER`.
     """
 
     def __init__(self, *labels: str) -> None:
@@ -59,13 +59,15 @@ class Counts:
 
 
 def fold(values: tuple[str, ...]) -> tuple[str, ...]:
-    """The labels for combinations without their own time series: only the first one, the backend, stays."""
+    """The labels for a combination that gets no time series of its own. Only the first label, the backend, is kept."""
     return (*values[:1], *[OTHER] * (len(values) - 1))
 
 
 class Sum(NamedTuple):
-    """The values of a histogram: counts by upper bound, the last one for values above all bounds, and the sum of all
-    values."""
+    """A snapshot of a histogram: the count in each bucket, and the sum of all values.
+
+    The last count is for values above the highest bound.
+    """
 
     bounds: Sequence[float]
     counts: Sequence[int]
@@ -73,7 +75,7 @@ class Sum(NamedTuple):
 
 
 class Histogram:
-    """Counts values by size."""
+    """Counts values in buckets with the given upper bounds."""
 
     def __init__(self, *bounds: float) -> None:
         self._bounds = bounds
@@ -97,7 +99,7 @@ _NUMBERS = (0, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
 #: Tasks whose enqueue was committed.
 ENQUEUED = Counts("backend", "queue", "function")
-#: Events that were published; `heard`: whether anybody subscribes to the topic.
+#: Published events. The label `heard` says whether the topic has any subscribers.
 PUBLISHED = Counts("backend", "topic", "heard")
 #: Tasks that the reaper of this process rescued.
 RESCUED = Counts("backend", "queue")
@@ -108,7 +110,7 @@ LEASES_LOST = Counts("backend", "queue")
 DATABASE_ERRORS = Counts("session", "kind")
 #: Sessions that a worker has opened, by purpose.
 CONNECTS = Counts("session")
-#: Tasks of each claim, and its duration.
+#: The number of tasks in each claim, and the claim's duration.
 CLAIM_TASKS, CLAIM_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
-#: Runs settled by each statement, and its duration.
+#: The number of runs settled by each statement, and the statement's duration.
 SETTLE_RUNS, SETTLE_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)

@@ -1,8 +1,9 @@
-"""The catalogue of log events. Each has a stable name and fields.
+"""The catalog of log events. Each has a stable name and fields.
 
-A record has the name as `dhara_event` and each field as `dhara_<field>`, so that our attributes do not collide with
-those of Python or of a project's record factory. Texts are one line without control characters, so that a queue name or
-an error from outside cannot forge log lines. docs/reference/events.md is generated from this module.
+A log record carries the event name as `dhara_event` and each field as `dhara_<field>`, so that these attributes do not
+collide with Python's or with those of a project's record factory. Messages are single lines without control characters,
+so that a queue name or an external error message cannot forge log lines. docs/reference/events.md is generated from
+this module.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from uuid import UUID
 from django_dhara import _moved
 from django_dhara.encoding.payload import plain
 
-#: Longer fields are cut. The whole text of an error is in the database.
+#: Longer field values are truncated. The full text of an error is in the database.
 MAX_CHARACTERS = 500
-#: Seconds between the first and the second line about one thing. The pause doubles with each line, up to the second
-#: number. A thing that has not come up for twice its pause counts as new.
+#: The initial and the maximum pause, in seconds, between repeats of a throttled message. The pause doubles each time
+#: the message is logged, and is reset when the message has not occurred for twice its current pause.
 PAUSE_SECONDS, LONGEST_SECONDS = 10.0, 600.0
-#: The most things that are remembered. Beyond that the oldest is forgotten and counts as new.
+#: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is forgotten.
 MAX_REASONS = 1000
 
 
@@ -33,8 +34,8 @@ class Repeats:
     """Limits how often a repeated message is logged.
 
     Args:
-        pause: seconds between the first line and the second.
-        longest: the pause is doubled from line to line, up to this.
+        pause: the seconds to wait before a message is logged for the second time.
+        longest: the maximum pause. The pause doubles each time the message is logged.
         clock: for tests.
     """
 
@@ -44,7 +45,7 @@ class Repeats:
         self._known: dict[Hashable, _Reason] = {}
 
     def due(self, reason: Hashable) -> int | None:
-        """Return how many messages were left out since the last one if it may be logged now, else None."""
+        """Return None if the message should be suppressed, or else the number suppressed since it was last logged."""
         now = self._clock()
         with self._lock:
             known = self._known.get(reason)
@@ -67,7 +68,8 @@ class Repeats:
         self._known[key] = reason
 
     def sum_up(self) -> Iterator[tuple[Any, int]]:
-        """Yield what was left out and how often. Everything is forgotten, so the next message is logged again."""
+        """Yield each suppressed message's key and count, and reset the throttle so that the next one is logged
+        again."""
         with self._lock:
             known, self._known = self._known, {}
         yield from ((reason, each.left_out) for reason, each in known.items() if each.left_out)
@@ -105,13 +107,14 @@ class Event:
         return self.logger.isEnabledFor(self.level)
 
     def log(self, *, exc_info: Any = None, stacklevel: int = 1, **values: Any) -> None:
-        """Log it. Fields that the text does not contain are only attributes of the record."""
+        """Log the event. Fields that are not in the message text become attributes of the record only."""
         if self.is_heard:
             self._write(self.text, values, exc_info, stacklevel)
 
     def log_throttled(self, about: Hashable, /, *, exc_info: Any = None, **values: Any) -> bool:
-        """Log it, but less and less often while it is repeated for the same `about`, and then with the number of
-        omitted messages.
+        """Log the event, but increasingly rarely while it repeats with the same `about` key.
+
+        A message that follows suppressed ones includes their number.
 
         Returns:
             Whether it was logged this time.
@@ -124,7 +127,7 @@ class Event:
             self._write(self.text, values, exc_info, 1)
         return left_out is not None
 
-    #: Their names in the first release.
+    #: The names of these methods in the first release.
     tell, murmur = log, log_throttled
 
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
@@ -135,7 +138,7 @@ class Event:
 
 
 def field(value: Any) -> Any:
-    """A value as a field: numbers as they are, everything else as one short line."""
+    """Convert a value for a log field. Numbers are unchanged, and other values become a single short line."""
     if value is None or isinstance(value, (bool, int, float)):
         return value
     text = str(value) if isinstance(value, (str, UUID)) else one_line(value)
@@ -402,7 +405,7 @@ ARGUMENTS_HIDDEN = Event(
     _redaction,
 )
 
-#: By the name of the constant.
+#: All events, keyed by the name of their constant.
 EVENTS: dict[str, Event] = {name: value for name, value in globals().items() if isinstance(value, Event)}
 
 

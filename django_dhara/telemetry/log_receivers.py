@@ -1,11 +1,13 @@
-"""Logs what happens to tasks, as receivers of the core's signals, to the logger `django_dhara`. Workers log to
-`django_dhara.worker`. docs/reference/events.md lists all events.
+"""Signal receivers that log task events to the logger `django_dhara`.
+
+Workers log their own events to `django_dhara.worker`. docs/reference/events.md lists all events.
 
 Successful runs are not logged here: at thousands of tasks a second that would cost more than the tasks. Runs that fail
 in the same way are logged once, and then counted until the worker's next summary.
 
 Django's own receiver of `task_finished` logs DEAD tasks at ERROR to `django.tasks`. A filter adds our event name and
-fields to its records. Of tasks that die in the same way, only the first one in a minute keeps its traceback.
+fields to its records. If several tasks die with the same error, only the first in each minute is logged with a
+traceback.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from django_dhara import signals
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, Repeats
 
-#: Failures of one function that are alike are logged in full once in this many seconds.
+#: Identical failures of a function are logged in full only once in this many seconds.
 ALIKE_SECONDS = 60.0
 _failures = Repeats(ALIKE_SECONDS, ALIKE_SECONDS)
 _deaths = Repeats(ALIKE_SECONDS, ALIKE_SECONDS)

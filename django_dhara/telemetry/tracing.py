@@ -1,8 +1,9 @@
-"""The hook for a tracer, which follows an enqueue and the run of its tasks. Without a tracer, such as that of
-`contrib.otel`, the hook costs one look at a variable.
+"""The hook through which a tracer, such as `contrib.otel`, follows tasks from enqueue to run.
 
-Data for the run is stored in the task's metadata under a key that callers cannot use. It is no part of the payload, so
-it does not affect idempotency keys.
+If no tracer is set, the only overhead is checking one variable.
+
+The trace context is stored in the task's metadata under a reserved key. It is not part of the payload, so it does not
+affect idempotency keys.
 """
 
 from __future__ import annotations
@@ -38,11 +39,13 @@ class Tracer(Protocol):
     """Follows tasks from the enqueue to the end of their run."""
 
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> AbstractContextManager[Carrier]:
-        """A context around the enqueue; it returns the data to store with each of the tasks."""
+        """Return a context manager for the enqueue, which yields the trace context to store with each task."""
 
     def running(self, run: Run) -> AbstractContextManager[Callable[[Outcome], None]]:
-        """A context around the run, on the thread or in the asyncio task that calls the function. It returns a function
-        that is called with the outcome."""
+        """Return a context manager for the run, which yields a callback that receives the outcome.
+
+        It is entered on the thread, or in the asyncio task, that calls the function.
+        """
 
 
 #: The tracer, set while apps load.
@@ -50,7 +53,7 @@ tracer: Tracer | None = None
 
 
 def use(new: Tracer | None) -> None:
-    """Set the tracer for all tasks of this process; None: none."""
+    """Set the tracer for all tasks in this process. None turns tracing off."""
     global tracer
     tracer = new
 
@@ -94,7 +97,7 @@ def carried(metadata: str | None) -> dict[str, str]:
 
 
 def without_carrier(metadata: Any) -> Any:
-    """A task's metadata as its caller gave it, without what tracers and schedules have added."""
+    """The metadata that the caller set, without the reserved keys that django_dhara has added."""
     if not isinstance(metadata, dict) or OWN_KEYS.keys().isdisjoint(metadata):
         return metadata
     return {name: value for name, value in metadata.items() if name not in OWN_KEYS} or None
