@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -76,8 +77,9 @@ def versions(case: BackendCase) -> Iterator[Finding]:
     # A deployment should be over once every version has had a worker running for longer than `deploy_seconds`.
     youngest = min((max(worker.age for worker in workers) for workers in found.values()), default=0.0)
     if len(found) > 1 and youngest > case.limits.deploy_seconds:
-        counts = listed([f"{len(workers)} of {version}" for version, workers in sorted(found.items())])
-        old = [worker.name for version in sorted(found)[:-1] for worker in found[version]]
+        ordered = sorted(found, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
+        counts = listed([f"{len(found[version])} of {version}" for version in ordered])
+        old = [worker.name for version in ordered[:-1] for worker in found[version]]
         yield VERSIONS.seen(f"{counts}, for {span(youngest)}", old=listed(old))
 
 

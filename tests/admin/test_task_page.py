@@ -413,7 +413,7 @@ def test_a_log_that_cannot_be_read_in_time_is_left_out(transactional_db, other_s
     seen = shown(client.get(page_of(task)))
     other_session.rollback()
     assert "User actions took too long to read" in seen
-    assert "could not be read in time" not in shown(client.get(page_of(task)))
+    assert "took too long to read" not in shown(client.get(page_of(task)))
 
 
 def test_who_may_not_see_stacks_sees_no_button_and_gets_403(viewer):

@@ -89,6 +89,12 @@ def test_workers_of_two_versions_long_after_a_deploy(patient, worker):
     assert finding.do == "Replace the older workers: old."
 
 
+def test_versions_are_compared_as_numbers(patient, worker):
+    worker(name="old", version="0.9.0", age=90_000)
+    worker(name="new", version="0.10.0", age=7200)
+    assert patient.has("dhara.D072").do == "Replace the older workers: old."
+
+
 def test_a_heartbeat_from_the_future(patient, worker):
     worker(silent=-600)
     assert patient.has("dhara.D073").what == "a worker last reported 10 min from now"

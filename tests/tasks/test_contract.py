@@ -833,7 +833,7 @@ def test_changed_settings_make_a_new_backend():
     with override_settings(TASKS=changed):
         assert task_backends["default"] is not before
         assert task_backends["default"].settings.max_attempts == 9
-        assert task_backends["default"].queues == {"default"} if not changed["default"].get("QUEUES") else True
+        assert task_backends["default"].queues == {"default"}
     assert task_backends["default"].settings == before.settings
 
 
