@@ -72,8 +72,7 @@ _NEW_STATUS = f"""CASE WHEN judged.was_not_needed AND link.kind = 'PART'
 
 #: - `node`: the given tasks and sets that have a link pointing to them.
 #: - `judged`: their status, taking their parts into account. A deleted or discarded task counts as canceled.
-#: - `locked`: the links whose status is out of date. A handler that was not needed counts as done if it is a task's
-#: part.
+#: - `locked`: the links whose status is out of date. As a part of a task, an unneeded handler counts as done.
 #: - `told`: notifies callers of `result.wait()`. Their link has the smallest possible owner id, so `node` finds it.
 #:
 #: A set with a dead member keeps its status when its last member ends, so no link changes. The tasks that wait for such

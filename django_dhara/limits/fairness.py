@@ -46,8 +46,7 @@ class Turns:
         #: A heap of (position, line) pairs.
         self._next: list[tuple[int, str]] = []
         self._tickets = count(1)
-        #: The blocked lines, by the key that blocks them, and a heap of the times at which those keys have capacity
-        #: again.
+        #: The blocked lines, by the key that blocks them, and a heap of the times at which those keys unblock.
         self._aside: dict[str, list[str]] = {}
         self._openings: list[tuple[float, str]] = []
         #: When to retry the next slice of blocked keys even if nothing indicates that they have capacity.

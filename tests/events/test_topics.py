@@ -56,7 +56,7 @@ async def atell(context, result):
 
 @pytest.fixture
 def execute(db):
-    """Inside the test's transaction, which is faster: nobody else looks on."""
+    """Run SQL in the test's own transaction. This is faster, and no other connection needs to see the rows."""
     return sql.on("default")
 
 
@@ -89,7 +89,7 @@ def test_a_topic_that_keeps_its_events_keeps_them_for_whoever_publishes(db):
 
 
 def test_a_follower_of_another_backend_does_not_stop_the_settle(execute, follows, monkeypatch):
-    """A system check reports it."""
+    """A system check reports this misconfiguration instead."""
     follows(add, "ended")
     monkeypatch.setattr(type(tell), "get_backend", lambda task: object())
     row = a_task(State.RUNNING)
@@ -221,7 +221,7 @@ def test_two_replays_at_once_send_each_event_once(commits):
 
 
 def test_a_replay_goes_on_after_a_batch_that_another_one_has_sent(commits, monkeypatch):
-    """It has waited for the lock, and then found nothing left in this batch."""
+    """The replay waited for the lock, and then found nothing left in the batch."""
     publish(KEPT, order_id=1)
     batches, real = [0], topics._replay_batch
     monkeypatch.setattr(topics, "_replay_batch", lambda *given: batches.pop() if batches else real(*given))
@@ -296,7 +296,7 @@ def test_what_does_not_end_a_task_starts_nobody(execute, follows):
 
 
 def test_an_end_that_is_written_twice_is_followed_once(execute, follows):
-    """The answer of the first statement was lost."""
+    """The worker repeats the statement because the response to the first one was lost."""
     follows(add, "ended")
     row = a_task(State.RUNNING)
     settle("complete", execute, row)

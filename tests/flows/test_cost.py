@@ -25,7 +25,7 @@ from tests.support.rows import WORKER
 SIZE = int(os.environ.get("FLOW_SIZE", "20"))
 
 _BUFFERS = "SELECT sum(pg_stat_get_blocks_fetched(oid))::bigint FROM pg_class WHERE starts_with(relname, 'dhara_')"
-#: It stands in for a claim, whose cost does not depend on flows and is measured elsewhere.
+#: A substitute for a claim, whose cost does not depend on flows and is measured elsewhere.
 _START = """UPDATE dhara_task SET state = 'RUNNING', lease = lease + 1, worker_id = %(worker)s, lease_until = now()
 WHERE id = %(id)s AND coalesce(state = 'PENDING', false) RETURNING id, lease"""
 #: Rows of another backend. Without them the small flow would fit into one page of each index, and cost half as much.
@@ -48,7 +48,7 @@ def a_batch_that_closes_anyway(size):
 
 
 class Life:
-    """One flow from its enqueue to its deletion, and the buffers of each step."""
+    """One flow from enqueue to deletion, with the number of buffers that each step reads."""
 
     def __init__(self, enqueue, size):
         self.costs = {}
@@ -143,7 +143,7 @@ CASES = [
 
 @pytest.fixture
 def no_vacuum(commits, monkeypatch):
-    """Nobody else reads the tables, and no work is left to a later step because the machine is slow."""
+    """Keep the measurements stable: no autovacuum, and no time limit that could defer work to a later step."""
     monkeypatch.setattr(follow_up, "FOLLOW_SECONDS", float("inf"))
     for table in ("dhara_task", "dhara_link"):
         here(f"ALTER TABLE {table} SET (autovacuum_enabled = false)", {})

@@ -1,4 +1,4 @@
-"""Tasks after other tasks, statement by statement. `processes/test_flows.py` has real workers."""
+"""Flows, tested one SQL statement at a time. `tests/processes/test_flows.py` uses real workers."""
 
 from datetime import datetime, timedelta
 from uuid import uuid4
@@ -118,7 +118,7 @@ def test_two_last_members_that_end_at_once_release_the_closing_task(sessions, or
     for worker, last, following in zip(workers, claims, advances, strict=False):
         worker.begin()
         settle([last], execute=worker.execute)
-        following.step(worker.execute)  # neither sees the other one's end
+        following.step(worker.execute)  # neither worker sees that the other's task has ended
     released = []
     for number in order:
         workers[number].end()

@@ -1,8 +1,8 @@
-"""Random graphs beside a model that has no links, marks or sets: it looks at the states of all upstreams.
+"""Compares random flows with a simple model that has no links or sets, and just checks the states of all upstreams.
 
-Workers do one statement at a time and are killed between any two, while an operator cancels, revives, copies, deletes
-and prunes. The engine may decide late, but never otherwise than the model, and after a sweep it has decided everything.
-The seed is in the name of the test; `FLOW_SEED=N` repeats one.
+Workers run one statement at a time and can be killed between any two, while an operator cancels, revives, copies,
+deletes and prunes tasks. The engine may decide later than the model but never differently, and after a sweep it must
+have decided everything. The seed is in the test's name; `FLOW_SEED=N` repeats one seed.
 """
 
 import os
@@ -35,7 +35,7 @@ from tests.support.rows import BOOM, OUTCOMES, WORKER, ago, an_ending
 pytestmark = pytest.mark.django_db
 
 NODES, ATTEMPTS = 100, 2
-#: The limits of `sync` are so many at once, and one for each customer.
+#: `sync` is limited to this many tasks at once, and to one per customer.
 SLOTS = 3
 ENDED = {"COMPLETED", "DEAD", "CANCELED"}
 ENDINGS = {**OUTCOMES, "fail": Failed(BOOM, delay=0.0), "call off": CalledOff("enough")}
@@ -45,7 +45,7 @@ here = sql.on("default")
 
 @dataclass(eq=False)
 class Node:
-    """A task of the model. It has `when` until it is released."""
+    """A task in the model. `when` is set until the task is released."""
 
     id: UUID
     customer: int | None
@@ -98,7 +98,7 @@ class Node:
 
 
 class Killed(Exception):
-    """The worker ends before this statement."""
+    """Simulates a worker that dies before a statement."""
 
 
 class World:
@@ -106,9 +106,9 @@ class World:
 
     def __init__(self, seed):
         self.draw, self.seen = random.Random(seed), Counter()
-        #: The nodes that have a row, and their runs, by id.
+        #: The nodes that still have a task row, and their current runs, by id.
         self.nodes, self.runs = {}, {}
-        #: What `enqueue_many` has returned, with its nodes.
+        #: The results of large `enqueue_many` calls, each with its nodes.
         self.stages = []
         self.workers, self.place = [Advance(), Advance()], sweep.START
 
@@ -127,7 +127,7 @@ class World:
         assert rows == {id_: node.row for id_, node in self.nodes.items()}
 
     def finish(self):
-        """Once the dead are revived, all tasks end; and pruning leaves nothing."""
+        """Revive the dead tasks, and check that all tasks then end and that pruning leaves nothing behind."""
         self.revive(self.having("DEAD"))
         self.catch_up()
         while self.runs:
@@ -199,7 +199,7 @@ class World:
 
     def take(self):
         def execute(statement, parameters):
-            """Another worker takes tasks after this one has read that there is room, or this one dies."""
+            """Just before the claim, sometimes let another worker take the free slots, or kill this worker."""
             if "dhara:take" in statement and self.draw.random() < 0.5:
                 self.seen["raced"] += len(self.started(taken(3)))
             if "dhara:take" in statement and self.draw.random() < 0.1:
@@ -226,7 +226,7 @@ class World:
             self.decided(worker.step(here))
 
     def decided(self, tasks):
-        """A node that was released has no verdict, so a second release fails here, too."""
+        """Check the engine's decisions. A released node has no verdict, so releasing it twice also fails."""
         for task in tasks:
             node = self.nodes[task.id]
             assert node.verdict == ("cancel" if task.reason else "release"), f"wrong decision: {task}"
@@ -255,7 +255,7 @@ class World:
     # -------------------------------------------------------------------------------------------------------- operators
 
     def change(self, verb, nodes):
-        """What follows at the commit is done by a process that can be killed, too."""
+        """Apply an operator's change. Its follow-up work is left to a process that can also be killed."""
         ids = [node.id for node in nodes]
         tally, process = change(verb, ids, database="default"), self.draw.choice(self.workers)
         (process.ended if verb in ("cancel", "delete") else process.waiters).update(tally.copies.values() or ids)
@@ -297,7 +297,7 @@ class World:
         self.forget()
 
     def forget(self):
-        """A success that is gone stays one. A failure that is gone counts as canceled, as does a discarded one."""
+        """Drop deleted tasks. A deleted success still counts as one; a deleted or discarded failure as canceled."""
         for id_ in Task.objects.filter(reason=DISCARDED).values_list("id", flat=True):
             assert self.nodes[id_].state == "DEAD"
             self.nodes[id_].is_discarded = True
@@ -310,7 +310,7 @@ class World:
 
 @pytest.fixture
 def play(monkeypatch):
-    """Slices and batches are small, so that graphs span several. Ids are the same in each run."""
+    """Use small slices and batches, so that a graph spans several of them, and make the ids deterministic."""
     numbers = count(1)
     monkeypatch.setattr("django_dhara.encoding.ids.uuid7", lambda: UUID(int=next(numbers)))
     monkeypatch.setattr(link_tasks, "uuid4", lambda: UUID(int=next(numbers)))

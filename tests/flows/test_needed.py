@@ -1,4 +1,4 @@
-"""A finished task stays while another one needs it, whoever tries to delete it and whenever."""
+"""A finished task is kept while another task needs it, no matter how or when it is deleted."""
 
 from dataclasses import replace
 from math import inf
@@ -34,7 +34,7 @@ def prune_completed(result):
 
 @pytest.fixture
 def followed(monkeypatch):
-    """`report` follows each end of `echo` and `charge`."""
+    """Make `report` a follower of `echo` and `charge`, for every final state."""
     for function in (echo, charge):
         for state in FINAL:
             monkeypatch.setitem(registry.followers, (function.module_path, state), {report.module_path: report})
@@ -256,7 +256,7 @@ def test_a_task_that_was_committed_after_the_transaction_began_is_pinned(callers
 
 @pytest.fixture
 def pruner(monkeypatch):
-    """Keeps nothing, works in batches of two, and pauses forever when a state has no more tasks."""
+    """A pruner with no retention and batches of two, which pauses forever when a state has no more tasks."""
     monkeypatch.setattr(Pruner, "BATCH", 2)
     ages = {f"retain_{what}_seconds": 0 for what in ("completed", "canceled", "dead", "keyed")}
     pruner = Pruner("default", "default", replace(task_backends["default"].settings, **ages))

@@ -1,4 +1,4 @@
-"""A dead member of a set, or a dead part, stays until the handler that waits for the whole is released."""
+"""A dead member of a set, or a dead part, is kept until the failure handler of its set or step is released."""
 
 from uuid import UUID
 

@@ -1,4 +1,4 @@
-"""Several operators change one flow at once, beside workers and enqueues, without a deadlock or leftovers."""
+"""Concurrent operators, workers and enqueues change one flow without deadlocks or leftover rows."""
 
 import random
 from contextlib import suppress
@@ -84,7 +84,7 @@ def work(draw, ids):
 
 def change_flow(draw, ids):
     verb = draw.choice([Flow.cancel, Flow.revive, Flow.revive, Flow.delete])
-    with suppress(ValueError), transaction.atomic():  # it has not ended, or is still needed
+    with suppress(ValueError), transaction.atomic():  # delete() refuses an unfinished or needed flow
         verb(Flow(draw.choice(ids or [UUID(int=1)])))
 
 

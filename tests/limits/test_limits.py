@@ -1,4 +1,4 @@
-"""Limits, rates and pauses, statement by statement. `processes/test_limits.py` has real workers."""
+"""Limits, rates and pauses, one SQL statement at a time. `tests/processes/test_limits.py` uses real workers."""
 
 import json
 import pickle
@@ -195,7 +195,7 @@ def test_a_key_that_has_just_become_free_waits_for_its_turn():
 def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
     enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
     taker = Taker(Wanted("default"), 1)
-    end(taken(2, taker=taker)[:1])  # unknown to the taker, like a token that has come
+    end(taken(2, taker=taker)[:1])  # frees a slot without telling the claimer, as when a rate earns a token
     claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
     assert [claim.priority for claim in claims] == [9]
 
@@ -300,7 +300,7 @@ def each_minute(): ...
 @pytest.mark.promise
 def test_a_rate_has_its_burst_and_no_more_after_any_break():
     *_, last = enqueue_many([each_minute.bind()] * 20)
-    assert (len(taken()), len(taken())) == (3, 0)  # each call is a worker that has just started
+    assert (len(taken()), len(taken())) == (3, 0)  # each call acts as a newly started worker
     assert last.waits_for().startswith("slow allows the next start in ")
     pass_seconds(125)
     assert len(taken()) == 2
@@ -441,7 +441,7 @@ def test_mistakes_are_named(mistake, words):
 
 
 def test_a_large_bulk_with_idempotency_keys_keeps_the_order_of_its_calls(db):
-    """The keys are inserted in sorted order, which is the reverse of that of the calls here."""
+    """Idempotency keys are inserted in sorted order, which here is the reverse of the order of the calls."""
     calls = [book.using(idempotency_key=f"{9999 - number}").bind(number % 100, number) for number in range(1200)]
     enqueue_many(calls)
     rows = Task.objects.order_by("enqueued_at", "id").values_list("payload__args__1", flat=True)

@@ -26,7 +26,7 @@ HOUR = 3600
 
 @pytest.fixture
 def rate():
-    """One token an hour, and none is left."""
+    """A rate of one token per hour, with no token left."""
     rate = Rate(1, seconds=HOUR, name=f"hourly {uuid4()}")
     rate.take()
     return rate
@@ -34,7 +34,7 @@ def rate():
 
 @pytest.fixture
 def wait(rate):
-    """Starts a waiter. Returns it and the hours that it is told to sleep."""
+    """A function that starts a waiter, and returns it along with the number of hours it must sleep."""
     with ExitStack() as stack:
 
         def start():
@@ -112,7 +112,7 @@ def test_only_a_few_tokens_are_reserved_ahead(wait):
 
 
 def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
-    LimitKey.objects.update(tokens=-5)  # each waiter draws its bound, which is at most four tokens
+    LimitKey.objects.update(tokens=-5)  # beyond any waiter's random bound, which is at most four tokens
     waiter, _ = wait()
     assert reserved() == 5
     LimitKey.objects.update(tokens=1)
@@ -124,7 +124,7 @@ def test_a_waiter_beyond_the_bound_sleeps_long_but_is_back_before_the_tokens_run
     rate = Rate(10, name=f"busy {uuid4()}")
     rate.take()
     for _ in range(20):
-        # No tokens are earned while they are counted in the future.
+        # The bucket earns no tokens while `counted_at` is in the future.
         LimitKey.objects.update(tokens=1 - 10 * line_seconds, counted_at=datetime.now(UTC) + timedelta(hours=1))
         assert line_seconds / 2 <= next(rate_tokens.waits("default", rate, rate.name, None)) <= line_seconds
 
@@ -140,7 +140,7 @@ def test_a_timeout_is_raised_at_once_beyond_the_bound(rate, wait):
     ("timeout", "soft_timeout", "tokens_reserved"), [(60, None, 0), (9 * HOUR, 60, 0), (5, None, 0), (9 * HOUR, 5, 1)]
 )
 def test_a_run_reserves_no_token_that_comes_after_its_timeout(wait, timeout, soft_timeout, tokens_reserved):
-    """A child process that is killed could not return it, and an overdue thread would hold it until it is too late."""
+    """A killed child process could not return the token, and an overdue thread would hold it until it is useless."""
     reset = current_run.set(SimpleNamespace(seconds=10.0, timeout=timeout, soft_timeout=soft_timeout))
     try:
         wait()

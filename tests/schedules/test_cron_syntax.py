@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
 
 NOW = datetime(2026, 3, 4, 5, 6, 7, tzinfo=UTC)
 
-#: What is written, and the line and the time zone that are stored.
+#: The input, followed by the cron line and the time zone that are stored for it.
 REWRITTEN = [
     ("0 3 * * sat-sun", "0 3 * * 6,0", ""),
     ("0 3 * * MON-SUN", "0 3 * * 1-6,0", ""),

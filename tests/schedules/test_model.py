@@ -1,4 +1,4 @@
-"""Random changes of a schedule beside a simple model, while time jumps: no slot twice, none lost, none by a change."""
+"""Compares random schedule changes and clock jumps with a model: no slot is repeated, lost or started by a change."""
 
 import random
 from datetime import UTC, datetime, timedelta
@@ -17,7 +17,7 @@ MINUTE = timedelta(minutes=1)
 
 
 class World:
-    """A schedule whose missed slots are all made up for, and what must have come of it."""
+    """A schedule that runs all its missed slots, and the slots that it is expected to have started."""
 
     def __init__(self, seed):
         self.random = random.Random(seed)
@@ -26,11 +26,11 @@ class World:
         self.started, self.by_hand = set(), 0
         self.newest = self.now
         self.set()
-        #: From here on each slot has to run.
+        #: Every slot after this time must run.
         self.since = self.now
 
     def execute(self, statement, parameters):
-        """Give out the time of this world wherever a statement asks for the time."""
+        """Run a statement, but return the simulated time if it reads the clock."""
         rows = sql.on("default")(statement, parameters)
         is_clock = any(name in statement for name in ("dhara:now ", "dhara:schedule "))
         return [(self.now, *rest) for _, *rest in rows] if is_clock else rows
@@ -87,7 +87,7 @@ class World:
         self.by_hand += 1
 
 
-#: How often each is done, beside the others.
+#: The relative frequency of each step.
 STEPS = {"wait": 3, "tick": 3, "resume": 2}
 STEPS |= dict.fromkeys(("set", "set_the_clock_back", "change_arguments", "change_times", "pause", "run_now"), 1)
 

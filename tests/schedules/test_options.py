@@ -22,7 +22,7 @@ DAILY = "0 3 * * *"
 
 
 class Crontab:
-    """As Celery's."""
+    """Imitates Celery's `crontab` object."""
 
     def __repr__(self):
         return "<crontab: 0 3 * * * (m/h/dM/MY/d)>"

@@ -1,4 +1,4 @@
-"""Schedules: each slot once, and nothing starts by a change of a schedule."""
+"""Schedules: each slot runs once, and changing a schedule never starts a task."""
 
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -23,7 +23,7 @@ HOUR = timedelta(hours=1)
 
 
 def run(at, *, until_none=True):
-    """Take what is due at `at`, as workers do; returns the slots that have a task."""
+    """Start the slots that are due at `at`, as workers do. Returns the slots that got a task."""
     execute, options = sql.on("default"), backend_of(add).settings
     started = []
     while due := tick.due(execute, "default", at, limit=1000):
@@ -52,7 +52,7 @@ def test_a_slot_starts_one_task(hourly):
 
 @pytest.mark.promise
 def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
-    """The second one still holds what it has read before the first one wrote."""
+    """The second worker acts on what it read before the first one wrote."""
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
     read = tick.due(execute, "default", at, limit=10)
     options = backend_of(add).settings
@@ -62,7 +62,7 @@ def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
 
 
 def test_a_worker_that_writes_late_does_not_set_a_schedule_back(hourly):
-    """It was frozen after it had read the schedule."""
+    """The worker was frozen after it had read the schedule."""
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
     read = tick.due(execute, "default", at, limit=10)
     run(at)
@@ -87,7 +87,7 @@ def test_a_resume_does_not_overwrite_an_edit_that_came_between(hourly, monkeypat
 
 
 def test_a_slot_that_comes_back_starts_nothing(hourly):
-    """The clock of the server was set back, and somebody edits the schedule."""
+    """This happens if the server's clock is set back and the schedule is then edited."""
     at = hourly(add.bind(1)).next_slot
     assert run(at) == [at]
     Schedule.objects.update(next_slot=at, due_at=at)
@@ -243,7 +243,7 @@ def test_a_run_knows_its_slot_and_the_one_before(hourly):
     ids=["cron", "priority", "options", "time zone"],
 )
 def test_a_schedule_that_cannot_be_read_does_not_stop_the_others(hourly, columns, caplog):
-    """Another program has written it."""
+    """The invalid row simulates one that another program wrote."""
     at = hourly(add.bind(1)).next_slot
     broken = schedules.set("broken", every(hours=1), add.bind(1))
     Schedule.objects.filter(id=broken.id).update(**columns)
@@ -373,7 +373,7 @@ def test_what_cannot_be_a_schedule_is_refused(db, monkeypatch, call, error, word
 
 
 def test_what_json_cannot_hold_is_refused_where_it_is_declared():
-    """A worker would meet it only when it starts."""
+    """Otherwise the error would only appear when a worker starts."""
     with pytest.raises(PayloadError):
         task(schedule=every(hours=1, args=[object()]))(add.func)
 

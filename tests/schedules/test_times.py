@@ -1,4 +1,4 @@
-"""Schedules are due when cronie would run them, whatever clocks do."""
+"""Schedules are due when cronie would run them, including across clock changes."""
 
 from bisect import bisect_right
 from datetime import UTC, datetime, timedelta
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
 
 DAY, MICROSECOND = timedelta(days=1), timedelta(microseconds=1)
 
-#: The days on which clocks change, in UTC about the middle of 48 hours.
+#: Days on which clocks change. The change is near the middle of the 48 hours around that day's midnight in UTC.
 CHANGES = {
     "Europe/Berlin": ("2024-03-31", "2024-10-27"),
     "Australia/Lord_Howe": ("2024-04-07", "2024-10-06"),  # by half an hour
@@ -28,7 +28,7 @@ CHANGES = {
     "America/New_York": ("2024-03-10", "2024-11-03"),
     "Antarctica/Troll": ("2024-03-31", "2024-10-27"),  # by two hours
     "Antarctica/Casey": ("2018-10-07", "2019-03-17"),  # by three hours
-    "Pacific/Kwajalein": ("1969-10-01", "1993-08-21"),  # a day came twice, another never
+    "Pacific/Kwajalein": ("1969-10-01", "1993-08-21"),  # one day was repeated, another skipped
     "America/Boa_Vista": ("2000-10-08", "2000-10-15"),  # for a week
     "UTC": ("2024-03-31",),
 }
@@ -74,7 +74,7 @@ def test_slots_are_when_cronie_runs_jobs(zone, day):
         cron = Cron(line, ZoneInfo(zone))
         assert cron.newest(start - MICROSECOND, end - MICROSECOND, 3000) == expected, line
         steps = pairwise([start - MICROSECOND, *expected])
-        # One by one, lines with many slots take long. The next test draws some of theirs.
+        # Checking each slot is too slow for lines with many slots. The next test samples those.
         assert len(expected) > 100 or all(cron.after(slot) == following for slot, following in steps), line
 
 
@@ -88,7 +88,7 @@ def field(low, high, *others):
     return st.one_of(st.just("*"), span, stepped, st.lists(span, min_size=2, max_size=4).map(",".join))
 
 
-#: In the hours at which clocks change, on most days: a line that has no slot in two days shows little.
+#: Favors the hours in which clocks change, and lines that match most days: a line without a slot tests little.
 LINE = st.builds(
     "{} {} {} * {}".format,
     field(0, 59),
@@ -114,7 +114,7 @@ def test_slots_are_the_same_from_any_moment(case, line, moments):
     moments = [start + number * MICROSECOND for number in moments]
     for moment in moments:
         following = expected[bisect_right(expected, moment) :]
-        for each in (cron, Cron(line, zone)):  # one knows other slots already
+        for each in (cron, Cron(line, zone)):  # one with a warm cache and one without
             slot = each.after(moment)
             assert [slot] == following[:1] if following else slot is None or slot >= end
     for after, until in pairwise(moments):

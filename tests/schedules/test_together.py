@@ -219,12 +219,12 @@ def test_the_previous_release_can_read_the_options_of_a_schedule_that_expires(db
 
 
 def report():
-    """Each release below declares it in its own way."""
+    """The function that each simulated release below declares with different options."""
 
 
 @pytest.fixture
 def release(db, monkeypatch):
-    """Starts a worker whose code has only `report`, with these options."""
+    """A function that simulates the start of a worker whose code declares `report` with the given options."""
 
     def start(*others, **options):
         for name in ("_tasks", "_aliases"):

@@ -1,4 +1,4 @@
-"""Unique tasks: one waits at most, and no change is lost."""
+"""Unique tasks: at most one is waiting, and no change is missed."""
 
 from datetime import timedelta
 from functools import partial
@@ -44,7 +44,7 @@ def count_notes(product):
 
 
 def take(execute=None):
-    """What a worker claims now, perhaps on a session of its own."""
+    """Claim tasks as a worker would, optionally on another connection."""
     execute = execute or sql.on("default")
     return claim(execute, "default", Wanted("default"), WORKER, limit=100, suspects=1, lease_seconds=60).claims
 
@@ -99,7 +99,7 @@ def operate(ending, verb, rows, **arguments):
     assert len(changed) == len(rows)
 
 
-#: The ways in which a batch of running tasks comes to wait again.
+#: All the ways in which a batch of running tasks can return to the queue.
 WAYS_BACK = {
     "retry": partial(end, "fail"),
     "timeout": partial(end, "time out"),
@@ -205,7 +205,7 @@ def test_the_backends_for_tests_know_it(settings):
 
 @pytest.mark.promise
 def test_a_task_that_was_met_starts_after_the_commit_of_whoever_has_met_it(sessions):
-    """Else it would read what the caller is about to change, and nothing would run again."""
+    """Otherwise the task would read the data before the caller's change, and nothing would process that change."""
     first = reindex.enqueue(7)
     [other] = sessions(1)
     with transaction.atomic():
