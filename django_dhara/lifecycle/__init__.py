@@ -5,17 +5,17 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
     insert.py      new -> pending or held
     claim.py       pending -> running
     claim_one.py   the same, for a task whose id is known
-    reclaim.py     repeats a claim that a crash of the server has undone
-    settle.py      what a run and its worker write: its start, its lease, its progress and its outcome
+    reclaim.py     repeats a claim that a server crash has undone
+    settle.py      writes a run's start, lease renewals, progress and outcome
     checkpoint.py  the checkpoint that a function's own transaction writes
-    rescue.py      what the reaper writes: it rescues lost runs, and prunes old tasks
+    rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
     expire.py      cancels the tasks that have not started in time
-    change.py      what people ask for: cancel, revive, copy, run now, snooze, move, delete
+    change.py      operator actions: cancel, revive, copy, run now, snooze, move, delete
     wake.py        a `run_now()` for a task that is due or running
     wait_again.py  holds a released task again when its upstreams are revived
     remove.py      deletes finished tasks
     pins.py        keeps the upstreams of a new task until its transaction commits
-    followers.py   enqueues the followers of a task's end, for all of the above
+    followers.py   enqueues the `@on` followers when any of the above ends a task
     held.py        what these statements need to know about held tasks
     contents.py    reads the large columns of claimed tasks
     lanes.py       the part of the index that a claim scans
@@ -25,8 +25,8 @@ These rules make concurrent statements safe:
 
 - The WHERE clause checks the state, and the returned rows say what was changed. No function reads a row, checks it and
   then writes it. Where a decision needs an earlier read, as with limits, the statement checks that it is still true.
-- Every write of a run contains the number of its lease. Each claim increases that number, so the writes of a run that
-  has lost its task match no row.
+- Every write by a run includes its lease number as a fencing token. Each claim increases that number, so the writes of
+  a run that has lost its lease match no row.
 - A statement that changes many rows first locks them (`held`) in the order of their ids. It skips rows that another
   transaction has locked, so it neither waits nor deadlocks. The caller tries those again later.
 - Each change is one statement, and its returned rows prove the commit. An `atomic()` block that ended without an

@@ -1,7 +1,7 @@
-"""What people ask for: cancel, revive, copy, run now, put off, move, delete.
+"""Operator actions on tasks: cancel, revive, copy, run now, snooze, move and delete.
 
-Each function changes only tasks in a state that allows it, and returns what it has changed. If two people ask for the
-same at once, one of them changes the task, and the other gets the answer that it was refused.
+Each function changes only tasks in a state that allows it, and returns what it has changed. If two callers request the
+same change concurrently, one of them changes the task and the other is refused.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ Answer = Literal["canceled", "requested", "finished"]
 
 @dataclass(slots=True)
 class Tally:
-    """The result of a change of many tasks."""
+    """The result of a bulk change."""
 
     #: The changed tasks, by what was done to them, such as "canceled".
     changed: dict[str, list[UUID]]
     #: Backends and queues whose workers should be woken: a task has become ready, or a run should stop.
     wake: set[tuple[str, str]] = field(default_factory=set)
-    #: Number of tasks to which the change does not apply, such as a finished one that should be canceled.
+    #: Number of tasks to which the change does not apply, such as finished tasks in a cancel.
     refused: int = 0
     #: Number of tasks that another transaction had locked: try again.
     busy: int = 0
@@ -67,7 +67,7 @@ SELECT id, CASE state WHEN 'RUNNING' THEN 'requested' ELSE 'canceled' END, backe
 FROM changed
 """
 
-#: Those tasks of `_CANCEL` that have ended by it.
+#: The tasks that `_CANCEL` has ended, as opposed to running tasks that it only asked to stop.
 _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
 #: The counters start at 0 again. The rows of earlier attempts stay. The task no longer expires.
@@ -94,7 +94,8 @@ FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
 RETURNING task.id, 'hastened', task.backend, task.queue
 """
 
-#: A change of a pending task. `applies` is its condition, which excludes tasks that already have the new value.
+#: The template for changing a pending or held task. `applies` is its condition, which excludes tasks that already have
+#: the new value.
 _MOVE = """/* dhara:{verb} */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND {applies}
@@ -151,7 +152,7 @@ HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {_COPY_KEY.format(task="dhara_task")})"""
 
-#: The parts of these statements for tables that can hold tasks, and for older ones.
+#: The SQL fragments for schemas that support held tasks, and below them for older schemas.
 _WITH_HELD = {
     "waits_as": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
     "waits_for": ", line, awaits",
@@ -195,7 +196,8 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """`revive` for many tasks; `wait` as in `cancel_all`.
 
-    Those that wait for others among them do so again. Call it in a transaction, so that no worker claims them first.
+    A revived task that depends on another revived task waits for it again. Call this in a transaction, so that no
+    worker claims the task in between.
     """
     tally = _change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
     if len(revived := tally.changed.get("revived", ())) > 1 and can_hold(execute):
@@ -254,9 +256,8 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = False) -> Tally:
     """Enqueue the calls of dead or canceled tasks again, as new tasks. The old task is the parent of its copy.
 
-    The idempotency key of the copy consists of the id of the old task and the number of its last lease. So if two
-    people copy a task at once, there is one copy. While that exists, the task can be copied again only after another
-    run.
+    The idempotency key of the copy consists of the id of the old task and the number of its last lease. So concurrent
+    requests create only one copy. While that copy exists, the task can be copied again only after another run.
 
     Args:
         copies: the id of each task, and the id for its copy.
@@ -291,7 +292,7 @@ def _change(
 def _count_unchanged(execute: Execute, tally: Tally, applies: str, parameters: Mapping[str, Any]) -> None:
     """Count why the other tasks were not changed.
 
-    If the change applies to a task and has skipped it, another transaction had its row locked.
+    If a task was skipped although the change applies to it, another transaction had its row locked.
     """
     statement = f"SELECT id, {applies} FROM dhara_task WHERE id = ANY (%(id)s::uuid[])"
     is_locked: dict[UUID, bool] = dict(execute(statement, parameters))

@@ -20,7 +20,7 @@ def can_write_checkpoint(execute: Execute) -> bool:
     return bool(is_possible)
 
 
-#: COMPLETED with the same lease: an atomic run has settled its task earlier in this transaction.
+#: COMPLETED is accepted too, because an atomic run may have settled its task earlier in this transaction.
 _WRITE = """/* dhara:checkpoint */
 UPDATE dhara_task SET checkpoint = %(checkpoint)s::text::jsonb
 WHERE id = %(id)s AND lease = %(lease)s AND worker_id = %(worker)s AND state IN ('RUNNING', 'COMPLETED')
@@ -29,5 +29,5 @@ RETURNING id
 
 
 def write_checkpoint(execute: Execute, worker: UUID, task: UUID, lease: int, checkpoint: str) -> bool:
-    """running -> running: store a checkpoint. Returns False if the run has lost its task."""
+    """running -> running: store a checkpoint. Returns False if the run has lost its lease."""
     return bool(execute(_WRITE, {"id": task, "lease": lease, "worker": worker, "checkpoint": checkpoint}))

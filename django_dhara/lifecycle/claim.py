@@ -25,7 +25,7 @@ from django_dhara.models import MIN_PRIORITY, PAUSED, Task
 
 @dataclass(slots=True)
 class Claim:
-    """A claimed task, with what its run needs of the row. The payload is not decoded yet."""
+    """A claimed task, with the columns that its run needs. The payload is not decoded yet."""
 
     id: UUID
     lease: int
@@ -47,17 +47,17 @@ class Claim:
     run_at: datetime
     started_at: datetime
     attempted_at: datetime
-    #: Seconds from the time at which the task was due to the claim.
+    #: The seconds between the task becoming due and being claimed.
     waited: float
     #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...]. None if there are none. Older
     #: tracebacks are empty if all of them together exceed `TRACEBACK_BYTES`.
     history: str | None
-    #: Must the run store its start with `lifecycle.start` before it calls the function? It must if its loss makes the
-    #: task DEAD, because only a loss after the start counts.
+    #: Whether the run must record its start with `lifecycle.start` before it calls the function. This is required if
+    #: losing the run would make the task DEAD, because such a loss only counts once the function has started.
     tells_start: bool = False
-    #: The keys under which it was taken; None if it was PENDING.
+    #: The limit keys under which the task was claimed, or None if it was PENDING rather than HELD.
     line: str | None = None
-    #: It must not start: its time is over, or its function is paused.
+    #: The task must not start if it has expired or its function is paused.
     is_expired: bool = False
     is_paused: bool = False
 
@@ -118,7 +118,7 @@ class Claimed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a worker serves: a backend, and its queues `queues` (empty: all) except for those in `exclude`."""
+    """The backend and queues that a worker serves: `queues` (all if empty), except those in `exclude`."""
 
     backend: str
     queues: tuple[str, ...] = ()
@@ -145,22 +145,23 @@ def claim(
     durable: bool = True,
     suspicion: int = REPEATED,
 ) -> Claimed:
-    """pending -> running: claim at most `limit` ready tasks for a worker, and read the commands to it.
+    """pending -> running: claim at most `limit` ready tasks for a worker, and read its commands.
 
     Args:
         limit: 0 only reads the commands.
         suspects: how many of the tasks may have a lost run.
-        lease_seconds: the leases end so many seconds from now.
+        lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
             of claimed tasks. `worker/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
-        max_lost: a task is DEAD after so many lost runs. Only for workers that call `start` for claims with
-            `tells_start`; None for others.
-        notes: it is read and updated. None if the tables cannot hold tasks; nothing expires or is paused then.
-        durable: False does not wait for the disk; see `reclaim.py`.
-        suspicion: the highest level that they may have; see `suspicion.py`. At most one of them is REPEATED.
+        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `start` for claims
+            with `tells_start`.
+        notes: exchanges information about held tasks, and is updated in place. None if the schema does not support held
+            tasks, in which case expiry and paused functions are ignored.
+        durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
+        suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
     """
     parameters = _parameters(wanted, unknown, view, limit, suspects)
     statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None)
@@ -189,7 +190,7 @@ def due(execute: Execute, alias: str, wanted: Wanted, *, limit: int, unknown: Co
 def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit: int, suspects: int) -> dict[str, Any]:
     return {
         "backend": wanted.backend,
-        "queues": array(list(dict.fromkeys(wanted.queues))),  # a repeated name would get a share of its own
+        "queues": array(list(dict.fromkeys(wanted.queues))),  # a duplicate would get a second share
         "exclude": array(wanted.exclude),
         "unknown": array(list(unknown)),
         "limit": limit,
@@ -224,20 +225,20 @@ def _command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
         return WorkerCommand(id_, verb, None)
 
 
-#: May this worker claim from the queue? It must not be excluded or paused.
+#: SQL condition: this worker may claim from the queue, because it is neither excluded nor paused.
 IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
     SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL)"""
 
-#: Whoever selects this does not wait for the disk at its commit, unless the claim is durable.
+#: Selecting this expression turns off `synchronous_commit` for the transaction, unless the claim is durable.
 FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END"
 
-#: Must the run store its start? Only if its loss makes the task DEAD, since this costs a write.
+#: Whether the run must record its start. That costs a write, so it is only done if a loss would make the task DEAD.
 _TELLS_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 
-#: A view starts at least so many seconds before the scan that returned it. So the next claim also finds tasks that were
-#: enqueued in that time by a transaction that had not committed yet.
+#: A `ClaimView` starts at least this many seconds before the scan that returned it. So the next claim also finds tasks
+#: that were enqueued in that time by a transaction that had not committed yet.
 LATE_SECONDS = 0.25
-#: A view drops lanes that have been empty for `EMPTY_SECONDS`. With more than `MAX_LANES` lanes it drops all of
+#: A `ClaimView` drops lanes that have been empty for `EMPTY_SECONDS`. With more than `MAX_LANES` lanes it drops all of
 #: them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
 
@@ -248,8 +249,8 @@ EMPTY_SECONDS, MAX_LANES = 600, 1000
 #: - `due`: the lanes whose first task is due. The highest priority comes first; lanes of equal priority come in random
 #:   order and get equal shares of `limit`.
 #: - `trusted`: the tasks of each lane, up to its share, until `limit` tasks are locked.
-#: - `full_share`: the lanes that used their whole share, if others of the same priority did not and `room` is left.
-#:   None is left if the highest priority has filled the claim, which saves a sort.
+#: - `full_share`: the lanes that used their whole share, if others of the same priority did not and the claim is not
+#:   full yet (`room`). If the highest priority has filled the claim, this step is skipped, which saves a sort.
 #: - `rest`: more tasks of these lanes. They come before tasks of a lower priority.
 #: - `suspect`: tasks with a lost run, which have an index of their own.
 #: - `chosen`: the first `limit` of all these.
@@ -323,7 +324,8 @@ _START_OF_RUN = """
 """
 #: `run_at`, `started_at` and `attempted_at` of `Claim`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
-#: psycopg reads twenty texts in the time of one timestamp. So these are NULL where `_parsed` knows them.
+#: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever `_parsed` can
+#: derive them.
 _UNUSUAL_TIMES = "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
 _CLAIMED = """claimed AS ({start_of_run}),
 latest AS (SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start),
@@ -353,7 +355,8 @@ SELECT jsonb_build_object(
 _STATEMENT = f"/* dhara:claim */ {_CHOSEN},\n{_CLAIMED}"
 _DUE = f"/* dhara:due */ {_CHOSEN} SELECT id, function, queue FROM dhara_task JOIN chosen USING (id)"
 
-#: Such tasks are claimed and not skipped, which would slow down each claim behind them. The run ends or holds them.
+#: Expired and paused tasks are claimed like any others, because skipping them would slow down every later claim. The
+#: run then cancels or holds the task instead of starting it.
 MUST_NOT_START = {
     "is_expired": """(task.expires_at <= statement_timestamp()
                       AND coalesce(task.started_at = statement_timestamp(), true)) IS TRUE""",
@@ -376,7 +379,7 @@ def start_of_run(*, with_contents: bool, times: str = _TIMES, **columns: str) ->
 
 @cache
 def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
-    """The statement of a claim. `Task.objects.ready()` says what is ready, here as in the admin and the metrics."""
+    """Build the claim statement. Like the admin and the metrics, it uses `Task.objects.ready()` to define "ready"."""
     statement = _STATEMENT.format(
         **_parts(_ready().select_for_update(skip_locked=True), alias, named=named),
         flush=FLUSH,
@@ -394,7 +397,7 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
 
 @cache
 def _due_statement(alias: str, *, named: bool) -> str:
-    """The statement of `due`: it chooses as a claim does, but locks nothing."""
+    """Build the statement for `due`, which selects the same tasks as a claim but locks nothing."""
     return _DUE.format(**_parts(_ready(), alias, named=named))
 
 

@@ -1,6 +1,7 @@
-"""The claim of one task by its id, for a worker that has heard of no other; see `worker/claim_timing.py`.
+"""Claims a single task by id, for a worker that was notified of only that task; see `worker/claim_timing.py`.
 
-PostgreSQL needs longer to set up the plan of `claim` than to claim one task with it. This plan has one index scan.
+For a single task, PostgreSQL spends more time initializing the plan of `claim` than executing it. The plan of this
+statement has just one index scan.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def claim_one(
 
 
 class Terms(NamedTuple):
-    """Who takes tasks, and how; the fields are the arguments of `claim` with these names."""
+    """The worker and settings for a claim. The fields match the arguments of `claim` with the same names."""
 
     worker: UUID
     lease_seconds: float

@@ -32,7 +32,7 @@ SELECT id, {", ".join(CONTENTS.values())} FROM dhara_task AS task WHERE id = ANY
 
 
 def read_contents(execute: Execute, *claims: Claim) -> None:
-    """Read the columns that `take`, or a claim without `with_contents`, has omitted."""
+    """Read the large columns, which claims of held tasks and claims with `with_contents=False` omit."""
     by_id = {claim.id: claim for claim in claims}
     for id_, *contents in execute(_READ, {"id": array(list(by_id))}):
         for name, value in zip(CONTENTS, contents, strict=True):

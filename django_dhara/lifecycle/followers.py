@@ -1,7 +1,7 @@
-"""What follows from the end of a task: the tasks of the functions that subscribe to it, by `@on(task, "dead")`.
+"""Enqueues followers: tasks whose functions subscribe to the end of another task, as with `@on(task, "dead")`.
 
-The statement that ends the task inserts them, so a worker that dies right after it loses none. While nobody subscribes
-to any end, these statements stay as they are.
+The statement that ends a task also inserts its followers, so none is lost if the worker dies right afterward. If there
+are no subscriptions, the statements are left unchanged.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from django_dhara.lifecycle.insert import arrays, columns, insert_from
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
 
-#: Where a statement that ends tasks has room for what follows.
+#: The placeholder in a statement that ends tasks. It is replaced with the CTE that inserts their followers.
 MARK = "/* after the end */"
 
-#: A UUIDv7, as `new_id` makes them: 48 bits of milliseconds, and the version in place of that of a random one.
+#: A UUIDv7 like those of `new_id`: a random UUID with a 48-bit millisecond timestamp and the version set to 7.
 _NEW_ID = """encode(set_bit(set_bit(overlay(
         uuid_send(gen_random_uuid())
         PLACING substring(int8send((extract(epoch FROM statement_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
     ), 52, 1), 53, 1), 'hex')::uuid"""
 
-#: The columns that differ from one end to the next.
+#: The follower's columns that are computed separately for each ended task.
 _OF_THE_END = {
     "id": _NEW_ID,
     "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
@@ -50,7 +50,7 @@ _FOLLOWERS = f"""
 
 
 def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
-    """Return the statement to run, and its further parameters.
+    """Return the statement to run, and its additional parameters.
 
     Args:
         statement: a statement that ends tasks, with `MARK` after its CTEs.
@@ -73,7 +73,8 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Subscription:
-    """Everything that a follower's row depends on. Tasks with different options can be equal, so `identity` counts."""
+    """Everything that a follower's row depends on. `identity` is needed because tasks with different options can
+    compare equal."""
 
     path: str
     state: str
@@ -84,7 +85,7 @@ class _Subscription:
 
 @lru_cache(maxsize=4)
 def _parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
-    """They are cached, because every statement that ends tasks needs them."""
+    """Return the followers' SQL parameters. They are cached, because every statement that ends tasks needs them."""
     return {
         "followed": array([each.path for each in subscriptions]),
         "at": array([each.state for each in subscriptions]),
@@ -94,14 +95,15 @@ def _parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
 
 
 def follower_row(follower: Task, ended: UUID | None = None) -> Row:
-    """The row of a task that follows the end of the task `ended`."""
+    """Build the row of a follower that is triggered by the task `ended`."""
     task = without_options(follower, ignored_options(follower))
     text = json.dumps({"args": [], "kwargs": {}, "ended": ended and str(ended)})
     return RowBuilder(task, follower.get_backend().settings, has_caller=False).build(Encoded([], {}, text))
 
 
 def ignored_options(follower: Task) -> list[str]:
-    """The options that have no effect on a follower. Followers are never merged, since each reports another end."""
+    """The options that have no effect on a follower. Followers are never merged, since each belongs to a different
+    ended task."""
     names = [*one_time_options(follower), *["unique"] * (follower.unique is not None)]
     return names if _has_valid_metadata(follower) else [*names, "metadata"]
 

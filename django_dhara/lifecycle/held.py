@@ -1,7 +1,7 @@
 """What the other statements need to know about HELD tasks.
 
-A task is HELD while it waits for other tasks (`awaits`), and whenever it waits under a limit (`line`). The tables of
-the first release have neither column, and this version has to work on them, too.
+A task is HELD while it waits for other tasks (`awaits`), and whenever it waits under a limit (`line`, which stores its
+limit keys). The tables of the first release have neither column, and this version has to work on them, too.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ WAITS_AS = f"CASE WHEN {if_present('task', 'line')} IS NULL THEN 'PENDING' ELSE 
 
 @dataclass(slots=True)
 class ClaimNotes:
-    """What a claim is told and finds out for the sake of held tasks, so that they cost no statement of their own."""
+    """Extra input and output of a claim that concern held tasks, so that those need no separate statement."""
 
-    #: Tasks of a lower priority are left: held ones come before them.
+    #: The claim skips tasks below this priority, because held tasks take precedence over them.
     lowest_priority: int = -100
-    #: Were tasks left for that reason?
+    #: Whether the claim skipped any task because of `lowest_priority`.
     has_lower: bool = False
-    #: Could anything wait for the end of a task?
+    #: Whether any links exist, that is, whether a task could be waiting for another to end.
     has_links: bool = False
 
 

@@ -1,4 +1,4 @@
-"""The INSERT of tasks. Callers run it on Django's connection, workers on their own session."""
+"""The statements that insert tasks. Application code runs them on Django's connection, workers on their own session."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ RETURNING enqueued_at
 _ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
             %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
             %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[]"""
-#: For many tasks: an array for each column. COPY would be no alternative: it cannot skip a taken key.
+#: For many tasks: an array for each column. COPY cannot be used, because it cannot skip duplicate idempotency keys.
 INSERT_CALLS = f"""{_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.priority,
        coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
@@ -50,7 +50,8 @@ _INSERT_KEYED = f"{INSERT_CALLS}{_UNLESS_KEY_IS_TAKEN}"
 #: Without keys every row is inserted, so one timestamp is returned for all of them.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
-#: For plain calls of one task. Their arguments are lines of one text, which needs no escapes: JSON has no line feed.
+#: For plain calls of one task. The payloads are sent as one newline-separated string, which needs no escaping because
+#: the JSON contains no newlines.
 _INSERT_ALIKE = f"""WITH inserted AS ({_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(queue)s, %(priority)s,
        coalesce(%(run_at)s::timestamptz,
@@ -98,7 +99,7 @@ _NONE = (None,) * 8
 def insert(
     execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask], *, now: datetime | None = None
 ) -> Mapping[str, datetime]:
-    """new -> pending, held. Returns when each task was inserted, by its id. Tasks whose key is taken are missing.
+    """new -> pending, held. Return each task's enqueue time by id, omitting tasks with a duplicate idempotency key.
 
     Args:
         parent: the task whose run enqueues them.
@@ -120,7 +121,7 @@ def insert(
 def insert_alike(
     execute: Execute, backend: str, parent: UUID | None, like: NewTask, payloads: Mapping[str, str]
 ) -> datetime:
-    """new -> pending, for tasks without key, line or expiry that differ only in id and payload."""
+    """new -> pending, for tasks that differ only in id and payload, and have no idempotency key, limit or expiry."""
     own = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
     now: datetime = execute(_INSERT_ALIKE, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
     return now

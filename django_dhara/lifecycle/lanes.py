@@ -1,4 +1,4 @@
-"""How a claim finds its lanes, as parts of its statement. A lane is a pair of queue and priority with pending tasks."""
+"""The SQL with which a claim finds its lanes. A lane is the pending tasks of one queue at one priority."""
 
 from django_dhara.models import WAITING
 

@@ -1,11 +1,12 @@
 """Pins keep the upstreams of an enqueue from being deleted until it commits, when its links become visible.
 
 A lock on the row of an unfinished upstream would keep workers from claiming it. So a pin is a shared advisory lock,
-which nobody ever waits for: a deletion reads them from `pg_locks`.
+which nothing ever waits for: a deletion looks up the pins in `pg_locks`.
 
-The server has room for a limited number of locks. A transaction with many upstreams therefore pins the minutes in which
-they were enqueued instead: the fourth byte of their ids, which has 256 values. That also keeps other tasks meanwhile.
-Tasks that the transaction has inserted itself, such as the members of a batch, need no pin: nobody else can see them.
+The server can only hold a limited number of locks. A transaction with many upstreams therefore pins the minutes in
+which they were enqueued instead: the fourth byte of their ids, which has 256 values. This also delays the deletion of
+unrelated tasks with the same byte. Tasks that the transaction has inserted itself, such as the members of a batch, need
+no pin: no other transaction can see them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from django_dhara.database import sql
 
 #: The first half of the key of each pin.
 NAMESPACE = int.from_bytes(b"dhar")
-#: Single tasks are pinned if an enqueue has at most so many to pin, and the transaction so many commit callbacks.
+#: Tasks are pinned individually only if neither their number nor the number of the transaction's on-commit callbacks
+#: exceeds this.
 MAX_SINGLE = 12
 
 _OF_TASK, _OF_MINUTE = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
@@ -34,7 +36,7 @@ SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key) FROM (
     FROM unnest(%(id)s::uuid[]) AS given(id)
     WHERE (SELECT {_IS_OWN} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
 """
-#: SQL: has another transaction pinned the task `id`? A transaction sees its own links.
+#: SQL: has another transaction pinned the task `id`? A transaction ignores its own pins, since it sees its own links.
 IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
     SELECT objid::int FROM pg_locks
     WHERE locktype = 'advisory' AND classid = {NAMESPACE} AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()

@@ -1,7 +1,7 @@
-"""Claims that a crash of the server has undone, which is possible only without `DURABLE_CLAIMS`.
+"""Repeats claims that a server crash has undone, which can only happen without `DURABLE_CLAIMS`.
 
 Such a task is PENDING again while its function runs, and the next claim gets the same number for its lease. That is why
-a settle also compares the worker.
+settling a run also checks the worker's id.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from uuid import UUID
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import start_of_run
 
-#: A unique task is skipped: an enqueue may have met it meanwhile, and counts on a start after its own commit. So is one
-#: that was put off. Their leases skip the number of the old run, since the same worker may claim them next.
+#: Unique tasks are not reclaimed: an enqueue may have been deduplicated against the task meanwhile, and relies on it
+#: starting after that enqueue commits. Tasks that were postponed are not reclaimed either. In both cases the lease
+#: number skips that of the old run, because the same worker may claim the task next.
 #:
-#: A task that waits again after a run with this number does not show whose run that was. It counts as another's.
+#: If a task is waiting again after a run with this lease number, its row does not show which worker ran it. The run is
+#: assumed to be another worker's.
 _RECLAIM = f"""/* dhara:reclaim */
 WITH mine AS MATERIALIZED (
     SELECT *, 'PENDING' AS state FROM unnest(%(id)s::uuid[], %(number)s::bigint[]) AS mine(id, lease)
@@ -40,6 +42,6 @@ WHERE mine.id NOT IN (SELECT id FROM chosen) AND task.worker_id IS DISTINCT FROM
 def reclaim(
     execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float, max_lost: int
 ) -> set[tuple[UUID, int]]:
-    """pending -> running: repeat a worker's claims that were undone. Returns the runs for which it is too late."""
+    """pending -> running: repeat a worker's claims that were undone. Return the runs that could not be reclaimed."""
     mine = {"id": array([id_ for id_, _ in leases]), "number": array([number for _, number in leases])}
     return set(execute(_RECLAIM, {**mine, "worker": worker, "lease": lease_seconds, "max_lost": max_lost}))

@@ -1,11 +1,13 @@
-"""The deletion of finished tasks, for the pruner and for operators alike. `links.IS_NEEDED` says which ones must stay.
+"""Deletes finished tasks, for both the pruner and operators. `link_sql.IS_NEEDED` defines which ones must stay.
 
-It takes two statements, because a statement judges by the snapshot from before it got its locks, and would miss the
-links of an enqueue that has committed in between. The first statement locks the rows, and the second one judges them.
+Deleting takes two statements. A single statement would use a snapshot from before it got its locks, and miss the links
+of an enqueue that committed in between. So the first statement locks the rows, and the second one checks and deletes
+them.
 
-An operator's transaction holds the locks from one to the other. A worker opens no transaction, in which it could
-freeze. So the first statement also returns the `xmax` of each row, which names the last transaction that has locked it.
-An enqueue locks the finished tasks that it links to, and the second statement leaves rows whose `xmax` has changed.
+An operator's transaction holds the locks across both statements. A worker opens no transaction, because it could freeze
+while holding locks. So the first statement also returns each row's `xmax`, which identifies the last transaction that
+locked it. An enqueue locks the finished tasks that it links to, and the second statement skips rows whose `xmax` has
+changed.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.pins import IS_PINNED
 from django_dhara.states import DISCARDED
 
-#: Is there anything to do about this finished task? A DEAD one that must stay is discarded instead, once.
+#: SQL condition: this finished task can be deleted or discarded. A DEAD task that is still needed is discarded instead
+#: of deleted, but only once.
 IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR NOT {IS_NEEDED})"
 
 
@@ -50,8 +53,8 @@ WITH held AS MATERIALIZED (
 _DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
 history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
 
-#: A task goes only together with all its links, since nothing would delete the others later. A link that is locked, or
-#: has changed since the snapshot, keeps it for now.
+#: A task is only deleted together with all its links, since nothing would delete leftover links later. If a link is
+#: locked or has changed since the snapshot, the task is kept for now.
 _REMOVE = f"""{_STILL_HELD},
 unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
 own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),

@@ -1,4 +1,4 @@
-"""What the reaper writes: it rescues the tasks of dead workers, and deletes finished tasks after their retention."""
+"""The reaper's statements, which rescue the tasks of dead workers and delete finished tasks after their retention."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Rescued(NamedTuple):
 
 
 class Contact(NamedTuple):
-    """What a reaper learns when it reaches the database."""
+    """The result of a reaper's check-in with the database."""
 
     #: The database's time, in seconds since 1970.
     now: float
@@ -88,11 +88,11 @@ FROM moment
 
 
 def meet(execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float) -> Contact:
-    """Record that a reaper has reached the database. While all workers live, it needs no other statement.
+    """Record that a reaper has reached the database. While no lease has expired, this is its only statement.
 
     Args:
         lease_seconds: length of the grace period after an outage.
-        longest_gap: it was an outage if no reaper of this backend reached the database for more seconds than this.
+        longest_gap: the longest time without contact from any reaper of this backend that does not count as an outage.
     """
     statement = _MEET.format(abandoned=_any_abandoned(alias))
     [row] = execute(statement, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
@@ -109,8 +109,8 @@ def _any_abandoned(alias: str) -> str:
     return compiled(Task.objects.abandoned().filter(backend=text("%(backend)s")).values_list("id"), alias, limit="1")
 
 
-#: A lost run that had not started does not count as an attempt. After so many interruptions it does, since the task
-#: itself may kill its workers before its function is called.
+#: A lost run that had not started does not count as an attempt. After this many interruptions it does count, since the
+#: task itself may kill its workers before its function is called.
 MAX_UNSTARTED = 20
 
 #: A rescued task keeps its `run_at`, and so its position in the queue. Nothing is rescued for one lease after a start
@@ -121,8 +121,8 @@ MAX_UNSTARTED = 20
 #:
 #: `is_last`: another loss makes the task DEAD. Such a run stores its start; see `tells_start` in `claim.py`. If
 #: `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as interrupted and not as
-#: lost. No LOST attempt is inserted for it, by which a late worker would learn of its loss (see `_READ_BACK` in
-#: `settle.py`). So the number of the lease is increased instead.
+#: lost. A late worker normally learns of its loss from the LOST attempt (see `_READ_BACK` in `settle.py`). A free run
+#: has no such attempt, so the lease number is increased instead.
 _RESCUE = """/* dhara:rescue */
 WITH held AS MATERIALIZED ({abandoned}),
 decided AS MATERIALIZED (
@@ -177,9 +177,9 @@ def rescue(
     A worker that still writes heartbeats has one more lease to renew them.
 
     Args:
-        max_lost: a task is DEAD after so many lost runs.
-        grace_seconds: nothing is rescued for so long after a start of the server.
-        limit: the most tasks to rescue. Call again if so many were rescued.
+        max_lost: the number of lost runs that makes a task DEAD.
+        grace_seconds: nothing is rescued for this long after the server starts.
+        limit: the maximum number of tasks to rescue. Call again if it was reached.
         until: Unix time in seconds. If the statement reaches the server later, it does nothing.
     """
     parameters = {"backend": backend, "max_lost": max_lost, "grace": grace_seconds, "limit": limit, "until": until}
@@ -190,7 +190,7 @@ def rescue(
     ]
 
 
-#: After an outage of the database: live workers could not renew their leases, so ended leases do not mean dead workers.
+#: Used after a database outage. Live workers could not renew, so an expired lease does not mean a dead worker.
 _SPARE = """/* dhara:spare */
 WITH held AS MATERIALIZED ({abandoned})
 UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
@@ -200,11 +200,11 @@ RETURNING task.id
 
 
 def spare(execute: Execute, alias: str, backend: str, *, lease_seconds: float, limit: int = 500) -> int:
-    """running -> running: extend the leases that have ended, of all workers. Returns their number.
+    """running -> running: extend the expired leases of all workers, and return how many there were.
 
     Args:
-        lease_seconds: the leases end so many seconds from now.
-        limit: the most leases to extend. Call again if so many were extended.
+        lease_seconds: the new length of the leases, counted from now.
+        limit: the maximum number of leases to extend. Call again if it was reached.
     """
     parameters = {"backend": backend, "seconds": lease_seconds, "limit": limit}
     return len(execute(_spare(alias), parameters))
@@ -267,7 +267,7 @@ def prune(
     Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`.
 
     Args:
-        keyed_older_than: the seconds for tasks with an idempotency key, if that is longer.
+        keyed_older_than: replaces `older_than` for tasks with an idempotency key, if it is longer.
     """
     ages = {"older_than": older_than, "keyed_older_than": keyed_older_than}
     return len(prune_batch(execute, alias, backend, state, **ages, limit=limit).deleted)
@@ -284,7 +284,7 @@ def prune_batch(
     limit: int,
     since: float = -inf,
 ) -> Removed:
-    """Like `prune`, but return all that was done. The oldest tasks come first.
+    """Like `prune`, but return the full result instead of a count. The oldest tasks are pruned first.
 
     Args:
         since: Unix time in seconds. Tasks that ended before it are left out.

@@ -1,6 +1,6 @@
-"""What a run writes: its start, its outcome, renewals of its lease, progress and checkpoints.
+"""The statements that record a run's start, outcome, lease renewals, progress and checkpoints.
 
-Each of these writes contains the number of the lease, and changes nothing if the run has lost its task.
+Each statement checks the lease number, and changes nothing if the run has lost its lease.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ class Ending(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """The answer to one ending: the new state of the task, or None if it was not settled.
+    """The result of settling one run: the new state of the task, or None if it was not settled.
 
-    `refused`: the run has lost its task. If `state` is None without that, another transaction has the row locked: try
-    again.
+    `refused` means that the run has lost its lease. If `state` is None and `refused` is false, another transaction has
+    the row locked, and the caller should try again.
     """
 
     state: State | None
@@ -78,7 +78,8 @@ class Settled(NamedTuple):
 
 
 _NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITS_AS} ELSE held.next END"
-#: In its place if an ending brings a line or a reason as its `message`. Older tables lack these columns.
+#: Replaces `_NEXT_STATE` if an ending carries limit keys or a reason in its `message`. Older schemas lack the columns
+#: `line` and `reason`.
 _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
                      WHEN task.line IS NOT NULL OR held.verb = 'hold' THEN 'HELD' ELSE 'PENDING' END,
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
@@ -151,7 +152,7 @@ history AS (
 {MARK}
 SELECT nr, state FROM settled
 """
-#: The same for runs that have all succeeded, as nearly all do. It has less to read and to decide.
+#: A cheaper version of `_SETTLE` for the common case that all runs have succeeded.
 _COMPLETE = f"""/* dhara:settle */
 WITH ending AS MATERIALIZED (
     SELECT id, lease, result, nr, 'RUNNING' AS state,
@@ -179,12 +180,12 @@ SELECT nr, state FROM settled
 
 
 def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[Settled]:
-    """running -> completed, pending, held, dead or canceled, for many runs. Answers in the order of `endings`.
+    """running -> completed, pending, held, dead or canceled, for many runs. Results are in the order of `endings`.
 
     The statement that changes the state also counts the failure, interruption or snooze.
 
     Args:
-        max_interrupted: a task is DEAD after so many interruptions.
+        max_interrupted: the number of interruptions that makes a task DEAD.
     """
     statement, parameters = _of_successes(endings) or _of_any_outcomes(execute, endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
@@ -198,7 +199,7 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
 
 
 def _of_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
-    """The statement and its parameters; None unless all runs have succeeded, with results that need no change."""
+    """Return the fast statement and its parameters, or None unless all runs have succeeded without a warning."""
     now = monotonic()
     ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
     if {*map(type, outcomes)} != {Completed} or None in durations or any(each.warning for each in outcomes):
@@ -225,7 +226,7 @@ def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, 
     return _SETTLE, parameters
 
 
-#: A task with limits cannot run before the tables are migrated. It is tried again after so many seconds.
+#: A task with limits cannot run before the tables are migrated. It is tried again after this many seconds.
 UNMIGRATED_SECONDS = 5.0
 
 
@@ -265,7 +266,7 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     """running -> completed, in the open transaction of `execute`'s connection.
 
     Raises:
-        LeaseLost: the run has lost its task. The caller must roll back.
+        LeaseLost: the run has lost its lease. The caller must roll back.
     """
     # `settle` skips a locked row. This waits for the lock first, which is held only for a moment.
     before = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
@@ -276,7 +277,7 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
 
 
 #: A rescue inserts a LOST attempt with the number of the lease. So if a task has our lease, is not running and has no
-#: such attempt, we have settled it ourselves, by a statement whose answer did not arrive.
+#: such attempt, we have settled it ourselves, with a statement that got no response.
 _READ_BACK = """/* dhara:read_back */
 SELECT task.id, task.lease, task.state
 FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS mine(id, lease)
@@ -290,10 +291,10 @@ WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
 def _read_back(
     execute: Execute, worker: UUID, endings: Sequence[Ending], known: Sequence[Settled | None]
 ) -> list[Settled]:
-    """Complete the answers for endings that changed no row.
+    """Find out what happened to the endings that changed no row.
 
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
-    task.
+    lease.
     """
     missing = [ending for ending, answer in zip(endings, known, strict=True) if answer is None]
     parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing], "worker": worker}
@@ -334,9 +335,10 @@ def start(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUI
 class Renewal(NamedTuple):
     """The answer to a renewal: the renewed leases, the refused ones, and whether the worker's row exists.
 
-    A lease may be in neither set. Then another transaction had the row locked or was changing it, and the lease is
-    renewed the next time. Or the task is completed. Only this run can have done that, since the number of the lease is
-    unchanged: by the COMMIT of an atomic function, or by a settle whose answer has not arrived yet.
+    A lease can be in neither set for two reasons. Another transaction may have been locking or changing the row, in
+    which case the lease is renewed next time. Or the task is completed. Since the lease number is unchanged, this run
+    must have completed it, either by the COMMIT of an atomic function or by a settle whose response has not arrived
+    yet.
     """
 
     renewed: set[tuple[UUID, int]]
@@ -369,14 +371,14 @@ FROM mine LEFT JOIN dhara_task AS task ON task.id = mine.id AND task.lease = min
 UNION ALL
 SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
 """
-#: For the process that renews the leases while the worker cannot. It does not import this package.
+#: The statement that is passed to the lease backup process, which does not import this package.
 RENEW = _RENEW
 
 
 def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float) -> Renewal:
-    """running -> running: the leases end `lease_seconds` from now. A lease that has ended is renewed, too.
+    """running -> running: extend the leases to `lease_seconds` from now, even if they have expired.
 
-    Only a refusal means that a run has lost its task.
+    A run has lost its lease only if the renewal is refused.
     """
     parameters = {
         "id": [id_ for id_, _ in leases],
@@ -443,5 +445,5 @@ SELECT id, lease FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %(worke
 
 
 def owned(execute: Execute, worker: UUID) -> set[tuple[UUID, int]]:
-    """Return all runs that the worker has in the database, even those of a claim whose answer did not arrive."""
+    """Return all runs that the worker has in the database, even those of a claim that got no response."""
     return {(id_, lease) for id_, lease in execute(_OWNED, {"worker": worker})}

@@ -1,7 +1,7 @@
-"""How far a task is suspected of killing its workers.
+"""How strongly a task is suspected of killing its workers.
 
-The column `lost` is also a budget and a part of the attempt's number, so it never falls. A run that ends normally
-stores the current number in the task's metadata instead. Only the losses after that count.
+The column `lost` also counts toward `max_lost` and the attempt number, so it cannot be reset to clear a suspect.
+Instead, a run that ends normally stores the current value in the task's metadata, and only later losses count.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PATH = f"ARRAY['{OPTIONS_KEY}', '{_NAME}']"
 
 
 def level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
-    """The level of a task, from the JSON text of its metadata."""
+    """Return a task's suspicion level, given the JSON text of its metadata."""
     cleared = rare_options.read(metadata, _NAME) if lost else 0
     if lost == cleared:
         return CLEARED
@@ -25,7 +25,8 @@ def level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
 
 
 def level_of(row: str) -> str:
-    """SQL: the same for a row with a lost run. It compares jsonb, since a cast could fail. Parameter: `max_lost`."""
+    """The SQL version of `level`, for a row with a lost run. It compares jsonb, since a cast could fail. Parameter:
+    `max_lost`."""
     return f"""CASE WHEN {is_cleared(row)} THEN {CLEARED}
         WHEN (%(max_lost)s::int IS NOT NULL AND {rare_options.is_last_loss(row)})
              OR ({row}.lost > 1 AND to_jsonb({row}.lost - 1) IS DISTINCT FROM {row}.metadata #> {_PATH}) THEN {REPEATED}
@@ -38,16 +39,16 @@ def is_cleared(row: str) -> str:
 
 
 def at_most_one_repeated(rows: str, columns: str) -> str:
-    """SQL: select from the CTE `rows`, which has the level in its column `suspicion`."""
+    """SQL that selects from the CTE `rows`, keeping at most one row whose column `suspicion` is REPEATED."""
     select = f"SELECT {columns} FROM {rows} WHERE suspicion"
     return f"{select} < {REPEATED} UNION ALL ({select} = {REPEATED} LIMIT 1)"
 
 
 def metadata_after_run(metadata: str) -> str:
-    """SQL for the statement that settles: `metadata`, with the losses of `task` cleared if `held` has ended normally.
+    """SQL for the settle statement: `metadata`, with the task's losses marked as cleared if the run ended normally.
 
-    That is so if the function has raised an exception by itself. Other programs may have written metadata that is not
-    an object. Such a task stays a suspect.
+    A run ends normally if its function snoozes or raises an exception of its own. Other programs may have written
+    metadata that is not an object. Such a task stays a suspect.
     """
     return f"""CASE
         WHEN task.lost > 0 AND held.next = 'PENDING'
@@ -58,7 +59,7 @@ def metadata_after_run(metadata: str) -> str:
         ELSE {metadata} END"""
 
 
-#: For the statement that rescues `task`. A revived or copied task counts its losses from 0 again, so the stored number
-#: is out of date.
+#: The new metadata of `task` in the rescue statement. A revived or copied task counts its losses from 0 again, so the
+#: stored number is out of date.
 METADATA_AFTER_LOSS = f"""CASE WHEN task.lost = 0 AND task.metadata #> {_PATH} IS NOT NULL
                          THEN task.metadata #- {_PATH} ELSE task.metadata END"""

@@ -12,8 +12,9 @@ from django_dhara.encoding.payload import OPTIONS_KEY
 
 IS_HANDLER = f"""coalesce(metadata -> '{OPTIONS_KEY}' ->> 'when' = 'dead', false)"""
 
-#: Only a task with `when="ended"` or `"dead"` can have been released while one of its links is not COMPLETED. A handler
-#: is released while other upstreams still run, so it waits again only for a task that has just been revived.
+#: Only a task with `when="ended"` or `"dead"` can have been released while one of its links is not COMPLETED. A failure
+#: handler (`when="dead"`) is released while other upstreams still run, so it waits again only for a task that has just
+#: been revived.
 _WAIT_AGAIN = f"""/* dhara:wait_again */
 WITH RECURSIVE unfinished(id, is_revived, is_waiter) AS (
     SELECT *, false FROM unnest(%(id)s::uuid[], %(is_revived)s::bool[])
@@ -40,7 +41,7 @@ _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
-    """pending -> held, for the tasks that were released after some of these had failed.
+    """pending -> held, for the tasks that were released because some of the given tasks had failed.
 
     Args:
         revived: tasks that this transaction has revived.

@@ -1,7 +1,7 @@
 """Keeps a `run_now()` from being lost if its task is already due or running.
 
 Such a run may read the caller's data before the caller has committed, and then snooze for a long time. So the task gets
-a flag in its metadata, which makes its next snooze or retry due at once. The settle that obeys the flag removes it.
+a flag in its metadata, which makes its next snooze or retry due at once. The flag is removed when it takes effect.
 """
 
 from __future__ import annotations

@@ -2,19 +2,19 @@
 
     loop.py                  the control loop: claim, run, settle, wait
     claimed_runs.py          the runs that the worker holds
-    held_suspects.py         the suspects among them, and their child processes
-    memory.py                how many of those children fit into the memory
-    safe_claim.py            claims, even if a row cannot be read
+    held_suspects.py         suspects (tasks whose last run was lost), and their child processes
+    memory.py                how many of those children fit in memory
+    safe_claim.py            claims tasks, even if a row cannot be read
     claim_scope.py           which part of the queue a claim scans
     claim_timing.py          when to claim, and how many tasks
     held_tasks.py            releases and expires held tasks
-    prefetch.py              how many tasks to claim; unknown_functions.py whose tasks are left to other workers
+    prefetch.py              how many tasks to claim; unknown_functions.py lists the functions that cannot be imported
     leases.py                renews the leases and writes the heartbeat
     lease_backup.py          renews the leases while a function blocks the interpreter
     lease_backup_process.py  the process that does this
     settling.py              writes outcomes; settle_thread.py does so on a second session under load
     batch_size.py            how many outcomes one statement writes
-    endings.py               the outcomes that wait to be written
+    endings.py               the outcomes that are waiting to be written
     reports.py               progress and checkpoints of running functions
     commands.py              commands to this worker, such as cancel and drain
     reconnect.py             connects and reconnects

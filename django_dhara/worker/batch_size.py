@@ -1,7 +1,7 @@
 """How many rows one statement changes: as many as possible, fewer if the server is slow.
 
-A statement that timed out has changed nothing. If the same one were repeated, it would time out again until the leases
-that it should renew have expired.
+A statement that times out changes nothing. If the same statement were retried, it would keep timing out until the
+leases that it is meant to renew had expired.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ T = TypeVar("T")
 
 
 class BatchSize:
-    """The size of the next statement.
+    """The number of rows in the next statement.
 
     Args:
-        most: the largest and first number of rows.
+        most: the maximum number of rows, which is also the initial size.
     """
 
     LEAST = 10
@@ -27,7 +27,7 @@ class BatchSize:
         self.size = self._most = most
 
     def each(self, rows: Sequence[T], say: Callable[[Sequence[T]], None]) -> None:
-        """Call `say` with one part of the rows after the other; at least once, even without rows.
+        """Call `say` with each batch of rows. It is called at least once, even if there are no rows.
 
         Raises:
             Busy: from `say`; the caller tries the remaining rows again later.
@@ -44,12 +44,12 @@ class BatchSize:
                 return
 
     def failed(self, size: int) -> None:
-        """A statement of `size` rows timed out: the next one has a quarter of them.
+        """Record that a statement with `size` rows timed out. The next batch is a quarter of that size.
 
         Each failure takes almost a third of a lease, so there is time for only a few.
         """
         self.size = max(size // 4, self.LEAST)
 
     def succeeded(self) -> None:
-        """Allow the next statement a few more rows."""
+        """Increase the batch size a little after a successful statement."""
         self.size = min(self.size + self.size // 4 + 1, self._most)

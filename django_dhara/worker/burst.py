@@ -1,4 +1,4 @@
-"""Ends a burst: a worker that stops by itself when nothing is ready."""
+"""Decides when a `--burst` worker exits. Such a worker stops by itself when no task is ready."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
     from django_dhara.worker.claim_timing import Intake
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: How long a burst waits before it fails: for a database that is away or not migrated, and for tasks that others have
-#: locked. It also waits so long for a token. Nobody watches a burst, so it must not wait for ever.
+#: How long a burst worker waits for an unavailable or unmigrated database, or for locked tasks, before it fails. It
+#: also waits at most this long for a rate limit token. Burst workers run unattended, so they must not wait forever.
 MAX_WAIT_SECONDS = 10.0
-#: Between two checks of locked tasks.
+#: The pause between two checks for locked tasks.
 LOOK_SECONDS = 0.05
-#: The most locked tasks that the message names.
+#: The maximum number of locked tasks that the error message lists.
 MAX_NAMED = 5
 
 
 class Burst:
-    """Decides whether a burst is over. A claim that finds nothing is not enough, because it skips tasks that others
-    have locked.
+    """Decides whether a burst is over. An empty claim does not prove that, because claims skip tasks that other
+    transactions have locked.
 
     Args:
         fail: called with a reason when tasks stay locked.
@@ -40,8 +40,8 @@ class Burst:
         self._gives_up_at = inf
 
     def goes_on(self, execute: Execute) -> bool:
-        """Is there a due task that the last claim has skipped? Checked when nothing runs and the last claim found
-        nothing."""
+        """Return whether the last claim skipped a due task. This is only checked when the worker is idle and the last
+        claim found nothing."""
         demand = self._claimed.demand(None)
         if self._claimed.is_busy or self._claimed.endings:
             self._gives_up_at = inf

@@ -1,14 +1,14 @@
-"""Which part of the queue a worker's next claim scans: usually from where the last one began, sometimes all of it.
+"""Which part of the queue a worker's next claim scans: usually from a saved position, sometimes the whole queue.
 
 While a transaction holds an old snapshot (a dump, a report, a forgotten session), PostgreSQL cannot remove the index
 entries of claimed tasks. A claim that began at the head of the index would scan all of them again. So a claim begins at
-a remembered place in each part of the index. Tasks that appear before that place, because their transaction took long
-to commit or they were returned to the queue, are found by the next full scan. A place is never younger than
-`lifecycle.claim.LATE_SECONDS`. The pause between full scans is proportional to their cost: usually some milliseconds,
-and a second once dead entries make a scan take a hundred milliseconds.
+a saved position in each part of the index. A task can appear before that position, because its transaction was slow to
+commit or it was requeued. The next full scan finds such tasks. A saved position is always at least
+`lifecycle.claim.LATE_SECONDS` old. The pause between full scans is proportional to their cost: usually a few
+milliseconds, and a second once dead entries make a scan take a hundred milliseconds.
 
-A claim that leaves functions out, because it has no room for their kind, scans all of their waiting tasks. If it finds
-nothing, such claims pause in the same proportion.
+When the worker has no capacity for one kind of function (plain or async), a claim excludes those functions and has to
+scan past all of their waiting tasks. If it finds nothing, the next such claim is delayed in the same proportion.
 """
 
 from __future__ import annotations
@@ -24,40 +24,39 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand
 
-#: The pause after a full scan, or after a claim that left functions out and found nothing, as a multiple of its
-#: duration.
+#: The pause after a full scan, or after an empty claim that excluded functions, as a multiple of its duration.
 PAUSE_RATIO = 10.0
-#: A claim may also have taken long because the worker was frozen.
+#: The pause is capped, because a claim may have been slow only because the worker was frozen.
 LONGEST_PAUSE_SECONDS = 10.0
 
 
 class ClaimScope:
-    """What one worker remembers of the index between its claims."""
+    """The index positions and scan pauses that a worker keeps between claims."""
 
     def __init__(self) -> None:
         self.forget()
 
     def forget(self) -> None:
-        """Forget everything, so that the next claim is a full scan: it may be another server."""
+        """Reset everything, so that the next claim is a full scan. The worker may be on a different server now."""
         self._view, self._claimed_at = ClaimView(), 0.0
-        #: When the next full scan is allowed, and when functions may be left out again.
+        #: When the next full scan is allowed, and when claims may exclude functions again.
         self.whole_at = self.rests_until = 0.0
         #: Was the last claim a full scan?
         self._was_full_scan = False
-        #: Kinds of tasks (see `Demand`) of which none seems to wait, and until when to assume that: until the next full
-        #: scan, or until something wakes the worker.
+        #: The kinds of tasks (see `Demand`) that seem to have nothing waiting, and how long to assume that: until the
+        #: next full scan, or until something wakes the worker.
         self._absent: dict[str, float] = {}
-        #: The kinds of which the last claim, a full scan, found nothing.
+        #: The kinds that the last claim asked for, if it was a full scan and found nothing.
         self.found_none_of: frozenset[str] = frozenset()
 
     def look(self) -> ClaimView:
-        """What the next claim scans."""
+        """Return the part of the index that the next claim should scan."""
         self._claimed_at = monotonic()
         self._was_full_scan = self._view.is_whole or self._claimed_at >= self.whole_at
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
 
     def learn(self, demand: Demand, haul: Claimed, *, has_left_some: bool = False) -> None:
-        """Record what a claim for `demand` returned. `has_left_some`: it gave way to held tasks."""
+        """Record the result of a claim. `has_left_some` is true if it skipped tasks in favor of held ones."""
         self._view = haul.view
         now = monotonic()
         pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, LONGEST_PAUSE_SECONDS)
@@ -76,11 +75,11 @@ class ClaimScope:
                 self.rests_until = pause_ends
 
     def rests(self, demand: Demand) -> bool:
-        """Do claims that leave functions out still pause after an expensive one?"""
+        """Return whether this claim has to wait, because it excludes functions and the last such claim was empty."""
         return bool(demand.left_out) and monotonic() < self.rests_until
 
     def may_bring(self, demand: Demand) -> bool:
-        """May a claim for `demand` find anything, as far as is known?"""
+        """Return whether a claim for `demand` might find a task, judging by earlier claims."""
         now = monotonic()
         return not self.rests(demand) and any(self._absent.get(kind, 0.0) <= now for kind in demand.kinds)
 

@@ -1,10 +1,12 @@
-"""When a worker claims, and how it shares its room between pending tasks and those that wait under limits.
+"""When a worker claims, and how it divides its capacity between pending tasks and tasks held by limits.
 
-Another claim follows at once while claims find tasks; polling is for an empty queue. The higher priority comes first,
-whichever kind has it. With equal priorities the two kinds take turns.
+As long as claims find tasks, the next claim follows immediately. The worker only polls when the queue is empty. The
+task with the higher priority goes first, whether it is pending or held. At equal priority, pending and held tasks
+alternate.
 
-A worker that has caught up, and then hears of a single task, claims it by its id, which is faster. Tasks may have
-become ready without a notification, so it does that only if a slot stays free for the claim that follows.
+If a worker has emptied the queue and is then notified of a single task, it claims that task by id, which is faster.
+Other tasks may have become ready without a notification, so it only does this if a slot stays free for the next regular
+claim.
 """
 
 from __future__ import annotations
@@ -39,12 +41,13 @@ if TYPE_CHECKING:
 BROKEN_SECONDS = 1.0
 #: How often a worker without wake-ups claims while functions run, so that a cancel reaches them within a second.
 COMMAND_SECONDS = 0.8
-#: After a wake-up and a claim that left room, the next claim waits this long. It would delay the functions' start.
+#: If a claim after a wake-up returns fewer tasks than requested, the next claim waits this long. Claiming again
+#: immediately would delay the start of the functions.
 START_SECONDS = 0.001
 
 
 class Intake:
-    """The claims of one worker. All times are those of the monotonic clock."""
+    """Decides when a worker claims, and makes the claims. All times use the monotonic clock."""
 
     def __init__(
         self,
@@ -62,18 +65,21 @@ class Intake:
         #: How many more tasks the worker may claim; None: any number.
         self.tasks_left: int | None = None
         self.is_draining = False
-        #: Has a run been settled; may tasks have been taken that could not be read? Whoever acts on it resets it.
+        #: Whether a run was settled, and whether a failed claim may have left tasks assigned to this worker. The code
+        #: that acts on a flag resets it.
         self.has_settled = self.may_have_strays = False
         #: How many more claims follow a wake-up.
         self.rechecks_left = 0
-        #: None while the tables cannot hold tasks.
+        #: None until the migration that adds held tasks is applied.
         self.notes: ClaimNotes | None = None
-        #: Tasks that have ended here, for the releaser. A claim that finds no links empties the list.
+        #: The tasks that have ended in this worker, for the `Releaser`. The list is cleared when a claim reports that
+        #: no task waits for another.
         self.ended: list[UUID] = []
         self._claim_at = self._paused_until = self._lines_paused_until = self._check_tables_at = 0.0
-        #: Which kind had tasks last, and whether the last search of the lines was in vain.
+        #: Whether the last tasks claimed were pending rather than held, and whether the last search for held tasks was
+        #: slow and found nothing.
         self._was_pending = self._was_in_vain = False
-        #: Until then, senders of the last notification may commit more tasks without another.
+        #: Until this time, the sender of the last notification may commit more tasks without notifying again.
         self._unannounced_until = 0.0
         #: Has a claim after that time found nothing, and has nothing woken the worker since?
         self._has_caught_up = False
@@ -84,37 +90,37 @@ class Intake:
         return 0.0 if self._may_claim_more() else min(self._claim_at, self._take_at())
 
     def wake(self) -> None:
-        """There may be new tasks."""
+        """Claim as soon as possible, because there may be new tasks."""
         self._claim_at, self.scope.found_none_of, self._has_caught_up = 0.0, frozenset(), False
         self.taker.wake()
 
     def expect_lines(self) -> None:
-        """A task waits under a limit or a pause."""
+        """Start looking for held tasks, because a task is waiting for a limit or a pause."""
         self.taker.has_lines = True
         self.taker.wake()
 
     def rest(self, seconds: float) -> None:
-        """Claim next in so many seconds."""
+        """Delay the next claim by `seconds`."""
         self._claim_at = self._paused_until = monotonic() + seconds
         self._has_caught_up = False
 
     def forget(self) -> None:
-        """It may be another server now."""
+        """Reset the saved state after a reconnect, which may have reached a different server."""
         self.scope.forget()
         self.taker.keep_rules(self._options.lease_seconds)
         self._paused_until = 0.0
         self.wake()
 
     def check_tables(self, execute: Execute) -> None:
-        """Find out whether the tables can hold tasks, again and again until they can."""
+        """Check whether the schema supports held tasks. The check is repeated until it does."""
         if self.notes is None and monotonic() >= self._check_tables_at:
             self._check_tables_at = monotonic() + self._options.poll_seconds
             self.notes = ClaimNotes() if can_hold(execute) else None
 
     def claim(self, session: Session) -> None:
-        """Claim as many tasks as fit, if that is due."""
+        """If a claim is due, claim as many tasks as the worker has capacity for."""
         only_task = self._listen(session)
-        # A pooler may hide the crash after which claims have to be repeated.
+        # A pooler can hide a server crash, so the worker would not know that it has to repeat its claims.
         self._claiming.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
         priority = None
         if monotonic() >= self._take_at():
@@ -132,7 +138,7 @@ class Intake:
 
     @contextmanager
     def _resting_after_error(self, rest: Callable[[float], None]) -> Iterator[None]:
-        """Each kind rests by itself, so that a lasting error of one does not stop the other."""
+        """Pause after an error. Pending and held claims pause separately, so that errors in one don't block both."""
         try:
             yield
         except Exception as error:
@@ -142,7 +148,7 @@ class Intake:
             raise
 
     def _listen(self, session: Session) -> UUID | None:
-        """Take in the notifications. Returns a task if it is the only one announced since the worker caught up."""
+        """Read notifications. Return a task's id if it is the only one announced since the queue was last empty."""
         only_task = None
         if self._listening.open(session):
             self.wake()  # notifications sent before LISTEN are lost
@@ -176,7 +182,7 @@ class Intake:
     def _claim_one(self, execute: Execute, task: UUID) -> None:
         sent_at, demand = monotonic(), self._runs.demand(self._most)
         if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_bring(demand):
-            return  # the usual claim is due
+            return  # a regular claim is due
         claims = self._claiming.claim_one(execute, task, demand)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
         counters.CLAIM_TASKS.observe(len(claims))
@@ -207,7 +213,8 @@ class Intake:
         self._commands.obey(execute, claimed.orders)
 
     def _lowest_priority(self, held_priority: int | None) -> int:
-        """Pending tasks below it give way to held ones, but not to a long search among lines that are all full."""
+        """Return the lowest priority at which to claim pending tasks. Those below it yield to held tasks, unless the
+        last search for held tasks was slow and found every limit full."""
         if held_priority is None or self._was_in_vain:
             return MIN_PRIORITY
         return held_priority + 1 if self._was_pending else held_priority
@@ -228,7 +235,7 @@ class Intake:
 
     def _rest_from_lines(self, seconds: float) -> None:
         self._lines_paused_until, self.may_have_strays = monotonic() + seconds, True
-        self.taker.wake()  # the lines that it was trying are forgotten
+        self.taker.wake()  # the failed claim lost track of the held tasks it was trying, so scan again
 
     def _take_at(self) -> float:
         if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._most)).limit):

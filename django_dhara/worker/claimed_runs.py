@@ -1,6 +1,6 @@
 """The runs that a worker holds, from the claim until the database has accepted their outcomes.
 
-Only the control loop calls this. Threads that run functions append ended runs to the outbox and wake the loop.
+Only the control loop calls this module. Threads that run functions append ended runs to the outbox and wake the loop.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from django_dhara.worker.waker import Waker
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
-#: Tasks that no thread has started after this many seconds return to the queue: another worker may be idle.
+#: A claimed task that has not started after this many seconds is requeued, because another worker may be idle.
 STALE_SECONDS = 0.25
-#: With this many outcomes that the database has not accepted yet, nothing more is claimed.
+#: The worker stops claiming while this many outcomes are waiting to be written.
 MAX_ENDINGS = 3000
 
 
 def most_runs(options: Options) -> int:
-    """How many runs a worker can hold: each kind of function has its slots and its prefetch."""
+    """Return the maximum number of runs that a worker can hold: slots, prefetched tasks and unwritten outcomes."""
     return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
 
 
@@ -49,7 +49,7 @@ class ClaimedRuns:
     """The runs of one worker and the executors that run them.
 
     Args:
-        reporter: takes progress, checkpoints and starts of running functions.
+        reporter: receives the progress, checkpoints and start reports of running functions.
         alarm: wakes the control loop.
         fail: called with a reason when the worker cannot run functions, or a thread that it needs has died.
     """
@@ -112,18 +112,18 @@ class ClaimedRuns:
 
     @property
     def slots(self) -> int:
-        """How many plain functions can run at once at the moment."""
+        """How many plain functions can run concurrently right now."""
         return self._plain.slots
 
     @property
     def free_slots(self) -> int:
-        """How many more functions could start at once, of whichever kind."""
+        """How many more functions could start immediately, whether they are plain or async."""
         coroutines = len(self._open_async)
         return min(self.slots - len(self._open) + coroutines, self._options.async_concurrency - coroutines)
 
     @property
     def children(self) -> list[int]:
-        """The process ids of its children."""
+        """The ids of the worker's child processes."""
         return [*self._plain.children, *self._suspects.children]
 
     @property
@@ -148,8 +148,8 @@ class ClaimedRuns:
     def is_urgent(self) -> bool:
         """Has a run ended that the control loop should see before the next flush?
 
-        That is so if no flush is due, or if there is room for a claim. Waking the loop for every run would make the
-        loop and the functions' threads wait for each other task by task.
+        This is the case if no flush is scheduled, or if there is capacity for another claim. Waking the loop for every
+        run would make the loop and the executor threads wait for each other after each task.
         """
         ended = len(self._outbox)
         enough = self._prefetch.enough + (self._async_prefetch.enough if self._open_async else 0)
@@ -161,11 +161,11 @@ class ClaimedRuns:
 
     @property
     def abandoned(self) -> int:
-        """The number of overdue functions that do not end. Each occupies a thread until it does."""
+        """The number of timed-out functions that are still running. Each occupies a thread until it returns."""
         return len(self._abandoned)
 
     def load(self) -> Load:
-        """The numbers for the metrics; from any thread."""
+        """Return the counts for the metrics. Safe to call from any thread."""
         held = list(self._open)
         return Load(
             running=sum(run.started is not None for run in held),
@@ -185,10 +185,10 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ claiming
 
     def demand(self, at_most: int | None) -> Demand:
-        """What to claim now.
+        """Return how many tasks to claim now, and of which kinds.
 
-        If only one kind of function has room, the other kind is left out. Such a claim reads past all tasks of that
-        kind, so it is not made if they have room again in a moment.
+        If there is capacity for only one kind of function (plain or async), the other kind is excluded. Such a claim
+        has to scan past all excluded tasks, so it is skipped if capacity for them will be free in a moment.
         """
         plain = self._prefetch.room(len(self._open) - len(self._open_async)) if self._plain.is_ready else 0
         coroutines = self._async_prefetch.room(len(self._open_async))
@@ -201,14 +201,14 @@ class ClaimedRuns:
         return self._suspects.demand(limit, [*self._unknown.paths(), *no_room], kinds)
 
     def take(self, claims: Iterable[Claim], lease_ends: float) -> None:
-        """Add claimed tasks and start them as soon as an executor has room."""
+        """Add claimed tasks and start them as soon as an executor has a free slot."""
         common = (self._worker, type(self._backend), self._backend.alias, self._options, self._reporter)
         on_begin, now = self._lease_backup.show, monotonic()
         runs = [Run(claim, *common, lease_ends, on_begin, now) for claim in claims]
         coroutines = {run for run in runs if run.claim.function in registry.async_paths}
         suspects = [run for run in runs if run.claim.lost and run.claim.is_suspect]
         self._kind_share.brought(len(coroutines), len(runs))
-        size = sum([len(run.claim.payload or "") for run in runs])  # none if the row was deleted before it was read
+        size = sum([len(run.claim.payload or "") for run in runs])  # no payload if the row was deleted first
         for prefetch in (self._prefetch, self._async_prefetch):
             prefetch.brought(len(runs), size)
         self._runs |= dict.fromkeys(runs)
@@ -226,7 +226,7 @@ class ClaimedRuns:
         self._executor_of(run).submit(run)
 
     def _executor_of(self, run: Run) -> Executor:
-        """The executor that runs it, or where it waits."""
+        """Return the executor in which the run is running or waiting."""
         shared = self._loop if run in self._open_async or run.is_async else self._plain
         return self._suspects.executor_of(run) or shared
 
@@ -279,7 +279,7 @@ class ClaimedRuns:
         self._reported_blocked.discard(run)
 
     def forget(self, run: Run) -> Ending:
-        """Drop a run that the database has settled or refused; returns its ending."""
+        """Drop a run whose outcome the database has accepted or refused, and return its `Ending`."""
         self._drop(run)
         return self.endings.take(run)
 
@@ -293,7 +293,7 @@ class ClaimedRuns:
         return self._raised.pop(run, None)
 
     def lose(self, run: Run) -> None:
-        """The lease is lost: ask the function to stop, and do not write its outcome."""
+        """Handle a lost lease: ask the function to stop, and discard its outcome."""
         run.lost = run.canceled = True
         self._drop(run)
         self.endings.pop(run, None)
@@ -323,7 +323,8 @@ class ClaimedRuns:
             self._executor_of(run).show_stack(run, tell)
 
     def check(self, now: float) -> None:
-        """Look for overdue functions, tasks that wait here too long, and functions that block the event loop."""
+        """Look for overdue functions, tasks that have waited too long to start, and functions that block the event
+        loop."""
         for run in list(self._open):
             started_at = run.picked if run.started is None else run.started
             if started_at is not None and not run.abandoned and now - started_at > run.timeout:
@@ -350,7 +351,7 @@ class ClaimedRuns:
         if not executor.replace(run):
             self._abandoned.add(run)
         if run.lost:
-            run.is_superseded = True  # see `overdue.py`
+            run.is_superseded = True  # see `run/overdue.py`
             self._close_run(run)
         elif isinstance(run.task, Task) and run.task.backoff is not None:
             self._signal_thread.submit(
@@ -388,20 +389,20 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ stopping
 
     def suspend(self) -> None:
-        """The database is away: start nothing more, and tell running functions that their leases are at risk."""
+        """Handle a database outage: start no more runs, and tell running functions that their leases are at risk."""
         self._suspended += self._take_back()
         for run in self._runs:
             run.at_risk = True
 
     def resume(self) -> None:
-        """The database is back and the leases are renewed: start the runs that were held back."""
+        """Start the runs that were suspended during an outage. The leases must have been renewed first."""
         suspended, self._suspended = self._suspended, []
         for run in suspended:
             run.taken = monotonic()
             self._submit(run)
 
     def drain(self) -> None:
-        """Return tasks that have not started to the queue, and tell running functions that the worker stops."""
+        """Requeue the tasks that have not started, and tell running functions that the worker is stopping."""
         suspended, self._suspended = self._suspended, []
         self._hand_back([*suspended, *self._take_back()])
         for run in self._open:
@@ -426,11 +427,11 @@ class ClaimedRuns:
             self._signal_thread.submit(call)
 
     def is_heard(self) -> bool:
-        """Is the signal thread alive, which makes the calls given to `tell`?"""
+        """Return whether the signal thread, which makes the calls passed to `tell`, is alive."""
         return self._signal_thread.lives
 
     def close(self) -> None:
-        """End the executors' threads, except those whose function does not end."""
+        """Stop the executors' threads, except those that are stuck in a function."""
         self._lease_backup.close()
         self._suspects.close()
         self._plain.close()

@@ -20,7 +20,7 @@ from django_dhara.models import Command
 from django_dhara.run import stacks
 from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: A stack that takes longer than this is answered with "silent".
+#: If collecting a stack takes longer than this, the answer is "silent".
 ANSWER_SECONDS = 1.5
 
 _ANSWER = """/* dhara:answer */
@@ -41,7 +41,7 @@ class Commands:
 
     def __init__(self, hand: ClaimedRuns, stop: Callable[[], None], ring: Callable[[], None]) -> None:
         self._claimed, self._stop, self._ring = hand, stop, ring
-        #: The commands whose answers are awaited, by id, and until when.
+        #: The deadline of each command that is still waiting for its answer, by id.
         self._awaited: dict[int, float] = {}
         #: Answers from other threads.
         self._arrived: deque[tuple[int, Any]] = deque()
@@ -52,14 +52,14 @@ class Commands:
         return bool(self._arrived)
 
     def obey(self, execute: Execute, orders: Iterable[WorkerCommand]) -> None:
-        """Carry out these commands, and write the answers that are known already."""
+        """Carry out these commands, and write the answers that are already available."""
         for command in orders:
             if command.id not in self._awaited and command.id not in self._answers:
                 self._handle(command)
         self.answer(execute)
 
     def answer(self, execute: Execute) -> None:
-        """Write new answers in one statement; they are kept if the database does not accept it."""
+        """Write new answers in one statement. If it fails, they are kept for the next attempt."""
         while self._arrived:
             id_, answer = self._arrived.popleft()
             if self._awaited.pop(id_, None) is not None:
@@ -76,7 +76,7 @@ class Commands:
             self._answers[id_] = json.dumps(stacks.SILENT)
 
     def _handle(self, command: WorkerCommand) -> None:
-        """Carry out one command. Anything may stand in a row, so a malformed one must not stop the worker."""
+        """Carry out one command. Its row can contain anything, and a malformed command must not stop the worker."""
         try:
             answer = self._carry_out(command)
         except (LookupError, TypeError, ValueError, AttributeError) as error:

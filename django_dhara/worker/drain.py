@@ -1,5 +1,4 @@
-"""The drain of a stopping worker: it claims nothing more, lets functions finish, and interrupts those that take too
-long."""
+"""Drains a stopping worker: it stops claiming, lets functions finish, and interrupts those that take too long."""
 
 from __future__ import annotations
 
@@ -13,12 +12,12 @@ from django_dhara.worker.registration import Registration
 if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: For the last statements after the drain.
+#: The time allowed for writing the remaining outcomes after the drain.
 FAREWELL_SECONDS = 4.0
 
 
 class Drain:
-    """Whether a worker stops, and how far it is.
+    """Tracks whether a worker is stopping, and how far the drain has progressed.
 
     Args:
         worker: writes the worker's row.
@@ -29,7 +28,7 @@ class Drain:
         self._worker, self._seconds = worker, seconds
         #: Should the worker stop? Set from any thread.
         self.is_wanted = False
-        #: How many signals have asked for it. The second one interrupts the running functions at once.
+        #: The number of stop signals received. The second one interrupts the running functions at once.
         self.signals = 0
         #: When functions are interrupted, by the monotonic clock; None: the drain has not begun.
         self._ends: float | None = None
@@ -37,11 +36,11 @@ class Drain:
 
     @property
     def is_due(self) -> bool:
-        """Should the control loop begin it?"""
+        """Whether a drain was requested and has not begun yet."""
         return self.is_wanted and self._ends is None
 
     def follow(self, held: ClaimedRuns) -> None:
-        """Begin the drain if it is due, and interrupt the functions that outlive it. Call it in every round."""
+        """Begin the drain if it is due, and interrupt functions after its deadline. Call this in every iteration."""
         if self.is_due:
             log_lines.WORKER_DRAINS.log(worker=self._worker.name, running=held.running, seconds=self._seconds)
             self._ends = monotonic() + self._seconds
@@ -55,11 +54,11 @@ class Drain:
         return self._ends is not None and (self.signals > 1 or monotonic() >= self._ends)
 
     def write(self, execute: Execute) -> None:
-        """Write into the worker's row that it drains, once."""
+        """Mark the worker's row as draining, unless that was already done."""
         if self._ends is not None and not self._is_written:
             self._is_written = True
             self._worker.draining(execute)
 
     def may_leave(self, held: ClaimedRuns) -> bool:
-        """May the worker exit when no function runs? Not before its outcomes are written, or that takes too long."""
+        """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
         return self._ends is not None and (not held.endings or monotonic() > self._ends + FAREWELL_SECONDS)

@@ -1,4 +1,4 @@
-"""How ended runs ended, until the database has accepted it."""
+"""The outcomes of runs that have ended, kept until the database has accepted them."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from django_dhara.run.execution import Run
 
 
 class Endings(dict[Run, Ending]):
-    """By run, in the order in which they ended."""
+    """Maps each run to its unwritten outcome, in the order in which the runs ended."""
 
     def __init__(self) -> None:
         super().__init__()
-        #: Since when the first of them waits to be written.
+        #: When the oldest outcome began waiting to be written.
         self.waiting_since = 0.0
 
     def add(self, run: Run, ending: Ending) -> None:
@@ -22,10 +22,10 @@ class Endings(dict[Run, Ending]):
         self[run] = ending
 
     def take(self, run: Run) -> Ending:
-        """The database has answered. The next one has waited for this answer, not longer."""
+        """Remove an outcome that the database has accepted or refused, and restart the wait for the others."""
         self.waiting_since = monotonic()
         return self.pop(run)
 
     def remain(self, since: float) -> None:
-        """Some of those that were to be written at this time were not."""
+        """Backdate the wait to `since`, because a write that began then may have left outcomes unwritten."""
         self.waiting_since = since

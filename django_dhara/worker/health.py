@@ -1,7 +1,7 @@
-"""Health checks for probes. Each gives a reason, and all are cheap.
+"""Health checks for probes. Each check is cheap and reports a reason for its result.
 
-They query the database, not the processes: a worker's heartbeat shows at least every third of its lease that its
-control loop runs. `manage.py dhara_health` uses a session of its own with a deadline, the site the request's
+The checks query the database, not the processes: a worker whose control loop is running writes a heartbeat at least
+three times per lease. `manage.py dhara_health` uses its own session with a deadline. The health view uses the request's
 connection.
 """
 
@@ -65,8 +65,8 @@ def unreachable(alias: str, error: BaseException) -> Finding:
     return Finding("database", False, f"database '{alias}' does not answer: {one_line(error)}")
 
 
-#: The limit for the age of a heartbeat is the worker's lease, in which it sends at least three. Workers that can run
-#: functions come first.
+#: By default, a heartbeat is too old after one lease, during which a worker sends at least three. Workers that can run
+#: functions are sorted first.
 _WORKERS = """/* dhara:health_workers */
 SELECT name, extract(epoch FROM statement_timestamp() - heartbeat_at)::float8, lease_seconds, stopped_at IS NOT NULL,
        draining_at IS NOT NULL, concurrency
@@ -83,12 +83,12 @@ LIMIT 1
 
 
 class Wanted(NamedTuple):
-    """Which worker must be alive; one of several matches is enough.
+    """Selects the worker that must be alive. If several workers match, one live worker is enough.
 
     Args:
         who: its name, its id, or HOST:PID; empty: any.
-        queue: one that it serves; empty: any.
-        max_age: seconds since its last heartbeat; None: its lease.
+        queue: a queue that it serves; empty: any.
+        max_age: the maximum age of its last heartbeat, in seconds; None: its lease.
     """
 
     who: str = ""
@@ -124,7 +124,7 @@ def worker(execute: Execute, backends: list[str], wanted: Wanted) -> Finding:
 
 
 #: An expired lease is rescued within one sweep. After an outage, or while its worker sends heartbeats, it takes up to
-#: one lease longer. After twice that time no reaper is running.
+#: one lease longer. If a task is still not rescued after twice that time, no reaper is running.
 _OVERDUE = """/* dhara:health_overdue */
 SELECT 1 FROM dhara_task
 WHERE state = 'RUNNING' AND backend = %(backend)s
@@ -149,8 +149,8 @@ def examine(connect: Callable[[str], Execute], chosen: list[DharaBackend], wante
     """Run all checks.
 
     Args:
-        connect: returns a function that runs statements on a database. Both may raise anything.
-        wanted: None: workers are not checked.
+        connect: returns a function that runs statements on a database. Either function may raise any exception.
+        wanted: the worker to check for, or None to skip the worker and reaper checks.
     """
     if not chosen:
         return [

@@ -1,5 +1,5 @@
-"""The heartbeat file: its modification time tells a probe when the control loop last ran, without starting an
-interpreter."""
+"""The heartbeat file: a probe can tell from its modification time when the control loop last ran, without starting
+Python."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from time import monotonic
 
 from django_dhara.telemetry import log_lines
 
-#: Seconds between two changes of the file's time.
+#: The minimum time between two updates of the file's modification time.
 BEAT_SECONDS = 1.0
 #: The first bytes of a heartbeat file.
 _BEGINNING = b'{"pid": '
@@ -23,7 +23,8 @@ class HeartbeatFile:
     """Updates a file while the control loop runs.
 
     Args:
-        path: of the file; empty: there is none. Use a local disk or memory, since the control loop waits for the write.
+        path: the file's path, or empty for no file. Use a local disk or memory, since the control loop waits for the
+            write.
     """
 
     def __init__(self, path: str = "") -> None:
@@ -38,7 +39,7 @@ class HeartbeatFile:
         return self._next_at - BEAT_SECONDS + IDLE_SECONDS
 
     def beat(self) -> None:
-        """Record that the loop runs."""
+        """Record that the control loop is running."""
         self.turned_at = monotonic()
         if self.turned_at >= self._next_at:
             self._next_at = self.turned_at + BEAT_SECONDS
@@ -51,7 +52,7 @@ class HeartbeatFile:
                 os.utime(self._path)
             except FileNotFoundError:
                 self._write()
-        except OSError as error:  # the worker goes on; the probe notices the old file
+        except OSError as error:  # the worker keeps running; the probe will notice the stale file
             log_lines.HEARTBEAT_FAILED.log_throttled("", path=str(self._path), reason=error)
 
     def begin(self) -> None:
@@ -59,7 +60,7 @@ class HeartbeatFile:
 
         Raises:
             OSError: the file cannot be written.
-            ValueError: there is another file, or the path is invalid.
+            ValueError: a different file exists at the path, or the path is invalid.
         """
         if self._path is not None:
             if not self._is_free(self._path):
@@ -67,7 +68,7 @@ class HeartbeatFile:
             self._write()
 
     def _is_free(self, path: Path) -> bool:
-        """Is there no file, an empty one, or a heartbeat file?"""
+        """Return whether the path is unused, an empty file, or a heartbeat file."""
         if not path.exists():
             return not path.is_symlink()
         if not path.is_file():

@@ -1,8 +1,9 @@
 """The suspects that a worker holds, the child processes that run them, and how many more it may claim.
 
-Most workers die with their machine, and all their tasks are innocent. So after a first loss, suspects run side by side.
-A task may also kill its worker from inside a child, for example by using up the memory of a container. So a worker
-holds only one task that was lost repeatedly, and each task beside a killer loses at most two runs in a row to it.
+A suspect is a task whose run was lost with its worker, and which may have caused the crash. Most workers die because
+their machine does, and none of their tasks is to blame. So after a first loss, suspects run concurrently. But a task
+can kill its worker even from a child process, for example by using up a container's memory. So a worker holds only one
+repeatedly lost task at a time, and a harmless task loses at most two consecutive runs to a task that kills workers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from django_dhara.run.suspects import SuspectProcess
 from django_dhara.worker import memory
 from django_dhara.worker.prefetch import Demand
 
-#: The memory that a new child is expected to need, as a multiple of that of the worker's own process.
+#: The memory that a new child is expected to need, as a multiple of the worker's own memory.
 CHILD_SIZE = 1.5
 
 
@@ -25,17 +26,17 @@ class HeldSuspects:
     """The suspects of one worker.
 
     Args:
-        most: how many it holds at once.
+        most: the maximum number of suspects to hold at once.
         new_process: makes a `SuspectProcess`, which starts its child on demand.
     """
 
     def __init__(self, most: int, new_process: Callable[[], SuspectProcess]) -> None:
         self._processes = [new_process() for _ in range(most)]
-        #: The level of suspicion of each, from its claim until it is settled.
+        #: The suspicion level of each run, from its claim until it is settled.
         self._held: dict[Run, int] = {}
-        #: Those that have a process of their own, until their functions have ended.
+        #: The runs that have their own process, until their functions have ended.
         self._isolated: dict[Run, SuspectProcess] = {}
-        #: How many children fit into the memory. It is measured when the first suspect arrives.
+        #: How many children fit in memory. This is measured when the first suspect arrives.
         self._most_children = 1
 
     @property
@@ -43,7 +44,7 @@ class HeldSuspects:
         return [pid for process in self._processes for pid in process.children]
 
     def demand(self, limit: int, left_out: list[str], kinds: frozenset[str]) -> Demand:
-        """The demand for a claim of `limit` tasks. Tasks that were cleared need no room among the suspects."""
+        """Return the `Demand` for a claim of `limit` tasks. Cleared tasks do not count toward the suspect limit."""
         if not self._held and not self._isolated:
             return Demand(limit, 1, left_out, kinds | {"suspect", "repeated suspect"}, REPEATED)
         room = min(len(self._processes) - len(self._held), self._most_children - len(self._isolated))
@@ -70,15 +71,15 @@ class HeldSuspects:
         return process.ground if process else None
 
     def end(self, run: Run) -> None:
-        """The run's function has ended, or will not start."""
+        """Free the run's child process, because its function has ended or will not start."""
         self._isolated.pop(run, None)
 
     def drop(self, run: Run) -> None:
-        """The run is settled, or has lost its task."""
+        """Forget a run that is settled or has lost its lease."""
         self._held.pop(run, None)
 
     def check(self, now: float) -> list[Run]:
-        """End idle children. Returns the runs whose child does not start, and which have to run elsewhere."""
+        """Stop idle children. Return the runs that have to run elsewhere because their child failed to start."""
         busy = set(self._isolated.values())
         runs = [run for process in self._processes for run in process.check(now, is_busy=process in busy)]
         for run in runs:
@@ -95,6 +96,7 @@ class HeldSuspects:
 
 
 def _children_that_fit(default: int) -> int:
-    """Too many children would kill this worker too, and its tasks would then kill the next one in the same way."""
+    """Return how many children fit in memory. Too many would kill this worker too, and its tasks would then kill the
+    next worker in the same way."""
     available, own = memory.available(), memory.resident()
     return default if available is None or not own else int(available / (own * CHILD_SIZE))

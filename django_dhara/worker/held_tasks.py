@@ -1,4 +1,7 @@
-"""Looks after held tasks between a worker's claims: at once for the tasks that ended here, and by a sweep for all."""
+"""Releases held tasks between claims, as soon as their upstreams end in this worker.
+
+A periodic sweep covers the upstreams that ended elsewhere, and cancels expired tasks.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,15 @@ from django_dhara.tasks import registry
 if TYPE_CHECKING:
     from django_dhara.worker.claim_timing import Intake
 
-#: The worker's other duties come first again after so many seconds: on the control loop, and on the settle thread.
+#: The time limits for one round of releasing tasks, on the control loop and on the settle thread. They keep the
+#: worker's other duties from being delayed.
 STEP_SECONDS, ASIDE_SECONDS = 0.02, 0.2
 #: The pause after a slice of the sweep, as a multiple of its duration.
 PAUSE_RATIO = 20.0
 #: How often a worker declares its limits again, so that their rows are kept.
 DECLARE_SECONDS = 60.0
 
-#: The only statement that a project without limits and flows pays for, once in SWEEP_SECONDS.
+#: The only statement that a project without limits and flows pays for. It runs once every SWEEP_SECONDS.
 _SURVEY = f"""/* dhara:has_held */
 SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({STRAYS}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
 """
@@ -55,14 +59,15 @@ class Releaser:
         self._worker, self._options, self._intake = worker, options, intake
         self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
         self._advance = Advance()
-        #: From the settle thread: the tasks that it has followed up, and what came of that.
+        #: Results from the settle thread: the ended tasks that it has processed, and the work that remains.
         self._done_aside: deque[tuple[list[UUID], Advance]] = deque()
-        #: Backends and queues that have new tasks: released ones, or those that follow an end.
+        #: Backends and queues that have new tasks: released tasks, or followers of a task that has ended.
         self._to_wake: set[tuple[str, str]] = set()
         self._sweep_at = self._declare_at = 0.0
-        #: How many functions had limits when they were declared. A worker imports some only when it gets their tasks.
+        #: How many functions had limits at the last declaration. The number can grow, because a worker imports some
+        #: functions only when it claims their tasks.
         self._declared = 0
-        #: Is this worker in the middle of a sweep, which is its first?
+        #: True until this worker has finished its first sweep.
         self._is_starting = True
 
     @property
@@ -78,7 +83,7 @@ class Releaser:
         return self._intake.notes is not None and (self._is_starting or not self.due_at)
 
     def settled(self, claim: Claim, state: State) -> None:
-        """The outcome of a run was written."""
+        """Record that a run's outcome was written, so that the tasks waiting for it or its limits can proceed."""
         self._intake.has_settled = True
         if claim.line:
             self._intake.taker.free(claim.line)
@@ -90,7 +95,7 @@ class Releaser:
                 self._to_wake |= {(each.backend, each.queue_name) for each in followers.values()}
 
     def tick(self, execute: Execute) -> None:
-        """Do what is due, for a moment."""
+        """Do a short step of the work that is due."""
         self._wake_workers(execute)
         if self._intake.notes is None:
             return
@@ -104,7 +109,7 @@ class Releaser:
             self._sweep(execute)
 
     def follow_up(self, execute: Execute) -> None:
-        """Release or cancel what waits for the tasks that have ended here."""
+        """Release or cancel the tasks that depend on tasks that have ended in this worker."""
         if self._intake.notes and self._intake.notes.has_links:
             self._advance.ended.update(self._intake.ended)
             self._intake.ended.clear()
@@ -118,7 +123,7 @@ class Releaser:
             self._tell(execute, self._advance.run(execute, STEP_SECONDS))
 
     def follow_up_aside(self, execute: Execute, ended: list[UUID]) -> None:
-        """The same on the settle thread, so that the control loop claims meanwhile."""
+        """Like `follow_up`, but on the settle thread, so that the control loop can keep claiming."""
         if (notes := self._intake.notes) and notes.has_links:
             advance = Advance(ended)
             try:

@@ -1,12 +1,12 @@
 """Starts a process that renews leases while a function blocks the interpreter.
 
-One call in C, such as a bad regular expression, can hold the interpreter's lock for minutes. Meanwhile no thread of the
+One call in C, such as a bad regular expression, can hold the GIL for minutes. Meanwhile no thread of the
 worker runs, not even the control loop. If the loop has not run for a sixth of a lease, the backup process sends the
-worker a signal, which a living process answers without the lock. It then renews the leases of the runs that have
-started, each up to its timeout. A frozen or dead process does not answer, and its tasks are rescued.
+worker a signal, which a live process can answer without the GIL. The backup process then renews the leases of the runs
+that have started, each up to its timeout. A frozen or dead process does not answer, and its tasks are rescued.
 
-The process (`lease_backup_process.py`) is a bare interpreter that connects only when it has to. It starts with the
-first task.
+The process (`lease_backup_process.py`) is a bare interpreter that connects to the database only when needed. It starts
+with the first task.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from django_dhara.worker import lease_backup_process
 from django_dhara.worker.lease_backup_process import ROW, TURN
 from django_dhara.worker.waker import Waker
 
-#: Seconds until another process is started after one that could not start or has died.
+#: The delay before the backup process is started again after it has died or failed to start.
 AGAIN_SECONDS = 60.0
 
 
@@ -42,8 +42,8 @@ class LeaseBackup:
 
     Args:
         options: the worker's options.
-        alarm: has the pipe to which signals are written. If it receives no signals, there is no backup process.
-        size: the most runs that have started and are not settled.
+        alarm: owns the pipe to which signals are written. If it receives no signals, there is no backup process.
+        size: the maximum number of runs that have started and are not settled.
     """
 
     def __init__(self, options: Options, alarm: Waker, size: int) -> None:
@@ -53,7 +53,7 @@ class LeaseBackup:
         self._start_at = 0.0
 
     def show(self, run: Run) -> None:
-        """Add a run whose function starts. From any thread."""
+        """Share a run with the backup process when its function starts. Safe to call from any thread."""
         if self._shared_runs is not None:
             self._shared_runs.show(run)
 
@@ -68,7 +68,7 @@ class LeaseBackup:
             self._shared_runs.turn(monotonic())
 
     def start(self) -> None:
-        """Start the process if it does not run; checked once in a while as long as functions run."""
+        """Start the backup process unless it is running. This is checked at most once every `AGAIN_SECONDS`."""
         now = monotonic()
         if now >= self._start_at and self._waker.hears_signals:
             self._start_at = now + AGAIN_SECONDS
@@ -76,7 +76,7 @@ class LeaseBackup:
                 self._start_process()
 
     def close(self) -> None:
-        """End the process."""
+        """Stop the backup process."""
         self._end_process()
         self._start_at = float("inf")
         if self._shared_runs is not None:
@@ -112,7 +112,7 @@ class LeaseBackup:
             process.stdin.close()
 
     def _settings_of_process(self, file: int) -> dict[str, Any]:
-        """The settings of the process. They are sent through a pipe, because they contain a password."""
+        """Return the backup process's settings. They are sent through a pipe, because they contain a password."""
         options = self._options
         return {
             "memory": file,

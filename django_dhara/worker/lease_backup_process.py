@@ -1,7 +1,7 @@
 """A process that renews a worker's leases while a function blocks the worker's interpreter; see `lease_backup.py`.
 
-It is run as a file and imports neither Django nor the rest of this package: it sleeps as a bare interpreter, and has to
-be ready within seconds on a busy machine.
+It runs as a script and imports neither Django nor the rest of this package at startup, because it is idle most of the
+time and has to be ready within seconds on a busy machine.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ ROW = struct.Struct("16sqd")
 SIGNAL = signal.SIGURG
 #: How long the answer may take, and how long to wait before another attempt to renew.
 ANSWER_SECONDS, RETRY_SECONDS = 1.0, 0.5
-#: Not the id of a worker: this renewal must not count as a heartbeat, so that other workers get the tasks that have not
-#: started.
+#: A placeholder id. The renewal must not count as the worker's heartbeat, so that other workers get the tasks that have
+#: not started.
 _NO_WORKER = UUID(int=0)
 
 
 class Renewer:
-    """Renews leases while the worker is alive and its control loop does not run.
+    """Renews leases while the worker is alive and its control loop is blocked.
 
     Args:
         given: settings from `LeaseBackup`.
@@ -63,8 +63,8 @@ class Renewer:
         return [(UUID(bytes=id_), lease) for id_, lease, ends in rows if ends > now]
 
     def _is_worker_alive(self) -> bool:
-        """Does the worker answer a signal? Python's C handler writes to the worker's pipe whoever holds the
-        interpreter's lock. A stopped process runs no handler."""
+        """Return whether the worker answers a signal. Python's C handler writes to the worker's pipe no matter which
+        thread holds the GIL. A stopped process runs no handler."""
         before, until = self._unread(), monotonic() + ANSWER_SECONDS
         os.kill(self._given["worker"], SIGNAL)
         while self._unread() == before and monotonic() < until:
@@ -121,7 +121,8 @@ def _on_alarm(number: int, frame: Any) -> None:
 
 
 def main() -> None:
-    """Check until the worker ends. That closes our input, unless a process that a function forked holds it open."""
+    """Keep checking until the worker exits. Its exit closes our stdin, unless a process forked by a task keeps the pipe
+    open, so the parent's id is checked too."""
     for number in (signal.SIGINT, signal.SIGTERM):  # a supervisor signals the whole group; the worker still drains
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGALRM, _on_alarm)

@@ -19,9 +19,9 @@ from django_dhara.worker.batch_size import BatchSize
 if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
-#: The most leases that one statement renews.
+#: The maximum number of leases that one statement renews.
 MAX_RENEWED = 10_000
-#: No task has a lease with this number, so a settle with it is refused.
+#: No task has a lease with this number, so an outcome written with it is refused.
 NO_LEASE = -1
 
 
@@ -49,7 +49,7 @@ class Leases:
         #: When to check again, by the monotonic clock.
         self.due_at = 0.0
         self._heartbeat_at = 0.0
-        #: The last renewal timed out, so the next one comes before everything that can wait.
+        #: True if the last renewal timed out. The next renewal then takes precedence over all non-urgent statements.
         self.is_late = False
 
     def renew(self, execute: Execute) -> None:
@@ -68,7 +68,7 @@ class Leases:
         self._renew(execute, self._claimed.runs)
 
     def reclaim(self, execute: Execute) -> None:
-        """Repeat the claims that a crash has undone. On a new session it has to come before any write of a run."""
+        """Repeat the claims that a server crash has undone. On a new session, call this before writing to any run."""
         options, runs = self._options, self._claimed.runs
         if not runs or options.durable_claims or not can_hold(execute):
             return
@@ -80,14 +80,14 @@ class Leases:
                 endings[run] = ending._replace(lease=NO_LEASE)
 
     def _lose(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
-        # An ended run may already be settled by a statement whose answer never came. Settling finds that out.
+        # An ended run may have been settled by a statement that got no response. The next settle will detect that.
         for run in runs:
             if run.key in refused and run not in self._claimed.endings:
                 self._claimed.lose(run)
                 self._on_lost(run)
 
     def _renew(self, execute: Execute, runs: Iterable[Run]) -> None:
-        """Renew in one statement if the server is fast enough. The leases that expire first come first."""
+        """Renew in one statement if the server is fast enough. Otherwise, start with the leases that expire first."""
         try:
             if self.is_late:
                 lifecycle.beat(execute, self._worker)  # a heartbeat makes the reapers wait

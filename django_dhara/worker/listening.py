@@ -1,4 +1,4 @@
-"""A worker's listening session. It is tested, and closed if no notification arrives."""
+"""A worker's LISTEN session. The worker sends it test notifications, and closes it if they do not arrive."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 
-#: Pause before a lost session is opened again, in seconds; doubled with each failure, up to the second number.
+#: The initial and maximum pause before a lost session is reopened. The pause doubles with each failure.
 AGAIN_SECONDS, LONGEST_SECONDS = 1.0, 15.0
-#: The deadline for statements of this session. It is short, because the control loop waits for them and works without
-#: wake-ups, too.
+#: The deadline for statements of this session. It is short, because the control loop waits for them and can also work
+#: without wake-ups.
 DEADLINE_SECONDS = 2.0
 
 
@@ -46,7 +46,7 @@ class ListeningSession:
 
     @property
     def hears(self) -> bool | None:
-        """True: notifications arrive. False: none arrives on this connection. None: not known yet."""
+        """Whether notifications arrive on this connection, or None if that is not known yet."""
         return self._listener.hears if self._listener else None
 
     @property
@@ -55,7 +55,7 @@ class ListeningSession:
         return self._listener.only_task if self._listener else None
 
     def open(self, other: Session) -> bool:
-        """Open and test the session when that is due.
+        """Open or test the session if either is due.
 
         Returns:
             Whether it has just been opened. Earlier notifications are lost, so the caller has to claim.
@@ -95,7 +95,7 @@ class ListeningSession:
             self.close()
             return []
         if self._listener.overdue():
-            if self._listener.hears:  # it did before: something on the way has dropped the connection
+            if self._listener.hears:  # notifications used to arrive, so the connection was silently dropped
                 log_lines.LISTEN_LOST.log_throttled("", reason="notifications have stopped arriving")
                 self.close()
             else:
@@ -103,7 +103,7 @@ class ListeningSession:
         return queues
 
     def hurry(self) -> None:
-        """The worker stops: shorten the deadline."""
+        """Shorten the statement deadline, because the worker is stopping."""
         self._session.hurry()
 
     def _give_up(self) -> None:

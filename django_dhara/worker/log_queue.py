@@ -1,6 +1,6 @@
 """Passes log records of the control loop to the signal thread, which writes them.
 
-A log handler of the project may wait for a mail server, or fail. On the control loop's thread it could delay the
+One of the project's log handlers may wait for a mail server, or fail. On the control loop's thread it could delay the
 renewal of leases, or end the loop.
 """
 
@@ -33,11 +33,11 @@ class _Redirect(logging.Filter):
 
 @contextmanager
 def handed_on(tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], bool]) -> Iterator[None]:
-    """Within this context log records of this thread are written by the thread that makes the calls given to `tell`.
+    """Within this context, pass the current thread's log records to another thread, which writes them.
 
     Args:
-        tell: takes calls for the other thread.
-        is_heard: is that thread alive? If not, records are written here.
+        tell: schedules a call on the other thread.
+        is_heard: returns whether that thread is alive. If it is not, the current thread writes its own records.
     """
     redirect = _Redirect(tell, is_heard)
     logger.addFilter(redirect)

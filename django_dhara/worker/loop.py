@@ -2,8 +2,8 @@
 
 The loop runs on one thread and runs no user code: functions run in the executors, receivers of signals on the signal
 thread. It sends single statements with a deadline on a session of its own. Under load a second thread settles on
-another session. While the database is away the loop starts nothing and keeps the outcomes of ended runs; it continues
-when the database is back.
+another session. While the database is unavailable, the loop starts nothing and keeps the outcomes of ended runs; it
+continues when the database is back.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
     from django_dhara.worker.maintenance import Service
 
-#: How often runs are checked: for timeouts, blocked event loops, and tasks that wait too long here.
+#: How often runs are checked: for timeouts, blocked event loops, and tasks that wait too long to start.
 CHECK_SECONDS = 0.1
 
 
@@ -57,7 +57,7 @@ class Worker:
         backend: the queue backend whose tasks it runs.
         options: the backend's options, with the worker's flags applied.
         wanted: the queues that it serves.
-        name: shown to people; the id is new in every process.
+        name: the display name. The worker's id is separate, and new in every process.
         burst: stop when nothing is ready.
         max_tasks: stop after this many tasks.
     """
@@ -115,7 +115,7 @@ class Worker:
     # ---------------------------------------------------------------------------------------------------------- running
 
     def run(self) -> int:
-        """Run tasks until the worker is asked to stop; returns the exit code, 0 after a clean end."""
+        """Run tasks until the worker is asked to stop; return the exit code, which is 0 after a clean shutdown."""
         isolation.watch()
         self._announce(signals.worker_started)
         signals.sums_up.set()
@@ -155,16 +155,16 @@ class Worker:
             self._shut_down()
 
     def stop(self) -> None:
-        """Start the drain: claim nothing more, let functions finish, then exit. From any thread; a second call changes
-        nothing."""
+        """Start the drain: claim nothing more, let functions finish, then exit. Safe to call from any thread, and more
+        than once."""
         self._drain.is_wanted = self._intake.is_draining = True
         for session in (self._session, self._settle_thread.session, self._listening):
             session.hurry()
         self._waker.ring()
 
     def on_signal(self) -> None:
-        """Stop; at the second signal interrupt the running functions at once. A drain command does not count as a
-        signal."""
+        """Stop the worker. A second signal interrupts the running functions immediately. A drain command does not count
+        as a signal."""
         self._drain.signals += 1
         self.stop()
 
@@ -199,8 +199,8 @@ class Worker:
         )
 
     def _run_due_statements(self) -> None:
-        """Send the statements that are due, the most urgent first; only settle and renew while leases cannot be renewed
-        in time."""
+        """Send the statements that are due, the most urgent first. While lease renewals are timing out, only settle and
+        renew."""
         self._attempt(self._settle)
         for action in (
             self._write_resources,
@@ -214,7 +214,7 @@ class Worker:
             self._write_draining,
             self._check_burst,
         ):
-            if monotonic() >= self._leases.due_at:  # each statement before may have waited until its deadline
+            if monotonic() >= self._leases.due_at:  # any earlier statement may have waited until its deadline
                 self._attempt(self._renew)
             if self._leases.is_late:
                 return
@@ -296,7 +296,7 @@ class Worker:
         self._unanswered_at = [monotonic(), monotonic() + self._session.deadline_seconds]
 
     def _on_disconnected(self, error: Disconnected) -> None:
-        """Start nothing new, tell running functions, and keep outcomes until the database is back."""
+        """Start no new runs, warn the running functions, and keep outcomes until the database is back."""
         if error.is_shortage:
             for service in self.services:
                 service.on_shortage()
@@ -305,7 +305,7 @@ class Worker:
         self._connector.lost(error)
 
     def _return_unanswered(self) -> None:
-        """Return tasks that were claimed by a statement whose answer never came.
+        """Requeue the tasks of a claim that got no response.
 
         This runs when the database is back, and again after one deadline: a claim that was still waiting in the server
         has ended by then.
@@ -324,7 +324,7 @@ class Worker:
                 service.tick(self._session.execute)
 
     def glance(self) -> WorkerState:
-        """The state of the worker for the metrics; from any thread."""
+        """Return the worker's state for the metrics. Safe to call from any thread."""
         return WorkerState(
             totals=self._recorder.totals(),
             load=self._claimed.load(),

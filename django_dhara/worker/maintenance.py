@@ -31,15 +31,15 @@ class Service(Protocol):
 
     #: When to call `tick` next, by the monotonic clock.
     due_at: float
-    #: Is there work that is not due yet, but that a process has to wait for before it ends?
+    #: Whether there is work that is not due yet, but that the process has to wait for before it exits.
     is_waiting: bool
 
     def tick(self, execute: Execute) -> None:
         """Do a small part of the work and set `due_at`. Database errors are raised to the caller."""
 
     def on_shortage(self) -> None:
-        """The server refused a statement of this process because it lacks disk, memory or connections. It may refuse
-        those of all others, too."""
+        """Called when the server refuses a statement for lack of disk space, memory or connections. It may be refusing
+        the statements of all other processes too."""
 
     def finish(self, execute: Execute) -> None:
         """Called before the process ends. Database errors are raised to the caller."""
@@ -54,13 +54,13 @@ class Reaper:
     """Rescues the tasks of runs whose lease has expired.
 
     An outage does not mean that workers are dead. If no reaper could reach the database for a while, workers could not
-    either. So no task is rescued for one lease after an outage, in which workers reconnect and renew. The database
-    stores when a reaper last reached it, so a reaper that starts after the outage waits, too. Reapers also wait after a
-    restart of the server, and when only their own process was cut off.
+    either. So no task is rescued for one lease after an outage, which gives workers time to reconnect and renew. The
+    database stores when a reaper last reached it, so a reaper that starts after the outage waits, too. Reapers also
+    wait after a restart of the server, and when only their own process was cut off.
 
-    A network that was silent may deliver a rescue statement when the outage is over, before any worker could renew. So
-    each rescue carries a time after which it does nothing: the last contact plus the longest gap that does not count as
-    an outage.
+    After a network outage, a delayed rescue statement may reach the server before any worker has been able to renew. So
+    each rescue statement carries an expiry time, after which it does nothing: the last contact plus the longest gap
+    that does not count as an outage.
 
     While the disk is full, reads and some writes succeed. So for one lease after such a shortage the reaper renews the
     expired leases of all workers instead of rescuing their tasks. Once it can write, the workers have time to renew,
@@ -72,14 +72,14 @@ class Reaper:
     ) -> None:
         self.due_at, self.is_waiting = 0.0, False
         self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, told
-        #: Set from the start: a reaper that could not reach the database at first was cut off like the workers.
+        #: Starts at the current time, so that failing to reach the database at startup also counts as an outage.
         self._last_contact = monotonic()
         self._grace_ends = self._sweep_at = 0.0
         self._has_table = False
         #: Until when a rescue is valid, by the database's clock, in seconds since 1970.
         self._good_until = 0.0
-        #: Expired leases are renewed instead of rescued until a whole pass that begins after this time; 0: they are
-        #: rescued.
+        #: After a shortage, expired leases are renewed instead of rescued, until a pass that began after this time has
+        #: completed. 0 means that they are rescued as usual.
         self._renews_until = 0.0
         #: The longest time without contact that does not count as an outage: a third of a lease. Workers renew a lease
         #: at the latest when half of it is left. So after such a gap a sixth of it remains to connect and renew. The
@@ -103,7 +103,7 @@ class Reaper:
             self.due_at = min(self.due_at, self._grace_ends)
 
     def _record_contact(self, execute: Execute) -> bool:
-        """Returns whether any lease has expired."""
+        """Record that the database is reachable, and return whether any lease has expired."""
         gap = monotonic() - self._last_contact
         contact = self._meet(execute)
         self._good_until = contact.now + self._longest_gap
@@ -113,7 +113,8 @@ class Reaper:
         return contact.has_abandoned
 
     def _meet(self, execute: Execute) -> Contact:
-        """Before migration 0005 there is no grace period, but `rescue` still checks when the server started."""
+        """Check in with the database. Before migration 0005 no grace period is stored, but `rescue` still checks when
+        the server started."""
         if not self._has_table:
             [[now, has_table]] = execute(_CONTACT, {})
             if not has_table:
@@ -128,7 +129,7 @@ class Reaper:
         self._renews_until = monotonic() + self._options.lease_seconds
 
     def finish(self, execute: Execute) -> None:
-        """Other reapers do the rest."""
+        """Do nothing: other reapers take over."""
 
     def _renew_expired(self, execute: Execute) -> None:
         began = monotonic()
@@ -155,14 +156,14 @@ class Reaper:
 
 
 class Pruner:
-    """Deletes old finished tasks, bulk changes and records of workers, and rolls up statistics, in batches of
+    """Deletes old finished tasks, bulk changes and records of workers, and rolls up statistics. Each batch takes only
     milliseconds."""
 
     #: Rows deleted by one statement.
     BATCH = 1000
-    #: Time at the end of a process for work that it has not done yet.
+    #: The time that an exiting process spends on the jobs that it has never completed.
     FINISH_SECONDS = 1.0
-    #: No process waits for this: the next one deletes what is left.
+    #: A process never delays its exit to wait for pruning. The next process deletes what is left.
     is_waiting = False
 
     def __init__(self, alias: str, backend: str, options: Options) -> None:
@@ -171,7 +172,7 @@ class Pruner:
             TaskPruning(alias, backend, options, state, seconds) for state, seconds in retention(options)
         ]
         self._jobs += record_jobs(options)
-        #: Work that this process has not finished once. A burst may end before any of it is due.
+        #: The jobs that this process has never completed. A burst worker may exit before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
 
@@ -185,10 +186,10 @@ class Pruner:
             self.due_at = monotonic() + 0.05
 
     def on_shortage(self) -> None:
-        """Nothing to do: pruning continues when the server has room again."""
+        """Nothing to do: pruning continues when the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
-        """Do the work that was not finished once, in random order, batch by batch while there is time."""
+        """Run the jobs that were never completed, in random order and one batch at a time, until time runs out."""
         ends = monotonic() + self.FINISH_SECONDS
         random.shuffle(self._unfinished)
         while self._unfinished:
@@ -198,8 +199,8 @@ class Pruner:
 class TaskPruning:
     """The job that prunes the tasks of one state, which are kept for `seconds`.
 
-    Tasks that are still needed stay at the front of the index. So each batch begins where the one before it ended, and
-    they are judged once in each round instead of once in each batch.
+    Tasks that are still needed stay at the front of the index. So each batch begins where the previous one ended, and
+    those tasks are examined once per round instead of once per batch.
     """
 
     def __init__(self, alias: str, backend: str, options: Options, state: State, seconds: float) -> None:
@@ -208,7 +209,7 @@ class TaskPruning:
             prune_batch, alias=alias, backend=backend, state=state, older_than=seconds, keyed_older_than=keyed
         )
         self._since = -inf
-        #: The numbers of tasks so far.
+        #: How many tasks have been deleted and discarded so far.
         self.deleted = self.discarded = 0
 
     def __call__(self, execute: Execute) -> int:
@@ -265,7 +266,8 @@ def retention(options: Options) -> Iterable[tuple[State, float]]:
 
 
 def record_jobs(options: Options) -> list[Callable[[Execute], int]]:
-    """What is pruned besides tasks. Each job does one batch, and returns its number of rows."""
+    """Return the jobs that prune everything except tasks. Each call of a job does one batch and returns its row
+    count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
     return [stats.roll_up, prune_records, bulk_changes, prune_events, prune_keys, prune_limits]
 
@@ -283,11 +285,11 @@ def prune(execute: Execute, *, alias: str, backend: str, options: Options, state
     )
 
 
-#: Days that minutes of statistics without a roll-up are kept (the longest range shown is a week), and days that
-#: answered commands are kept.
+#: How many days to keep per-minute statistics that were not rolled up (the longest range shown is a week), and how many
+#: days to keep answered commands.
 STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
-#: Days that rows of stopped or lost workers are kept, and commands without an answer. A worker that is back after a
-#: longer time inserts its row again, and must not obey a drain command from days ago.
+#: How many days to keep unanswered commands and the rows of stopped or lost workers. A worker that comes back later
+#: inserts its row again, and must not obey a drain command from days ago.
 GONE_DAYS = 1
 
 _PRUNE_RECORDS = f"""/* dhara:prune_records */
@@ -338,9 +340,9 @@ SELECT count(*) FROM gone
 def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     """Delete one batch of bulk changes; returns how many.
 
-    They are kept after their last step as long as finished tasks of the state that is kept longest, and at least a day,
-    so that a running one, or one whose result somebody is about to read, is not deleted. Without the table, which
-    migration 0003 creates, nothing is done.
+    After its last step, a bulk change is kept for the longest retention period of finished tasks, and for at least a
+    day. This protects a change that is still running, or whose result is about to be read. Does nothing until migration
+    0003 has created the table.
     """
     [[exists]] = execute(_HAS_BULK_CHANGES, {})
     if not exists:
@@ -362,7 +364,7 @@ SELECT count(*) FROM gone
 
 
 def _has_table(execute: Execute, table: str) -> bool:
-    """Whether its migration is applied."""
+    """Return whether the table exists. Its migration may not be applied yet."""
     return bool(execute(f"/* dhara:has_{table} */ SELECT to_regclass('{table}') IS NOT NULL", {})[0][0])
 
 
@@ -374,7 +376,7 @@ def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
 
 
 def prune_events(execute: Execute) -> int:
-    """Delete one batch of events that are not kept any longer; returns how many."""
+    """Delete one batch of expired events; returns how many."""
     return _prune_by_time(execute, "dhara_event", "id", "kept_until")
 
 
@@ -384,11 +386,11 @@ def prune_keys(execute: Execute) -> int:
     return max(keys, _prune_by_time(execute, "dhara_unique_start", "key", "kept_until"))
 
 
-#: When an override has stopped meaning anything.
+#: The time since which an override has had no effect, or NULL while it sets a number or pauses indefinitely.
 _VOID_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
 
 
 def prune_limits(execute: Execute) -> int:
-    """Delete one batch each of unused keys, rules that no worker has, and void overrides; returns the largest count."""
+    """Delete one batch each of unused keys, undeclared rules, and obsolete overrides; returns the largest count."""
     tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _VOID_SINCE}
     return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())

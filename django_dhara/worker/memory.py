@@ -11,7 +11,7 @@ _PROC, _CGROUP = Path("/proc"), Path("/sys/fs/cgroup")
 
 
 def resident(children: Iterable[int] = ()) -> int | None:
-    """Bytes of resident memory of this process and of those with the given ids; None if unknown.
+    """Bytes of resident memory of this process and the given child processes; None if unknown.
 
     The module `resource` only has the peak, which never shows that memory was freed. Memory that processes share, such
     as the code of libraries, is counted for each.
@@ -49,6 +49,6 @@ def _left_in_group(group: Path, limit_file: str, field: str) -> int | None:
 def _find(file: Path, line: str) -> str | None:
     try:
         found = re.search(f"^{line}$", file.read_text(), re.MULTILINE)
-    except OSError:  # another system, or no such limit
+    except OSError:  # not Linux, or no such limit
         return None
     return found[1] if found else None

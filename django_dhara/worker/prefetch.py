@@ -1,5 +1,5 @@
-"""How many tasks a worker claims: those that can run at once and a few more, none while functions are long, many while
-they are short."""
+"""How many tasks a worker claims: enough to fill its slots, plus a prefetch. The prefetch is zero while functions are
+slow, and large while they are fast."""
 
 from __future__ import annotations
 
@@ -10,39 +10,40 @@ from django_dhara.lifecycle.suspicion import REPEATED
 from django_dhara.run.executors import BRIEF_THREADS
 from django_dhara.tasks import registry
 
-#: Prefetched tasks should start within this many seconds. More would only keep them from other workers.
+#: Prefetched tasks should start within this many seconds. Prefetching more would only withhold tasks from other
+#: workers.
 AHEAD_SECONDS = 0.05
 #: The arguments of prefetched tasks should fit into this many bytes.
 AHEAD_BYTES = 32_000_000
-#: Functions shorter than this many seconds do not wait for anything.
+#: Functions that take less than this many seconds are assumed not to block on I/O.
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average.
 _WEIGHT = 0.05
-#: The same for all runs of a large claim together. In each claim some runs are held up by the control loop, which would
-#: otherwise make the next one small.
+#: The maximum combined weight of all runs of one claim. The control loop delays a few runs of each claim, and without
+#: this cap they would shrink the next claim.
 _CLAIM_WEIGHT = 4.0
-#: The assumed duration of unknown functions, in seconds. It is long, so that the first claim takes no more than can
-#: start at once.
+#: The duration assumed before any run has been measured, in seconds. It is long, so that the first claim takes no more
+#: than can start at once.
 _UNKNOWN_MEAN = 1.0
 
 
 class Demand(NamedTuple):
-    """What to claim."""
+    """How many tasks the next claim asks for, and of which kinds."""
 
     limit: int
-    #: How many of them may have a lost run.
+    #: How many of the claimed tasks may be suspects, that is, have a lost run.
     suspects: int
-    #: Paths of functions that this process does not know, or has no room for.
+    #: Paths of functions that this process cannot import, or has no capacity for.
     left_out: list[str]
     #: The kinds of tasks that may be claimed: "plain", "async", "suspect", "repeated suspect".
     kinds: frozenset[str]
-    #: The highest level of suspicion among the tasks with a lost run.
+    #: The highest suspicion level that a claimed suspect may have.
     suspicion: int = REPEATED
 
 
 class Load(NamedTuple):
-    """What a worker holds: running functions, tasks that wait for a thread, ended runs that are not settled yet,
-    overdue functions that do not end, and signals whose receivers were not called yet."""
+    """A worker's counts of running functions, tasks waiting for a thread, ended runs that are not settled yet,
+    timed-out functions that are still running, and signals waiting for their receivers."""
 
     running: int
     waiting: int
@@ -52,7 +53,7 @@ class Load(NamedTuple):
 
 
 class Prefetch:
-    """Claims enough for `slots` runs, and as many more as they complete in `AHEAD_SECONDS`.
+    """Sizes claims: enough tasks to fill the slots, plus as many as the slots complete in `AHEAD_SECONDS`.
 
     Args:
         slots: how many functions run at once.
@@ -66,7 +67,7 @@ class Prefetch:
 
     @property
     def is_brief(self) -> bool:
-        """Are functions shorter than the time to pass them from thread to thread?"""
+        """Whether running a function takes less time, on average, than passing it to another thread."""
         return self._mean < BRIEF_SECONDS
 
     @property
@@ -76,11 +77,11 @@ class Prefetch:
 
     @property
     def has_room_soon(self) -> bool:
-        """If there is no room, will there be in a moment? Should that be wrong, waiting tasks lead to `stalled`."""
+        """Whether capacity is expected to free up in a moment. If it doesn't, waiting tasks trigger `stalled`."""
         return self.is_brief and self.prefetch > 0
 
     def brought(self, tasks: int, size: int) -> None:
-        """Record a claim of so many tasks, whose arguments have `size` bytes together."""
+        """Record that a claim returned `tasks` tasks, whose arguments total `size` bytes."""
         if size:
             self._most = min(self.limit, AHEAD_BYTES * tasks // size)
             self._weight = min(_WEIGHT, _CLAIM_WEIGHT / tasks)
@@ -90,26 +91,26 @@ class Prefetch:
         self._mean += (seconds - self._mean) * self._weight
 
     def stalled(self) -> None:
-        """Nothing has started for a while, so the running functions must be long."""
+        """Record that no task has started for a while, which means that the running functions are slow."""
         self._mean = max(self._mean, _UNKNOWN_MEAN)
 
     @property
     def enough(self) -> int:
-        """With more tasks than this nothing is claimed, until half of the prefetch is used."""
+        """The worker claims nothing while it holds more tasks than this, that is, until half the prefetch is used."""
         return self.slots + self.prefetch // 2
 
     def room(self, held: int) -> int:
-        """How many more to claim if `held` tasks run or wait here."""
+        """Return how many more tasks to claim when `held` tasks are running or waiting in this worker."""
         if held > self.enough:
             return 0
         return max(self.slots + self.prefetch - held, 0)
 
 
 class KindShare:
-    """How many tasks to claim from queues with plain functions and coroutines, which have separate room.
+    """Sizes claims for queues that mix plain and async functions, which have separate capacity.
 
-    The answer fits if the next claim has the same mix as the last ones. Tasks that do not fit wait, and return to the
-    queue after a moment.
+    It assumes that the next claim has the same mix as recent ones. Tasks that do not fit wait briefly, and are then
+    requeued.
     """
 
     def __init__(self) -> None:
@@ -123,8 +124,8 @@ class KindShare:
             self._share = share if self._share is None else (self._share + share) / 2
 
     def choose(self, plain: int, coroutines: int) -> tuple[int, Collection[str], frozenset[str]]:
-        """How many to claim if there is room for this many of each kind, which functions to leave out, and the kinds
-        that remain. If only one kind has room, the other is left out."""
+        """Given the free capacity for each kind, return how many tasks to claim, which functions to exclude, and the
+        kinds that remain. If only one kind has capacity, the other is excluded."""
         if not registry.async_paths:
             return plain, (), frozenset({"plain"})
         if not registry.plain_paths or not plain:
@@ -134,11 +135,10 @@ class KindShare:
         return self.fitting(plain, coroutines), (), frozenset({"plain", "async"})
 
     def fitting(self, plain: int, coroutines: int) -> int:
-        """How many to claim if there is room for this many of each kind."""
+        """Return how many tasks to claim, given the free capacity for each kind."""
         if self._share is None:
             return min(plain, coroutines)
-        # A share below one in a thousand counts as none, so that a queue whose mix has changed soon gets its full
-        # limit.
+        # A share below 0.1% counts as zero, so that claims soon return to full size after the mix has changed.
         fits = [plain / (1 - self._share)] if self._share < 0.999 else []
         fits += [coroutines / self._share] if self._share > 0.001 else []
         return int(min(fits))

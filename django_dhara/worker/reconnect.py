@@ -1,4 +1,4 @@
-"""Connects a worker to the database, with growing pauses, and restores its row and leases after each outage."""
+"""Connects a worker to the database, with exponential backoff, and restores its row and leases after each outage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import registration
 
-#: The pause between attempts to connect: doubled each time, from twice the first number to the second.
+#: The pause between connection attempts starts at twice the first value, and doubles up to the second value.
 CONNECT_SECONDS, RECONNECT_SECONDS = 0.05, 3.0
 
 
@@ -21,7 +21,7 @@ class Connector:
     """Connects and reconnects a worker.
 
     Args:
-        session: that of the control loop.
+        session: the control loop's session.
         worker: writes the worker's row after each connect.
         on_back: called after each connect; it has to renew the leases first.
     """
@@ -30,7 +30,7 @@ class Connector:
         self, session: Session, worker: registration.Registration, options: Options, on_back: Callable[[], None]
     ) -> None:
         self._session, self._worker, self._options, self._on_back = session, worker, options, on_back
-        #: When to try again, and when there was a connection last, both by the monotonic clock.
+        #: When to try again, and when the worker was last connected, both by the monotonic clock.
         self.due_at, self.seen_at = 0.0, monotonic()
         self._pause = CONNECT_SECONDS
         #: Does the worker have a row? If not, it was never connected.
@@ -38,7 +38,7 @@ class Connector:
         self._logged_away = self._logged_migrations = False
 
     def is_there(self) -> bool:
-        """Is the worker connected? Connects if that is due.
+        """Return whether the worker is connected, after trying to connect if an attempt is due.
 
         Raises:
             Disconnected: connecting failed, or the row or the leases could not be written.
@@ -55,7 +55,7 @@ class Connector:
         try:
             return self._restore()
         except (Busy, psycopg.Error) as error:
-            # Without renewed leases and a row the worker is not back. The next attempt does everything again.
+            # The worker has not recovered until its row and leases are written. The next attempt starts over.
             raise Disconnected(" ".join(str(error).split())) from error
 
     def _restore(self) -> bool:

@@ -1,7 +1,7 @@
-"""The worker's row in `dhara_worker`: its name for people, and its heartbeat for reapers.
+"""The worker's row in `dhara_worker`: its display name, and the heartbeat that reapers check.
 
-While the heartbeat is recent, reapers give the worker one more lease to renew late. Without the row, only the leases of
-its tasks count.
+While the heartbeat is recent, reapers give the worker one extra lease period in which to renew. Without the row, only
+the leases of its tasks count.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import memory
 
-#: The newest migration that workers of this version need. By rule it is the newest one of the previous release: during
-#: a deploy the new code may run before the new migrations, or the other way round. See Release in CONTRIBUTING.md.
+#: The newest migration that workers of this version need. It is always the newest one of the previous release, because
+#: during a deploy the new code may run before the new migrations, or the other way round. See Release in
+#: CONTRIBUTING.md.
 NEEDED = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */
@@ -54,7 +55,7 @@ RETURNING 1
 """
 #: How often to look for the column `memory_bytes`, which tables of the first release lack.
 LOOK_AGAIN_SECONDS = 60.0
-#: A smaller change of the memory, as a share of it, is not written.
+#: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
 
 _APPLIED = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
@@ -69,9 +70,9 @@ class Registration:
         self._id, self._options, self._wanted = id_, options, wanted
         self._memory_at = self._look_at = 0.0
         self._has_memory = False
-        #: The bytes in the row.
+        #: The memory usage last written to the row, in bytes.
         self._memory = 0
-        #: The number in the row; None: not known.
+        #: The number of slots stored in the row, or None if unknown.
         self._slots: int | None = options.slots
 
     def register(self, execute: Execute) -> None:
@@ -95,8 +96,8 @@ class Registration:
         )
 
     def doubt_queues(self, execute: Execute) -> None:
-        """Warn of queues that only workers name. Rows of workers do not count, since those of an earlier start had the
-        same command line."""
+        """Warn about queue names that appear only in the worker's options, and may be typos. Rows of workers are
+        ignored, because an earlier start of this worker had the same command line."""
         named = {*self._wanted.queues, *self._wanted.exclude}
         if not named:
             return
@@ -108,8 +109,8 @@ class Registration:
                     log_lines.QUEUE_UNKNOWN.log(worker=self.name, queue=queue)
 
     def tell_slots(self, execute: Execute, slots: int) -> None:
-        """Update the number of plain functions that can run at once, if it has changed. Child processes that hang while
-        they start run none."""
+        """Update the number of plain functions that can run at once, if it has changed. Child processes that hang
+        during startup do not count."""
         if slots == self._slots:
             return
         if slots < (self._options.slots if self._slots is None else self._slots):
@@ -119,8 +120,8 @@ class Registration:
         self._slots = slots
 
     def tell_memory(self, execute: Execute, children: Iterable[int]) -> None:
-        """Update the memory of this process and its children if it has changed, at most as often as the heartbeat. The
-        statement is a separate one, so that its failure costs no lease."""
+        """Update the memory usage of this process and its children if it has changed, at most once per heartbeat. This
+        is a separate statement, so that its failure cannot make a lease renewal fail."""
         now = monotonic()
         if now < self._memory_at:
             return

@@ -17,8 +17,8 @@ from django_dhara.worker.settling import UNSTORABLE
 
 
 class _Waiting:
-    """A thread that waits until its checkpoint is stored or refused. Without text it waits for the start of its run to
-    be stored."""
+    """A thread that waits until its checkpoint is stored or refused. If `text` is empty, it waits until the start of
+    its run is stored."""
 
     def __init__(self, run: Run, text: str = "") -> None:
         self.run, self.text = run, text
@@ -63,23 +63,23 @@ class Reports:
 
     @property
     def is_urgent(self) -> bool:
-        """Does a function wait for an answer?"""
+        """Whether a function is blocked until its report is written."""
         return bool(self._checkpoints or self._starts)
 
     def __bool__(self) -> bool:
         return bool(self._progress or self._checkpoints or self._starts)
 
     def concern(self, runs: Iterable[Run]) -> bool:
-        """Is there unwritten progress of one of these runs?"""
+        """Return whether any of these runs has unwritten progress."""
         return any(run in self._progress for run in runs)
 
     def write(self, execute: Execute) -> None:
-        """Write all reports in one statement. They are kept if the database is away or busy."""
+        """Write all reports in one statement. They are kept if the database is unavailable or busy."""
         self._write_starts(execute)
         progress, checkpoints = dict(self._progress), list(self._checkpoints)
         newest = {waiting.run: waiting.text for waiting in checkpoints}
         reports = {run: Report(*run.key, progress.get(run), newest.get(run)) for run in [*progress, *newest]}
-        # After an undone claim, the next run has the same lease as the lost one.
+        # Skip lost runs: after a server crash has undone a claim, the next run gets the same lease number.
         wanted = [report for run, report in reports.items() if not run.lost]
         taken = self._write(execute, wanted) if wanted else set()
         for run, text in progress.items():

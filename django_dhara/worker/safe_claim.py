@@ -1,7 +1,7 @@
-"""Claims that survive a row that cannot be read, or not in time, so that it does not block the other tasks.
+"""Claims tasks in such a way that a row that is unreadable, or too slow to read, does not block the other tasks.
 
 The claiming statement returns whole rows. If the contents of a row make it fail, tasks are claimed one by one, and each
-is read after its claim, until the row is found.
+is read after its claim, until the bad row is found.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from django_dhara.telemetry import log_lines
 if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand
 
-#: Errors of a row that the server cannot return, such as one with more than 1 GB of text.
+#: Errors raised when the server cannot return a row, such as one with more than 1 GB of text.
 UNREADABLE = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
 #: A task that could not be read in time is available again after this many seconds: the server may have been slow.
 PUT_OFF_SECONDS = 300.0
 
 
 class Claiming:
-    """The claims of one worker."""
+    """Runs a worker's claim statements, and isolates rows that cannot be read."""
 
     def __init__(self, worker: UUID, wanted: Wanted, options: Options) -> None:
         self._worker, self._wanted, self._options = worker, wanted, options
-        #: Does a claim wait for the disk?
+        #: Whether a claim waits until its commit is flushed to disk.
         self.is_durable = True
         #: How many more tasks to claim one by one.
         self._one_by_one = 0
@@ -87,10 +87,10 @@ class Claiming:
         return Terms(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
 
     def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
-        """Claim tasks that wait under limits, with the same care."""
+        """Claim tasks that wait under limits, handling unreadable rows as `claim` does."""
         claims = taker.take(execute, self._terms(demand), 1 if self._one_by_one else demand.limit, demand.left_out)
         if len(claims) > 1:
-            self._one_by_one = len(claims)  # it stays if this takes too long; the loop hands the tasks back
+            self._one_by_one = len(claims)  # stays set if the read times out; the loop then requeues the tasks
             with suppress(*UNREADABLE):
                 lifecycle.read_contents(execute, *claims)
                 self._one_by_one = 0

@@ -1,4 +1,4 @@
-"""Starts the tasks of schedules. Every worker does it between its claims; none leads."""
+"""Starts the tasks of schedules. Every worker does this between its claims, so there is no leader."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from django_dhara.telemetry import counters, log_lines
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
-#: Schedules in one statement: the worker claims in between.
+#: The maximum number of schedules per statement. The worker claims tasks between batches.
 BATCH = 500
-#: How often to look for changed schedules. Slots are on time: a worker knows when the next one is due.
+#: How often to poll for changed schedules. This does not delay known slots, because a worker knows when the next one is
+#: due.
 LOOK_SECONDS = 10.0
-#: The pause when no due schedule could move on, for example because a user's transaction has changed it.
+#: The pause when no due schedule could be advanced, for example because a user's transaction has locked it.
 LOCKED_SECONDS = 0.5
 #: The pause while the limit keys of a schedule are being computed.
 COMPUTING_SECONDS = 0.05
@@ -37,7 +38,7 @@ NO_TABLE_SECONDS = 60.0
 
 
 class Scheduler:
-    """Writes the schedules of the code when it starts, and takes the slots that are due.
+    """Saves the schedules declared in code at startup, and enqueues a task for each slot that is due.
 
     Args:
         backend: the backend whose schedules it serves.
@@ -46,7 +47,7 @@ class Scheduler:
 
     def __init__(self, backend: DharaBackend, options: Options, run_aside: Callable[..., None]) -> None:
         self.due_at = 0.0
-        #: More slots may be due: a process that ends when nothing is left starts their tasks, too.
+        #: Whether more slots may be due. A burst worker enqueues their tasks before it exits.
         self.is_waiting = False
         self._backend, self._options, self._run_aside = backend, options, run_aside
         self._has_declared = False
@@ -67,7 +68,7 @@ class Scheduler:
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._lines, self.is_waiting = {}, False
-            renames.follow(execute, self._backend.alias)  # before a former row is due, which knows of no pause
+            renames.follow(execute, self._backend.alias)  # before the old name's row is due: it is not paused
         self.due_at = monotonic() + min(wait, LOOK_SECONDS)
 
     def _declare(self, execute: Execute) -> bool:
@@ -99,7 +100,7 @@ class Scheduler:
     def _with_lines(self, schedules: list[Due]) -> dict[Due, str | None]:
         """The schedules that are ready, for `tick.take_slots`.
 
-        A callable `per` is code of the project and must not run on the control loop. Its schedule stays due until
+        A callable `per` is user code and must not run on the control loop. Its schedule stays due until
         another thread has called it.
         """
         ready: dict[Due, str | None] = {}
@@ -122,15 +123,15 @@ class Scheduler:
         self._run_aside(*announcements.of_started(type(self._backend), self._options.database, started))
 
     def _find(self, paths: set[str]) -> None:
-        """Import the modules of functions that are not known yet. Only their import tells whether they exist here."""
+        """Import the modules of functions that are not known yet. Only an import shows whether they exist here."""
         self._unknown |= paths
         self._run_aside(*(partial(_resolve, path) for path in paths))
 
     def on_shortage(self) -> None:
-        """Nothing to do: slots run late when the server has room again."""
+        """Nothing to do: slots run late once the server has recovered."""
 
     def finish(self, execute: Execute) -> None:
-        """Other workers do the rest."""
+        """Do nothing: other workers take over."""
 
 
 def _compute_line(lines: dict[Due, str | None], task: Task, schedule: Due) -> None:

@@ -1,8 +1,8 @@
 """A thread that writes outcomes on its own session under load, while the control loop claims the next tasks.
 
-It decides nothing. The control loop gives it a job, continues, and processes the answers when it is woken. Errors are
-raised there, as if the loop had run the statement itself. Without this thread, claims and settles would take turns and
-leave half of two processors idle: see benchmarks/REASONS.md.
+The thread makes no decisions. The control loop gives it a job, carries on, and processes the results when it is woken.
+Errors are raised in the control loop, as if it had run the statement itself. Without this thread, claiming and settling
+would alternate, and leave two processors idle half the time: see benchmarks/REASONS.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MAX_JOBS = 2
 
 
 class Done(NamedTuple, Generic[T]):
-    """A job's answers and the error that ended it. No answers and no error: there was no session for it."""
+    """A job's results and the error that ended it. If both are empty, no session could be opened for the job."""
 
     answers: list[T]
     error: BaseException | None
@@ -40,7 +40,7 @@ class SettleThread(Generic[T]):
     """A thread that does one job after the other on its own session.
 
     Args:
-        session: used by nobody else; it is opened for the first job.
+        session: used only by this thread; it is opened for the first job.
         ring: wakes the control loop.
         fail: called when the thread has died.
         voice: returns a context manager that redirects the thread's log records; see `log_queue.py`.
@@ -62,7 +62,7 @@ class SettleThread(Generic[T]):
 
     @property
     def is_free(self) -> bool:
-        """Can it take a job now?"""
+        """Whether the thread can accept another job now."""
         return self._pending < MAX_JOBS and monotonic() >= self._without_session_until
 
     @property
@@ -83,7 +83,7 @@ class SettleThread(Generic[T]):
         return self._done.popleft()
 
     def close(self, seconds: float) -> None:
-        """End the thread after its jobs; wait for that at most `seconds`."""
+        """Stop the thread once its jobs are done, waiting at most `seconds`."""
         self._jobs.put(None)
         if self._thread is not None:
             self._thread.join(seconds)

@@ -1,4 +1,4 @@
-"""Writes outcomes of runs: many in one statement, and each alone if one of them cannot be stored.
+"""Writes the outcomes of runs in batches, or one by one if a batch contains an outcome that cannot be stored.
 
 An outcome that cannot be stored must neither cause its work to be done again nor delay the other outcomes.
 """
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
 Answer = Settled | Exception
 _COMPLETED = Settled(State.COMPLETED)
 
-#: How long an outcome waits for others to be written with it while more functions run.
+#: While other functions are running, an outcome waits this long so that it can be batched with theirs.
 FLUSH_SECONDS = 0.005
-#: Pause before outcomes are tried again: after a failed statement, and for one that was refused even alone.
+#: Pause before outcomes are tried again: after a failed statement, and for an outcome that was refused on its own.
 AGAIN_SECONDS, REFUSED_SECONDS = 0.1, 1.0
-#: The most runs and bytes in one statement. PostgreSQL accepts no value above 1 GB, and a statement has to finish
-#: within its deadline.
+#: The maximum number of runs and bytes in one statement. PostgreSQL accepts no value above 1 GB, and a statement has to
+#: finish within its deadline.
 MAX_RUNS, MAX_BYTES = 1000, 4_000_000
-#: From this many outcomes on the settle thread writes them: their statement takes ten times as long as passing them on.
+#: Batches of at least this size go to the settle thread: writing them takes ten times as long as the handover.
 CLERK_RUNS = 100
 
-#: Errors that a retry cannot fix: the server, or psycopg before it, cannot store the data.
+#: Errors that a retry cannot fix: the server or psycopg rejects the data.
 UNSTORABLE = (
     psycopg.DataError,
     psycopg.IntegrityError,
@@ -186,13 +186,12 @@ class Settler:
             raise error
 
     def _pause_unless_done(self, anything: bool, runs: Sequence[Run], now: float) -> None:
-        """Pause if nothing was settled. Some rows of a batch are often locked, for a moment, by another's claim."""
+        """Pause only if nothing was settled. Another worker's claim often locks a few rows of a batch briefly."""
         is_done = anything and not (runs and all(run in self._claimed.endings for run in runs))
         self._settle_at = 0.0 if is_done else now + AGAIN_SECONDS
 
     def hand_back_strays(self, execute: Execute) -> None:
-        """Return tasks to the queue that this worker has claimed without knowing it, because the claim's answer never
-        came."""
+        """Requeue the tasks that this worker has claimed without knowing it, because the claim got no response."""
         held = {run.key for run in self._claimed.runs}
         unknown = [Ending(*key, HandedBack(), None) for key in lifecycle.owned(execute, self._worker) - held]
         if unknown:
@@ -200,7 +199,8 @@ class Settler:
             lifecycle.settle(execute, self._worker, unknown, max_interrupted=self._max_interrupted)
 
     def _on_answers(self, runs: Sequence[Run], answers: Sequence[Answer]) -> None:
-        """Successes that nobody listens to are only counted. A failed job has fewer answers than runs."""
+        """Process a job's answers. Successful runs are only counted, unless they are logged or have signal receivers. A
+        failed job has fewer answers than runs."""
         is_silent = not self._logs_runs and not is_heard(task_finished, INFO)
         for run, answer in zip(runs, answers, strict=False):
             if is_silent and answer == _COMPLETED and type(run.outcome) is Completed and not run.abandoned:
@@ -231,7 +231,7 @@ class Settler:
         # else another transaction has the row locked; the outcome is tried again
 
     def _on_refused(self, run: Run, error: Exception) -> None:
-        """No outcome can be stored for this run. It is tried again, apart from the others, while its lease lasts."""
+        """Handle a run whose outcome cannot be stored. It is retried after a pause, as long as its lease lasts."""
         log_lines.OUTCOME_REFUSED.log_throttled(run.claim.id, task_id=run.claim.id, reason=error)
         run.refused_until = monotonic() + REFUSED_SECONDS
         run.is_hopeless = not isinstance(error, psycopg.ProgrammingError)

@@ -35,7 +35,7 @@ class Summary:
     Args:
         recorder: adds up settled runs.
         count: returns how many runs were settled since the last call, and how many of them failed.
-        hand: calls the receivers of the summary's signal.
+        hand: the worker's runs, whose signal thread calls the receivers of the summary signal.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Summary:
         self._summary_at = monotonic() + SUMMARY_SECONDS
 
     def write(self, execute: Execute) -> None:
-        """Write what is due."""
+        """Write the statistics and log the summary, if they are due."""
         now = monotonic()
         if now >= self.due_at:
             self.due_at = now + STATS_SECONDS

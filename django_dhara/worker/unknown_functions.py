@@ -1,4 +1,5 @@
-"""Functions that cannot be imported here. Their tasks are left to other workers for a while, which may be newer."""
+"""Functions that cannot be imported here. For a while, their tasks are left to other workers, which may have newer
+code."""
 
 from __future__ import annotations
 
@@ -6,25 +7,25 @@ from time import monotonic
 
 from django_dhara.telemetry import log_lines
 
-#: How long tasks are not claimed whose function cannot be imported here.
+#: How long the worker skips the tasks of a function that it could not import.
 UNKNOWN_SECONDS = 60.0
 
 
 class UnknownFunctions:
-    """The paths of these functions."""
+    """The paths of the functions that this worker could not import."""
 
     def __init__(self) -> None:
-        #: Until when each is left out, by the monotonic clock.
+        #: Until when each function is excluded from claims, by the monotonic clock.
         self._until: dict[str, float] = {}
 
     def add(self, path: str, reason: BaseException | None) -> None:
-        """Leave its tasks out from now on, and log the reason the first time."""
+        """Exclude the function's tasks from claims, and log the reason the first time."""
         if path not in self._until:
             log_lines.FUNCTION_UNKNOWN.log(function=path, reason=reason, seconds=UNKNOWN_SECONDS)
         self._until[path] = monotonic() + UNKNOWN_SECONDS
 
     def paths(self) -> list[str]:
-        """Those whose tasks are left out now."""
+        """Return the paths of the functions that are currently excluded from claims."""
         if self._until:
             now = monotonic()
             self._until = {path: until for path, until in self._until.items() if until > now}

@@ -1,4 +1,4 @@
-"""Wakes the control loop: for an ended run, a signal of the system, or a notification from the database."""
+"""Wakes the control loop: when a run ends, an OS signal arrives, or the database sends a notification."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class Waker:
     """Waits on a pipe to this process and, if there is one, on the socket of the listening session."""
 
     def __init__(self) -> None:
-        #: The end of the pipe that is read.
+        #: The read end of the pipe.
         self.reader, self._writer = os.pipe()
-        #: Does each signal of the system write to the pipe?
+        #: Whether each OS signal writes a byte to the pipe.
         self.hears_signals = False
         os.set_blocking(self.reader, False)
         os.set_blocking(self._writer, False)
@@ -40,7 +40,8 @@ class Waker:
     def wait(self, seconds: float, socket: int | None, anything: Callable[[], bool]) -> None:
         """Sleep for at most `seconds`, unless `anything` returns True.
 
-        `anything` is called after the loop is marked as asleep. So a change is either seen by it or wakes the loop.
+        `anything` is called after the loop is marked as asleep. So either it sees a change, or the change wakes the
+        loop.
         """
         self.is_asleep = True
         try:
@@ -96,8 +97,8 @@ class Waker:
                 signal.signal(number, old)
 
     def close(self) -> None:
-        """Close the pipe. Call it after `on_signals` has ended: a signal would write to whatever file has its number by
-        then."""
+        """Close the pipe. Call it after `on_signals` has ended: otherwise a signal could write to another file that has
+        reused the descriptor."""
         self._selector.close()
         os.close(self.reader)
         os.close(self._writer)

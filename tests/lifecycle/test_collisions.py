@@ -1,7 +1,7 @@
-"""Two of a kind, or two of different kinds, on one task at the same moment: every pair of parties, in either order, the
-first one's transaction committed or rolled back, compared with the model.
+"""Two concurrent operations on one task, compared with the model. Every pair is tested in both orders, with the first
+operation's transaction either committed or rolled back.
 
-The last part plants bugs and requires that each is noticed: without it nobody would know that these tests can fail.
+The last section plants bugs and checks that each is detected, which proves that these tests can fail.
 """
 
 from itertools import product
@@ -25,12 +25,12 @@ def _table(django_db_setup, django_db_blocker):
 
 @pytest.fixture
 def table(commits, _table):
-    """One for all tests: sessions take longer to open than to collide."""
+    """Share one table between the tests, because opening its sessions takes longer than a test case."""
     return _table
 
 
 def collisions(first, second, how):
-    """From everywhere the first one has something to do."""
+    """Yield a case for every starting state in which the first operation has an effect."""
     for name, one, two in product(STARTS, PARTIES[first], PARTIES[second]):
         if acts(one, STARTS[name]):
             yield name, one, two, how
@@ -59,7 +59,7 @@ _SETTLES_ANY_STATE = [
 ]
 _EXPIRY = "AND task.lease_until < statement_timestamp()"
 
-#: name: (task, first, second, how, what is changed in the SQL)
+#: Each bug's starting state, first and second operation, mode of overlap, and replacements in the SQL.
 BUGS = {
     "a settle waits for a cancel": ("overdue", "cancel", "fail", "commit", _WAITS),
     "a settle decides before it has the lock": ("overdue", "cancel", "fail", "snapshot", [(_LOCK, "")]),

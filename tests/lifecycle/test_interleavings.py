@@ -1,8 +1,8 @@
 """A claim, a settle, a rescue and a cancel on one task, each in a transaction of its own: all orders of their steps.
 
-After the fashion of PostgreSQL's isolationtester. A step is BEGIN with the statement, or COMMIT. The four answers and
-the row that they leave must be what the model makes of the four one after the other, in some order, where some may have
-left out a row that another had locked. A session that waits takes its COMMIT as soon as it can.
+This is modeled on PostgreSQL's isolationtester. A step is either BEGIN plus the statement, or COMMIT. The four results
+and the final row must match some serial order of the four operations in the model, allowing for operations that skipped
+a locked row. A blocked session commits as soon as it can.
 """
 
 from functools import cache
@@ -18,10 +18,10 @@ from tests.support.rows import put, read
 from tests.support.sessions import wait
 from tests.support.verbs import PURE, SKIPPED, VERBS, told
 
-#: How the run ends, and what becomes of it: a success, or a task that can be claimed at once.
+#: The two ways in which the run ends: it succeeds, or its task can be claimed again immediately.
 ENDS = ("complete", "hand back")
 START = STARTS["overdue"]
-#: Of 2,520.
+#: How many of the 2,520 orders the fast tests sample.
 SAMPLE = 50
 
 
@@ -31,7 +31,7 @@ def all_orders(verbs):
 
 
 def beside_others(order):
-    """Those that began while another's transaction was open, and so may have met its lock."""
+    """Return the operations that began while another transaction was open, and so may have found the row locked."""
     open_, found = set(), set()
     for verb in order:
         if verb not in open_ and open_ and verb in SKIPPED:
@@ -42,7 +42,7 @@ def beside_others(order):
 
 @cache
 def legal(verbs, able):
-    """What the four may come to, where those that are able to may have left out a locked row."""
+    """Return all valid outcomes, given that the operations in `able` may have skipped a locked row."""
     skipping = chain.from_iterable(combinations(able, n) for n in range(len(able) + 1))
     return [_one_by_one(order, skipped) for skipped in map(set, skipping) for order in permutations(verbs)]
 
@@ -55,7 +55,7 @@ def _one_by_one(order, skipped):
 
 
 class Players:
-    """Four sessions, one for each verb, and one that looks on."""
+    """Four sessions, one for each verb, and one that observes them."""
 
     def __init__(self, verbs, sessions):
         *sessions, self.watcher = sessions
@@ -67,7 +67,7 @@ class Players:
         return self._sessions[verb]
 
     def play(self, order):
-        """What the four have answered."""
+        """Run the steps in this order, and return the result of each operation."""
         self._row, self._began, self._waiting, self._answers = put(START), {}, {}, {}
         for verb in order:
             self._finish(verb) if verb in self._began else self._begin(verb)
@@ -91,7 +91,7 @@ class Players:
         self._sessions[verb].end()
 
     def _release(self):
-        """Who has waited and need not any more; its COMMIT, if that was its turn before, comes at once."""
+        """Resume the sessions that are no longer blocked, and commit those whose COMMIT step is overdue."""
         for verb, is_due in list(self._waiting.items()):
             if wait(self._began[verb], self._sessions[verb], self.watcher):
                 del self._waiting[verb]
@@ -100,7 +100,7 @@ class Players:
 
 
 def check(players, order):
-    """Play one order and compare."""
+    """Run the steps in one order, and compare the outcome with the model."""
     players.watcher.connection.execute("DELETE FROM dhara_task; DELETE FROM dhara_attempt; DELETE FROM dhara_command")
     [[since]] = players.watcher.execute("SELECT statement_timestamp()", {})
     answers = players.play(order)

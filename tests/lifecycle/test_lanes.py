@@ -1,4 +1,4 @@
-"""Looks that begin where the lanes began the last time: what they see, what they leave to the next whole look."""
+"""Claims that scan from saved positions: which tasks they find, and which they leave to the next full scan."""
 
 import random
 from itertools import count
@@ -142,7 +142,7 @@ def test_a_look_from_places_takes_what_a_whole_look_would_take(execute, wanted):
         view = haul.view
 
 
-# ------------------------------------------------------------------------------------------------ whole looks
+# ------------------------------------------------------------------------------------------------- full scans
 
 
 def a_demand(*kinds, left_out=()):
@@ -167,7 +167,7 @@ def clock(monkeypatch):
 def test_whole_looks_are_as_frequent_as_they_are_cheap(clock):
     mine, view = claim_scope.ClaimScope(), ClaimView("2026-01-01", "[1]")
     assert mine.look() == ClaimView()
-    clock[0] += 0.1  # the look took so long
+    clock[0] += 0.1  # the duration of the scan
     mine.learn(EVERYTHING, a_haul("f", view=view))
     assert mine.whole_at == pytest.approx(101.1)
     assert mine.look() == view
@@ -191,7 +191,7 @@ def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, m
     mine = claim_scope.ClaimScope()
     one_sided = a_demand("async", "suspect", left_out=["p"])
     mine.look()
-    clock[0] += 0.1  # it walked over all the plain functions that wait
+    clock[0] += 0.1  # the scan passed over all waiting plain tasks
     mine.learn(one_sided, a_haul())
     assert mine.rests(one_sided)
     assert not mine.may_bring(one_sided)
@@ -201,7 +201,7 @@ def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, m
     mine.learn(EVERYTHING, a_haul("p"))
     clock[0] = 102.0
     assert not mine.rests(one_sided)
-    assert not mine.may_bring(one_sided)  # nothing has come since, as far as is known
+    assert not mine.may_bring(one_sided)  # no async task has been seen since
     mine.look()
     mine.learn(EVERYTHING, a_haul("p", "a"))
     assert mine.may_bring(one_sided)
@@ -209,7 +209,7 @@ def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, m
 
 @pytest.mark.thorough
 def test_a_late_task_starts_with_the_next_whole_look_of_an_idle_worker(commits, monkeypatch):
-    monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a look took ten times as long
+    monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long
     backend = task_backends["default"]
     worker = Worker(backend, backend.settings, Wanted("default"))
     thread = Thread(target=worker.run)

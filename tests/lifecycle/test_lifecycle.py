@@ -1,4 +1,4 @@
-"""The life of a task without a worker: every arrow, its budget, its history, and what the arrow must leave alone."""
+"""Every state transition ("arrow") of a task, without a worker: its counters, its history, and what it leaves alone."""
 
 import json
 import re
@@ -39,12 +39,12 @@ from tests.support.verbs import DOES_SOMETHING, rescue, settle
 
 @pytest.fixture
 def run(db):
-    """Runs the statements inside the test's transaction, which is faster than `execute`: nobody else looks on."""
+    """Run statements in the test's transaction. This is faster than `execute`, but other sessions can't see them."""
     return on("default")
 
 
 def claim(execute, wanted="default", *, worker=WORKER, limit=100, suspects=1, **named):
-    """What a worker of one backend claims."""
+    """Claim tasks as a worker of one backend would."""
     wanted = Wanted(wanted) if isinstance(wanted, str) else wanted
     return lifecycle.claim(
         execute, "default", wanted, worker, limit=limit, suspects=suspects, lease_seconds=30, **named
@@ -59,7 +59,7 @@ def ids(claims):
 
 
 def columns_for(arrow):
-    """What a row needs for this arrow to be the one that is taken."""
+    """Return the column values that make a task take this transition."""
     if arrow.verb == "release":
         return {"awaits": "dead" if arrow.target == State.CANCELED else "ended"}
     if arrow.verb == "expire":
@@ -86,7 +86,7 @@ def test_every_arrow_happens(run, arrow):
     ("state", "verb"), [pair for pair in product(State, VERBS) if pair not in DOES_SOMETHING], ids=str
 )
 def test_no_other_verb_changes_anything(run, state, verb):
-    # The row has had a run, whose lease is known to the caller and ran out: only the state stands against the verb.
+    # The caller has the right lease number and the lease has expired, so only the state can prevent the change.
     overdue = {"lease_until": ago(5), "run_at": ago(5)} if state == State.RUNNING else {}
     task = a_task(state, **{"lease": 1, "worker_id": WORKER, "lost": 1, **overdue})
     an_attempt(task)
@@ -308,7 +308,7 @@ def test_only_a_lease_that_is_gone_is_refused(run):
 
 @pytest.mark.parametrize("ends", [State.PENDING, State.DEAD, State.CANCELED, State.COMPLETED])
 def test_who_has_completed_a_task_is_not_told_that_it_is_lost(run, ends):
-    """The answer to an atomic function's COMMIT may be on its way yet, on the function's own connection."""
+    """The response to an atomic function's COMMIT may still be in transit on the function's own connection."""
     task = a_task(ends, lease=4, worker_id=WORKER)
     renewal = lifecycle.renew(run, WORKER, [(task.id, 4)], lease_seconds=30.0)
     assert renewal == (set(), set() if ends is State.COMPLETED else {(task.id, 4)}, False)
@@ -659,7 +659,7 @@ def test_a_claim_of_one_starves_no_queue_of_that_priority(run):
     for n in range(400):
         a_task(queue=f"q{n % 4}")
     taken = [claimed.queue for _ in range(100) for claimed in claim(run, limit=1).claims]
-    # Of 100 draws among four, fewer than 5 for one of them happens once in ten million times.
+    # The chance that one of four queues gets fewer than 5 of 100 random draws is about one in ten million.
     assert all(taken.count(f"q{n}") >= 5 for n in range(4))
 
 
@@ -715,7 +715,7 @@ def test_a_claim_of_ten_changes_ten_rows_whatever_the_plan(run, settings, queues
 
 
 def test_the_obvious_claim_changes_more_than_its_limit_in_that_plan(run):
-    """The trap that the materialized CTE is for; should PostgreSQL ever change here, the reason is gone."""
+    """This is why claims use a materialized CTE. If PostgreSQL ever changes this behavior, the CTE is not needed."""
     Task.objects.bulk_create(_rows(300))
     for name in ("hashjoin", "mergejoin", "material", "memoize", "hashagg", "sort"):
         run(f"SELECT 1; SET LOCAL enable_{name} = off; SELECT 1", {})
@@ -783,7 +783,7 @@ def test_losses_have_a_budget_of_their_own(run, columns, state):
 
 
 def lose(run, task):
-    """Its worker claims it and dies, a lease ago."""
+    """Claim the task and expire its lease, as if its worker had died."""
     [claimed] = claim(run, max_lost=MAX_LOST).claims
     Task.objects.filter(pk=task.pk).update(lease_until=ago(1))
     return claimed
@@ -900,20 +900,20 @@ def test_nothing_is_rescued_in_the_grace_after_a_start_of_the_server(run):
 
 
 def meet(run, backend="default"):
-    """For how many seconds nobody may rescue, as a reaper is told."""
+    """Check in as a reaper, and return the remaining grace period in seconds."""
     return round(lifecycle.meet(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
 
 
 def seen(seconds, grace=-60, backend="default"):
-    """A reaper had contact so many seconds ago; the grace lasts for `grace` more."""
+    """Record that a reaper checked in `seconds` ago, and that the grace period ends in `grace` seconds."""
     ReaperContact.objects.filter(backend=backend).delete()
     ReaperContact.objects.create(backend=backend, seen_at=ago(seconds), grace_until=ahead(grace))
 
 
 def test_the_grace_of_an_outage_is_one_lease_for_whichever_reaper_comes_first(run):
     [[up]] = run("SELECT extract(epoch FROM statement_timestamp() - pg_postmaster_start_time())::float8", {})
-    sleep(max(5.6 - up, 0))  # the server's own start gives a grace, too
-    assert [meet(run), meet(run)] == [5, 5]  # nobody knows what was before
+    sleep(max(5.6 - up, 0))  # a server start has a grace period, too
+    assert [meet(run), meet(run)] == [5, 5]  # no earlier check-in is recorded
     seen(1)
     assert meet(run) < 0
     seen(4)
@@ -953,7 +953,7 @@ def test_a_rescue_leaves_other_backends_alone(run):
 
 
 def test_a_lease_runs_by_the_clock_of_the_database_not_by_the_start_of_the_transaction(run):
-    # now() stands still in a transaction, statement_timestamp() does not.
+    # now() is constant within a transaction, but statement_timestamp() advances.
     task = a_task()
     [claimed] = lifecycle.claim(
         run, "default", Wanted("default"), WORKER, limit=1, suspects=0, lease_seconds=0.001
@@ -963,7 +963,7 @@ def test_a_lease_runs_by_the_clock_of_the_database_not_by_the_start_of_the_trans
 
 
 def test_no_statement_asks_a_clock_that_stands_still_or_runs_on():
-    """now() is the transaction's start; clock_timestamp() changes from row to row and is in no index condition."""
+    """now() is the transaction's start; clock_timestamp() changes from row to row and can't be an index condition."""
     claim_module = _module("claim")
     statements = [claim_module._statement("default", named=named) for named in (True, False)]
     statements += [getattr(_module("runs"), name) for name in ("_SETTLE", "_RENEW", "_REPORT")]
@@ -1023,7 +1023,7 @@ def test_pruning_leaves_other_backends_alone(run):
 
 
 def test_a_whole_life_on_a_session_like_a_workers(sessions):
-    """Server-side parameters and psycopg's own types, not Django's."""
+    """A worker's session uses server-side parameters and psycopg's own type adapters, not Django's."""
     [session] = sessions(1)
     task, run = a_task(max_attempts=2, metadata={"a": 1}), session.execute
     for verb in ("snooze", "fail", "interrupt", "hand back"):

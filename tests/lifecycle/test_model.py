@@ -1,6 +1,6 @@
-"""Whatever is asked of the queue, in whatever order, it answers and stands as the model does (model.py).
+"""For any sequence of operations, the queue's results and state match those of the model in model.py.
 
-Hypothesis makes up the steps, and cuts what fails down to a few of them. A million steps, an hour:
+Hypothesis generates the steps and shrinks failing sequences. To run a million steps, which takes an hour:
 
     EFFORT=200 .venv/bin/pytest -m "not slow" tests/lifecycle/test_model.py
 """
@@ -36,9 +36,9 @@ from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES
 from tests.support.verbs import PLAIN_ARROWS, PURE, told
 
 STEPS = times(3000)
-#: Steps in one story, and unfinished tasks in it: so few that the same ones meet again and again.
+#: The steps per example, and the maximum number of unfinished tasks, which is small so that operations often collide.
 LENGTH, MAX_OPEN = 50, 5
-#: Seconds: longer than any test takes. Leases and delays are that long; when time passes, they are over.
+#: Leases and delays last `LONG` seconds, longer than any test. `time_passes` skips `PASSING` seconds, which ends them.
 LONG, PASSING = 1000.0, 1500.0
 DELAYED = ("fail", "time out", "snooze", "hand back")
 PROGRESS, CHECKPOINT = json.dumps(model.PROGRESS), json.dumps(model.CHECKPOINT)
@@ -74,7 +74,7 @@ calls = st.fixed_dictionaries(
         "delay": st.sampled_from((0.0, 0.0, LONG)),
     }
 )
-#: Which of the tasks, or of the runs, as a number that stands for one of however many there are.
+#: Selects a task or a run. The number is taken modulo how many there are.
 which = st.integers(0, 7)
 several = st.lists(which, min_size=1, max_size=3)
 end = st.tuples(st.sampled_from([*OUTCOMES]), st.sampled_from((0.0, 0.0, LONG)), st.booleans())
@@ -87,23 +87,23 @@ moves = st.sampled_from(
         ("snooze", {"seconds": LONG}),
     ]
 )
-#: Of what people do in transactions some are rolled back.
+#: One in four user transactions is rolled back.
 rolls_back = st.sampled_from((False, False, False, True))
 
 
 class Stories(RuleBasedStateMachine):
-    """The public API and the verbs of workers, and beside them the model of every task."""
+    """Applies each operation of the public API and of workers to both the database and the model."""
 
     session = None
     steps = 0
-    #: The arrows that were taken.
+    #: The state transitions that have occurred.
     taken: ClassVar = set()
 
     def __init__(self):
         super().__init__()
         self.sql("TRUNCATE dhara_task, dhara_attempt, dhara_command, dhara_queue")
         [[self.since]] = self.sql("SELECT statement_timestamp()")
-        #: The tasks as they stand, and one that was pruned.
+        #: The current tasks, and the id of one deleted task.
         self.tasks, self.gone = {}, []
         #: (id, lease) of runs, the newest first, whether they have ended or not.
         self.runs, self.owners = [], {}
@@ -115,7 +115,7 @@ class Stories(RuleBasedStateMachine):
         return cursor.fetchall() if cursor.description else []
 
     def expect(self, expected):
-        """The tasks are those, their times within this step."""
+        """Assert that the database matches `expected`, allowing times to differ by the duration of this step."""
         Stories.steps += 1
         found = read(self.session.execute, self.since)
         [[now]] = self.sql("SELECT extract(epoch FROM statement_timestamp() - %(since)s)::float8", since=self.since)
@@ -125,14 +125,14 @@ class Stories(RuleBasedStateMachine):
         self.tasks, self.now = dict(sorted(found.items())), now
 
     def tell(self, verb, ids, *arguments, **named):
-        """What the model answers for each of these tasks, and all tasks as they stand then."""
+        """Apply `verb` to these tasks in the model. Return its results, and the new state of all tasks."""
         tasks, answers = dict(self.tasks), []
         for id_ in ids:
             answers.append(self.apply(tasks, id_, verb.__name__, verb, self.now, *arguments, **named))
         return answers, tasks
 
     def apply(self, tasks, id_, name, verb, *arguments, **named):
-        """What the model answers for one of `tasks`, which is then as it makes it."""
+        """Apply `verb` to one task in the model, update `tasks`, and return the result."""
         before = tasks.get(id_)
         answer, tasks[id_] = verb(before, *arguments, **named)
         if before and tasks[id_] and before.state != tasks[id_].state:
@@ -146,14 +146,14 @@ class Stories(RuleBasedStateMachine):
         return [id_ for id_, task in self.tasks.items() if task.state in states]
 
     def chosen(self, numbers, among):
-        """Those of `among` that the numbers stand for, each once."""
+        """Return the items of `among` that the numbers select, without duplicates."""
         return list(dict.fromkeys(among[number % len(among)] for number in numbers)) if among else []
 
     # ------------------------------------------------------------------------------------------------- who enqueues
 
     @initialize(calls=st.lists(calls, min_size=1, max_size=3), seed=st.integers(0, 9))
     def begin(self, calls, seed):
-        self.sql("SELECT setseed(%(seed)s)", seed=seed / 10)  # by which the server's random() repeats a story
+        self.sql("SELECT setseed(%(seed)s)", seed=seed / 10)  # makes the server's random() reproducible
         self.enqueue_several(calls, rolls_back=False)
 
     @precondition(lambda self: len(self.in_states(State.PENDING, State.RUNNING)) < MAX_OPEN)
@@ -204,7 +204,7 @@ class Stories(RuleBasedStateMachine):
         return ids
 
     def may_claim(self, queues, limit, suspects):
-        """One queue gives its first tasks. Of several, one of those with the highest priority is asked by chance."""
+        """Return the valid claims: one queue's first tasks, or those of any queue that ties for top priority."""
         order = self.in_order(set(queues), suspects)
         if len(queues) == 1:
             return [order[:limit]]
@@ -379,7 +379,7 @@ def _enqueue(calls, rolls_back):
 
 @pytest.fixture
 def stories(sessions):
-    """Lets Hypothesis play; the SQL of what workers do may have a bug in it."""
+    """Return a function that runs the state machine, optionally with a bug planted in the workers' SQL."""
 
     def play(steps, planted=(), **options):
         [Stories.session] = sessions(1)
@@ -400,14 +400,14 @@ def test_the_queue_does_what_the_model_does(stories):
     print(f"{Stories.steps} steps")
     changes = {(source, target) for source, _, target in Stories.taken}
     assert changes == {(arrow.source, arrow.target) for arrow in PLAIN_ARROWS}, "no story makes some change"
-    assert Stories.steps > STEPS * 0.7  # Hypothesis gives some stories up
+    assert Stories.steps > STEPS * 0.7  # Hypothesis abandons some examples
 
 
 _IS_DUE = '"dhara_task"."run_at" <= (STATEMENT_TIMESTAMP())'
 
 #: These bugs show in CI that the model notices faults at all. The others are for releases.
 IN_CI = {"a lost run does not count", "a lease is by the clock of a worker that is slow"}
-#: What many stories would find, had the SQL of workers this bug.
+#: Bugs to plant in the workers' SQL. The state machine must find each of them.
 BUGS = {
     "a settle is guarded by the state alone": [
         ("AND task.lease = ending.lease", ""),
@@ -439,6 +439,6 @@ BUGS = {
 def test_a_planted_bug_is_noticed(stories, bug):
     with pytest.raises((AssertionError, psycopg.IntegrityError, ExceptionGroup)) as raised:
         stories(times(20_000), BUGS[bug], phases=[Phase.generate], report_multiple_bugs=False)
-    # A claim takes lanes in random order. If a story does not fail at its replay, Hypothesis wraps the first failure.
+    # A claim takes lanes in random order. If an example passes when replayed, Hypothesis wraps the first failure.
     assert isinstance(getattr(raised.value, "exceptions", [raised.value])[0], AssertionError | psycopg.IntegrityError)
     print(f"{bug}: after {Stories.steps} steps")

@@ -1,8 +1,8 @@
-"""What our statements read, by EXPLAIN ANALYZE, when the table is large, whatever the planner knows about it.
+"""Checks with EXPLAIN ANALYZE how much each statement reads from a large table, whatever the planner's statistics.
 
-A statement may read pages and rows for each task that it is about, and some for each lane; none for the others. Each is
-looked at as the planner makes it for its values and as it makes it for any value (the worker's sessions use the second
-kind), before ANALYZE and after one that saw nothing run.
+A statement may read some pages and rows for each task that it handles and for each lane, but none for other tasks. Each
+is checked with a custom plan and a generic plan (which workers use), both before ANALYZE and after an ANALYZE that saw
+no running tasks.
 """
 
 import json
@@ -41,8 +41,8 @@ SIZES = [pytest.param(100_000, id="100k"), pytest.param(1_000_000, id="1M", mark
 FIFTY = tuple(f"queue {n}" for n in range(50))
 
 
-#: What a statement may touch: so much for each task that it changes or asks for, and so much in any case (fifty lanes,
-#: each found twice by going down an index of four levels; all running tasks, for the reaper).
+#: A statement's budget: an amount per task that it changes or requests, plus a fixed amount. The fixed amount covers
+#: fifty lanes, each found twice in a four-level index, or all running tasks for the reaper.
 PAGES_PER_TASK, PAGES = 25, 1500
 ROWS_PER_TASK, ROWS = 8, 1500
 
@@ -144,7 +144,7 @@ def know(execute):
     fleet.is_in_tables(execute, "default", "nobody's")
 
 
-#: Each with the number of tasks that it is about.
+#: Each statement, with the number of tasks that it handles.
 STATEMENTS = {
     "claim 10 of one queue": (10, partial(claim, limit=10, wanted=Wanted("default", ("default",)))),
     "claim 500 of one queue": (500, partial(claim, limit=500, wanted=Wanted("default", ("default",)))),
@@ -177,7 +177,7 @@ STATEMENTS = {
 
 
 class Explained(Exception):
-    """Instead of the rows that the statement would have brought."""
+    """Raised in place of returning the statement's rows, once its plan is recorded."""
 
 
 def explain(call, mode):

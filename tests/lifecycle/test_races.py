@@ -1,7 +1,7 @@
-"""What must hold when workers, reapers and operators meet, told case by case; each has a real session of its own.
+"""Specific races between workers, reapers and operators, each of which has its own database session.
 
-lifecycle/test_collisions.py lets every pair of verbs meet on one task, lifecycle/test_interleavings.py four of them in
-every order.
+lifecycle/test_collisions.py tests every pair of operations on one task, and lifecycle/test_interleavings.py tests four
+operations in every order.
 """
 
 import random
@@ -36,7 +36,7 @@ def test_two_claims_at_once_share_the_tasks(sessions):
 
 
 def claim_all(session, mistakes=()):
-    """Claim in small bites until nothing is left."""
+    """Claim in small batches until nothing is left."""
 
     def go(execute):
         taken = []
@@ -55,7 +55,7 @@ def test_eight_workers_claim_five_hundred_tasks_each_exactly_once(sessions, susp
         a_task(**columns)
     futures = [claim_all(session) for session in sessions(8)]
     taken = [run for future in futures for run in future.result(60)]
-    # A row that somebody had locked at the last look is left for the next one.
+    # A row that was locked during a worker's last claim is left for the next claim.
     taken += claim_all(sessions(1)[0]).result(60)
     assert Counter(taken) == {(id_, 1): 1 for id_ in Task.objects.values_list("id", flat=True)}
     assert len(taken) == 500
@@ -120,7 +120,7 @@ def _settle_all(execute, endings):
 
 
 def a_late_settle(late, others, verb="complete"):
-    """A paused worker wakes up: its task was rescued, and has another run. Only the lease tells them apart."""
+    """A frozen worker resumes after its task was rescued and claimed again. The runs differ only in their leases."""
     task = a_task(State.RUNNING, lease_until=ago(1), lease=7)
     assert [rescued.state for rescued in rescue(others.execute, task)] == [State.PENDING]
     [claimed] = claim(others.execute, task, WORKER)
@@ -361,7 +361,7 @@ def test_who_revives_a_task_that_is_being_pruned_learns_that_it_is_gone(sessions
 
 @pytest.fixture
 def changes(commits, sessions):
-    """Reads every change of a task's state so far in the order in which they happened, as a trigger wrote it down."""
+    """Return a function that lists all state changes so far, in order, as recorded by a trigger."""
     [session] = sessions(1)
     session.connection.execute(
         """CREATE TABLE test_log (id bigserial, task uuid, old text, new text, lease bigint);
@@ -386,7 +386,7 @@ MANY = (
 
 
 class Player:
-    """One worker and one operator in one thread, doing whatever comes to mind with whatever they find."""
+    """Acts as a worker and an operator in one thread, applying random operations to random tasks."""
 
     def __init__(self, execute, seed):
         self.execute = execute
@@ -432,7 +432,7 @@ class Player:
 
 
 def test_six_players_with_thirty_tasks_take_only_arrows_and_never_deadlock(sessions, changes):
-    seed = random.randrange(1_000_000)  # by pytest-randomly's own seed, which is printed
+    seed = random.randrange(1_000_000)  # derived from pytest-randomly's seed, which is printed
     for n in range(30):
         a_task(max_attempts=1000, priority=n % 3, queue=f"q{n % 2}")
     futures = [

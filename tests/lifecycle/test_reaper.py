@@ -1,4 +1,4 @@
-"""The reaper after an outage: whichever comes first, workers come back before their tasks are taken."""
+"""After an outage, workers get time to renew their leases, even if the reaper reconnects first."""
 
 import io
 from dataclasses import replace
@@ -17,7 +17,7 @@ from tests.support.rows import a_task, ago, ahead, fresh
 
 @pytest.fixture(autouse=True)
 def _the_server_is_older_than_a_lease(db):
-    """Nothing is rescued before."""
+    """Wait until the server has been up for one lease, because nothing is rescued before that."""
     on("default")("SELECT pg_sleep_until(pg_postmaster_start_time() + interval '3 s')", {})
 
 
@@ -27,7 +27,7 @@ def a_reaper(**options):
 
 
 def contact(**columns):
-    """What the database keeps of the reapers' last contact."""
+    """Set the row that records the reapers' last check-in."""
     apps.get_model("dhara", "ReaperContact").objects.update_or_create(backend="default", defaults=columns)
 
 

@@ -1,4 +1,4 @@
-"""Claims that a crash has undone: their worker repeats them, or else its runs can settle nothing."""
+"""Claims that a crash has undone: either the worker repeats them, or the outcomes of its runs are refused."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -32,7 +32,7 @@ def session(sessions):
 
 
 def undone(session, **columns):
-    """The claim of a new task by `WORKER`. A rollback leaves the same row as a crash."""
+    """Claim a new task as `WORKER` and roll back, which leaves the same row as a crash would."""
     task = a_task(**columns)
     session.begin()
     [claimed] = claim(session.execute, task, WORKER)
@@ -111,7 +111,7 @@ def test_a_locked_task_is_given_up_without_waiting(sessions, lock):
 
 
 def test_a_unique_task_starts_anew_and_its_old_run_cannot_end_it(session):
-    """An enqueue has met the task, and counts on a start after its commit."""
+    """An enqueue was deduplicated against the task, and relies on it starting after that enqueue commits."""
     task = undone(session)
     UniqueKey.objects.create(key=b"key", task_id=task.id, patience=10, expires_at=ahead(60))
     assert not is_kept(session.execute, task)
@@ -156,7 +156,7 @@ def worker():
 
 
 def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessions, worker):
-    """If it handed the task back while the next run is at work, even a task with one attempt would start twice."""
+    """If the old outcome requeued the task during the next run, even a task with one attempt would start twice."""
     (mine, other), (runs, leases) = sessions(2), worker
     task = undone(mine)
     runs.take([task.claim], lease_ends=0.0)

@@ -1,4 +1,4 @@
-"""What a claim, a pruning and an idle worker cost when the table is large; the larger sizes are marked slow."""
+"""The cost of claiming, pruning and idle workers when the table is large. The larger sizes are marked slow."""
 
 import json
 import re
@@ -42,7 +42,7 @@ FROM generate_series(1, %(number)s) AS n
 
 
 def many(number, state=State.PENDING):
-    """Rows of five queues and three priorities, as if a worker had never been away for long."""
+    """Insert `number` tasks across five queues and three priorities, 10 ms apart."""
     final = state not in (State.PENDING, State.RUNNING)
     with connection.cursor() as cursor:
         cursor.execute(_MANY, {"number": number, "state": state, "final": final})
@@ -51,7 +51,7 @@ def many(number, state=State.PENDING):
 
 @contextmanager
 def explained():
-    """An `execute` whose statements are explained, and what the plans say."""
+    """Yield a function that runs a lifecycle function under EXPLAIN ANALYZE and returns its `Plan`."""
     plans = []
 
     def execute(statement, parameters):
@@ -73,7 +73,7 @@ def explained():
 
 
 class Plan:
-    """What a statement did: its nodes, and the pages that it touched."""
+    """The executed plan of a statement: its nodes, and the number of pages that it touched."""
 
     def __init__(self, plan):
         self._plan = plan
@@ -101,7 +101,7 @@ def a_client():
 
 
 def milliseconds(function, times=20):
-    """How long it takes in the better quarter of so many times: others use this machine, too."""
+    """Return the lower quartile of the function's durations, which filters out other load on the machine."""
     taken = []
     for _ in range(times):
         before = monotonic()
@@ -196,7 +196,7 @@ def test_pruning_goes_in_short_statements_while_claims_go_on(commits, sessions, 
 
 
 class Overheard:
-    """Workers in threads of this process, which claim at first together, and when each spoke to the server."""
+    """Runs workers in threads, synchronizes their first claims, and records when each statement is sent."""
 
     def __init__(self, number, **options):
         backend = task_backends["default"]

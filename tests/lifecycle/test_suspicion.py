@@ -1,4 +1,4 @@
-"""Which tasks with lost runs a claim takes, what clears them, and how many children fit into the memory."""
+"""Which tasks with lost runs a claim takes, what clears them, and how many children fit in memory."""
 
 from dataclasses import replace
 from itertools import product

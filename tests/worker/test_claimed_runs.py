@@ -1,4 +1,4 @@
-"""What a worker holds under load: its prefetch is bounded, and the process that backs up its leases sees every run."""
+"""A worker under load: its prefetch is bounded, and the lease backup process sees every run."""
 
 from contextlib import closing
 from dataclasses import replace
@@ -34,13 +34,13 @@ def runs(request):
 
 @pytest.fixture
 def take(runs, execute):
-    """Gives the worker so many brief tasks. None is ever settled."""
+    """Return a function that gives the worker `count` short tasks, which are never settled."""
     [first] = claim(execute, a_task(), WORKER)
     return lambda count, **fields: runs.take([replace(first, id=uuid4(), **fields) for _ in range(count)], inf)
 
 
 def gather_all(runs):
-    """The functions count as brief, however busy the machine was."""
+    """Wait for all runs to end, and treat their functions as fast even if the machine was busy."""
     until(lambda: runs.gather() or not runs.is_busy)
     runs._prefetch._mean = 0.0
 
@@ -67,7 +67,7 @@ def test_nobody_looks_for_coroutines_behind_brief_functions_until_they_stall(run
 
 @pytest.mark.parametrize("runs", [{"max_prefetch": 0}], indirect=True)
 def test_without_a_prefetch_coroutines_never_wait_for_busy_threads(runs, take):
-    """No waiting task would show that the functions have stalled."""
+    """Without a prefetch no task waits, so the worker could not notice that its functions have stalled."""
     gather_all(runs)
     take(runs.slots)
     assert runs.demand(None).limit > 0

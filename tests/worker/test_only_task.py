@@ -59,7 +59,7 @@ def test_a_locked_task_is_not_waited_for(sessions):
 
 
 class IdleWorker:
-    """The claims of a worker with two slots, step by step, on a clock that is moved by hand."""
+    """Steps through the claims of a worker with two slots, using a fake clock."""
 
     def __init__(self, connection):
         self.now, self.runs = 100.0, Mock(is_busy=False, free_slots=2)
@@ -72,7 +72,7 @@ class IdleWorker:
         self._intake.check_tables(here)
 
     def claims(self):
-        """The id of the first task that the next turn claims, and whether it has asked for one by its id."""
+        """Claim once. Return the id of the first claimed task, and whether the worker tried to claim by id."""
         pgconn, session = self._listener.connection.pgconn, Mock(execute=Mock(wraps=here))
         pgconn.exec_(b"SELECT")  # notifications come with the answer, and stay unread
         self.runs.take.reset_mock()
@@ -85,7 +85,7 @@ class IdleWorker:
 def worker(sessions, monkeypatch):
     worker = IdleWorker(sessions(1)[0].connection)
     monkeypatch.setattr(notify, "_sent", {})
-    vars(connections["default"]).pop("dhara_enqueued", None)  # of tests that were rolled back
+    vars(connections["default"]).pop("dhara_enqueued", None)  # left by tests that were rolled back
     for module in (notify, claim_timing, claim_scope):
         monkeypatch.setattr(module, "monotonic", lambda: worker.now)
     assert worker.claims() == ([], False)

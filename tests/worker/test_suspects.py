@@ -1,4 +1,4 @@
-"""Tasks that were running when a worker died: one at a time, but without a pause in between."""
+"""How a worker runs suspects: tasks that were running when another worker died."""
 
 from types import SimpleNamespace
 
@@ -19,9 +19,9 @@ def test_a_suspect_follows_the_other_at_once(transactional_db):
     with pytest.raises(SystemExit) as stopped:
         call_command("dhara_worker", "--burst", "--no-reap", "--no-prune")
     assert stopped.value.code == 0
-    # A burst ends where the worker would wait for its next poll: it must not while there are more.
+    # A burst worker exits instead of waiting for its next poll, so any pause would leave tasks unfinished.
     assert set(Task.objects.values_list("state", flat=True)) == {State.COMPLETED}
-    # Their process has the database of this test, not the one of the settings.
+    # The child process uses the test database, not the one in the settings.
     assert Effect.objects.count() == 5
 
 
