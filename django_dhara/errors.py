@@ -1,14 +1,14 @@
 """The exceptions of django_dhara.
 
 DharaError
-├── PayloadError (ValueError)          arguments or a result that JSON or PostgreSQL cannot hold
+├── PayloadError (ValueError)          arguments or a result that cannot be stored as JSON
 │   ├── PayloadTypeError (TypeError)   ... because of a value's type
 │   ├── PayloadTooLarge                ... because of its size
 │   └── ResultMissing                  a read of a result that could not be stored
-├── ArgumentsError (TypeError)         a call that does not fit the function's signature
+├── ArgumentsError (TypeError)         arguments that do not match the function's signature
 ├── IdempotencyConflict                the same idempotency key with other arguments
 ├── IsolationError                     a conflict of keyed enqueues above READ COMMITTED
-├── ScheduleError (ValueError)         a schedule that cannot be, such as one with a misspelt cron line
+├── ScheduleError (ValueError)         an invalid schedule, such as one with a misspelled cron line
 ├── UnknownFunction (LookupError)      a path that does not exist in this process
 ├── LeaseLost                          a write by a run that has lost its task
 ├── NotCommitted                       a wait for a task inside the transaction that has enqueued it

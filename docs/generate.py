@@ -45,7 +45,7 @@ from django_dhara.telemetry import log_lines
 
 
 def options_table() -> str:
-    """Every option of a queue backend, and why it is as it is, from the `#:` comments in conf.py."""
+    """Every option of a queue backend, and why it is as it is, from the `#:` comments in conf/options.py."""
     rows = ["| option | default | limits | why |", "|---|---|---|---|"]
     for name, reason in reasons(conf.Options).items():
         option = conf.OPTIONS[name]
@@ -156,7 +156,7 @@ def _public() -> Iterator[tuple[str, Any]]:
 
 
 def task_fields() -> str:
-    """Our options of a task, from the `#:` comments in tasks.py, and the methods that we add or change."""
+    """Our options of a task, from the `#:` comments in tasks/definition.py, and the methods that we add or change."""
     fields = "\n".join(f"- `{name}`: {reason}" for name, reason in reasons(tasks.Task).items() if reason)
     methods = "\n\n".join(_entry(f"Task.{name}", getattr(tasks.Task, name)) for name in ("using", "bind"))
     return f"{fields}\n\n{methods}"

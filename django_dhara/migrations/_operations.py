@@ -1,8 +1,8 @@
 """Operations that Django has not. A migration may be cut anywhere and run again: it goes on. What only PostgreSQL knows
 is left out on other databases, and where a router keeps the model away.
 
-An applied migration does not change what it does on PostgreSQL: `management/history.py` has the digests of those that
-were written anew.
+An applied migration does not change what it does on PostgreSQL: `management/migration_history.py` has the digests
+of those that were written anew.
 """
 
 from __future__ import annotations

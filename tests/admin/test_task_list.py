@@ -727,7 +727,7 @@ def test_a_bad_search_is_no_bulk_change(client):
 
 
 def test_tasks_that_are_moved_where_nobody_works_are_warned_of(client):
-    """Without names in QUEUES any name is a queue, a misspelt one too."""
+    """Without names in QUEUES any name is a queue, a misspelled one too."""
     task = put(State.PENDING)
     a_worker(queues=["mail"])
     warning = "No live worker serves queue mial, so its tasks wait. Is the name correct?"
