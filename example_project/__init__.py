@@ -1,1 +1,1 @@
-"""The example project: a shop that sends its work through django_dhara."""
+"""The example project: a shop that runs its background work with django_dhara."""

@@ -1,6 +1,6 @@
 """Settings of the example project: a small shop whose receipts are sent by tasks.
 
-`DATABASE_URL` names a PostgreSQL that is there already; without it the first connection starts a private one.
+Set `DATABASE_URL` to use an existing PostgreSQL server. Without it, the first connection starts a private one.
 """
 
 from pathlib import Path

@@ -14,7 +14,7 @@ from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
 from django_dhara.testing.backends import MemoryBackend
 
-#: The most tasks that a failure message lists.
+#: The maximum number of tasks that a failure message lists.
 SHOWN = 20
 
 

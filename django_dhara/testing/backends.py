@@ -3,9 +3,9 @@
     TASKS = {"default": {"BACKEND": "django_dhara.testing.InlineBackend"}}
 
 Both accept the options of the real backend and use its Task class, so modules with `@task(max_attempts=5)` can be
-imported. They need no database. `publish()` enqueues the subscribers, and `@on(task, "dead")` follows the end of a
-task. Tasks wait for others, and expire. Cancel, revive, pause, resume, `limits.set()` and `schedules.set()` change
-rows, so they need the real backend.
+imported. They need no database. `publish()` enqueues the subscribers, `@on(task, "dead")` is triggered when a task
+dies, and dependencies and expiry work. Cancel, revive, pause, resume, `limits.set()` and `schedules.set()` change rows,
+so they need the real backend.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ if TYPE_CHECKING:
     from django_dhara.tasks.rows import Row
     from django_dhara.unique import Unique
 
-#: The calls by alias, and the topic and arguments of each event. Django creates a backend for each thread and context,
-#: and all of them share these.
+#: The enqueued calls and the published events (topic and arguments), by alias. They are global because Django creates a
+#: separate backend instance for each thread and context.
 _entries: dict[str, list[Entry]] = {}
 _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 
 
 @dataclass(slots=True)
 class _Block:
-    """What an `atomic()` block has enqueued and returned so far, and how to take that back."""
+    """The entries and results that an `atomic()` block has produced so far, and the callbacks that undo them."""
 
     entries: list[Entry] = field(default_factory=list)
     results: list[TaskResult] = field(default_factory=list)
@@ -87,8 +87,7 @@ class MemoryBackend(QueueBackend):
 
     @property
     def calls(self) -> list[TaskResult]:
-        """The results of all calls since the last `clear()`, with their current state, in the order of their
-        enqueue."""
+        """The current results of all calls since the last `clear()`, in the order they were enqueued."""
         return [entry.result for entry in self.memory.entries]
 
     @property
@@ -102,11 +101,11 @@ class MemoryBackend(QueueBackend):
         self.events.clear()
 
     def enqueue_many(self, calls: Iterable[Call]) -> list[TaskResult]:
-        """Check all calls, then keep them in order."""
+        """Validate all calls, then store them in order."""
         return self.keep([check(self, call) for call in calls])
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
-        """Keep an event, and enqueue one task for each subscriber, or none if one of them refuses the arguments."""
+        """Record an event and enqueue a task for each subscriber, unless any of them rejects the arguments."""
         calls = [receiver.bind(**arguments) for receiver in receivers]
         for call in calls:
             check(backend_of(call.task), call)
@@ -115,10 +114,10 @@ class MemoryBackend(QueueBackend):
         return [backend_of(call.task).enqueue_many([call])[0] for call in calls]
 
     def follow(self, ended: Entry) -> None:
-        """Enqueue what follows from the end of a task: the functions with `@on(task, ...)`."""
+        """Enqueue the `@on(task, ...)` functions that the end of this task triggers."""
         from django_dhara.lifecycle.followers import follower_row
 
-        with suppress(Exception):  # as where the real backend ends a task
+        with suppress(Exception):  # the real backend also ignores import errors here
             registry.discover()
         for follower in registry.followers.get((ended.claim.function, ended.state), {}).values():
             backend = follower.get_backend()
@@ -126,7 +125,7 @@ class MemoryBackend(QueueBackend):
                 backend.keep([follower_row(follower, ended.id)])
 
     def keep(self, rows: list[Row]) -> list[TaskResult]:
-        """Keep checked calls in order."""
+        """Store validated calls in order."""
         with self.atomic() as block:
             try:
                 kept = [self._keep(row, block) for row in rows]
@@ -137,7 +136,7 @@ class MemoryBackend(QueueBackend):
 
     @contextmanager
     def atomic(self) -> Iterator[_Block]:
-        """Nothing is announced or run before the end of the outermost block, and nothing stays after an exception."""
+        """Defer signals and runs until the outermost block ends, and undo the block's enqueues on an exception."""
         outer, block = _block.get(), _Block()
         with block.undo:
             token = _block.set(block)
@@ -206,7 +205,7 @@ class MemoryBackend(QueueBackend):
         return _Watch(self.memory.find(task))
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Return a call by its id, also one of another backend in memory.
+        """Return the result with this id, from any in-memory backend.
 
         Raises:
             TaskResultDoesNotExist: (Django's) there is no such call.
@@ -268,7 +267,7 @@ class InlineBackend(MemoryBackend):
 
 @dataclass(slots=True)
 class _Watch:
-    """For `result.wait()`. No worker would end the task meanwhile, so it does not wait."""
+    """Implements `result.wait()`. It never blocks, because no worker could finish the task in the meantime."""
 
     entry: Entry
     is_in_transaction = False
@@ -293,9 +292,9 @@ class _Watch:
 
 
 def proceed(new: Iterable[Entry] = ()) -> None:
-    """End the waits that are over. Run the new and the released tasks of each `InlineBackend`."""
+    """Release the tasks whose dependencies are met. Run the new and the released tasks of each `InlineBackend`."""
     entries = [*new, *_released()]
-    for entry in entries:  # it grows, so that a long chain needs no recursion
+    for entry in entries:  # the list grows during the loop, so a long chain needs no recursion
         if entry.is_released and isinstance(backend := task_backends[entry.backend], InlineBackend):
             _run_to_its_end(entry, backend)
             entries.extend(_released())

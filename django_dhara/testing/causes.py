@@ -1,8 +1,8 @@
 """Exceptions of failed tasks, for the report of the test that ran them.
 
-As in a worker, exceptions of tasks are recorded and not raised, so the test fails later, at an assertion that does not
-know the cause. pytest's report of a failing test therefore has a section with the tasks' exceptions (see `plugin`).
-With Django's test runner they are a note on the exception that ends the test.
+As in a worker, a task's exception is recorded and not raised, so the test fails later, at an assertion that does not
+show the cause. pytest's report of a failing test therefore gets a section with the tasks' exceptions (see `plugin`).
+With Django's test runner they are added as a note to the exception that ends the test.
 
 This module imports nothing from Django, because the plugin needs it before there are settings.
 """
@@ -18,7 +18,7 @@ from unittest import TestResult, mock
 if TYPE_CHECKING:
     from django.test import SimpleTestCase
 
-#: The most different exceptions in a report.
+#: The maximum number of distinct exceptions in a report.
 SHOWN = 5
 
 #: For the current test: the number of failed runs by function and traceback.
@@ -58,8 +58,8 @@ def told() -> str:
 def _running_case() -> tuple[SimpleTestCase | None, TestResult | None]:
     """The Django test that is running on this thread, and the object to which unittest reports it.
 
-    Code that a test calls has no access to them, so they are read from the frame of `TestCase.run`. With pytest the
-    result is an object of another type.
+    unittest offers no API for this, so both are read from the stack frame of `TestCase.run`. Under pytest the result is
+    not a `TestResult`, so this returns (None, None).
     """
     from django.test import SimpleTestCase
 

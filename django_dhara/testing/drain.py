@@ -1,6 +1,6 @@
 """Run tasks in a test, on the test's connection and thread: claim, run, settle and send signals like a worker.
 
-It uses the statements of `lifecycle` and the functions of `run.execution`. These are the differences to a worker:
+It uses the statements of `lifecycle` and the functions of `run.execution`. It differs from a worker in these ways:
 
 - Tasks run one at a time, in the order of claiming, in this thread. Leases are not renewed, nothing is rescued, and
   there are no rows of workers or statistics.
@@ -12,7 +12,7 @@ It uses the statements of `lifecycle` and the functions of `run.execution`. Thes
   gets a CancelledError at its timeout.
 - `context.canceled`, `stopping` and `lease_at_risk` are always False. Progress and checkpoints are stored when the
   function ends.
-- Limits, their order and pauses hold. Rates and throttles do not delay anything.
+- Limits, their ordering and paused queues are respected. Rates and throttles do not delay anything.
 - Ctrl-C and pytest's own exceptions (`pytest.fail()`, a timeout) count as a failure and are then raised in the test.
 """
 
@@ -47,7 +47,7 @@ from django_dhara.testing.shield import Shield
 
 logger = logging.getLogger("django_dhara.testing")
 
-#: Number of runs after which `run_all` assumes that a task enqueues itself or snoozes without end.
+#: The number of runs after which `run_all` assumes that a task enqueues itself or snoozes forever.
 MAX_RUNS = 1000
 
 
@@ -55,16 +55,16 @@ class Store(Protocol):
     """The place where tasks are stored: rows in the database, or a list in memory."""
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
-        """pending -> running, for one ready task."""
+        """Claim one ready task (pending -> running), or return None."""
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
-        """running -> the state after `outcome`. Returns None if the run no longer owns the task."""
+        """Record the outcome of a run, and return the new state. Returns None if the run no longer owns the task."""
 
     def follow(self, run: Run) -> None:
-        """Enqueue and release what follows from the end of a task, unless `settle` does it."""
+        """Enqueue or release the tasks that depend on a finished task, unless `settle` already does that."""
 
     def execute(self, run: Run) -> Outcome:
-        """Run a plain function to its end."""
+        """Run a synchronous function to completion."""
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None: ...
 
@@ -204,7 +204,7 @@ class Drain:
         """Run a claimed task in its own context, and send its signals."""
         run = self._new_run(claim)
         state = contextvars.copy_context().run(self._perform, run)
-        if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):  # those were not admitted
+        if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):  # otherwise it did not run
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
             self._runs += 1
         _keep_cause(run)
@@ -255,8 +255,10 @@ class Drain:
                 return claim
 
     def _let_time_pass(self, asked: datetime) -> bool:
-        """Make the next task due, if that is allowed. `asked` is the time of the last claim: tasks due since then
-        count."""
+        """Make the next task due, if it is within the horizon. Tasks that became due after `asked` count too.
+
+        `asked` is the time of the last attempt to claim.
+        """
         wait = self._store.next_due(asked, self._unknown) if self._horizon > timedelta(0) else None
         if wait is None or wait > self._horizon - self._passed:
             return False

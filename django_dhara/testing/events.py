@@ -76,7 +76,7 @@ def _events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _rows(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
-    """An event that is not kept has its arguments in the tasks of its subscribers."""
+    """Read the events from the database. If an event has no stored payload, use that of a subscriber's task."""
     from django_dhara.models import Event, Task
 
     database = backend.settings.database

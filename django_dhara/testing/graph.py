@@ -1,4 +1,4 @@
-"""Tasks after other tasks, in memory. It decides like `flows/release.py`, from the states of the entries."""
+"""Task dependencies for the in-memory backends. It applies the same rules as `flows/release.py`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def decide(entries: list[Entry]) -> list[Entry]:
-    """Release or cancel the tasks whose wait is over, and cancel those that have expired. Returns all of them."""
+    """Release or cancel the tasks whose dependencies have ended, and cancel expired ones. Returns the changed tasks."""
     decided: list[Entry] = []
     while more := [entry for entry in entries if entry.state in QUEUED and _decide(entry)]:
         decided += more
@@ -36,7 +36,7 @@ def _decide(entry: Entry) -> bool:
 
 
 def _verdict(entry: Entry) -> tuple[bool, str]:
-    """Whether the task may start, and else why it never will, if that is so."""
+    """Return whether the task may start and, if it never can, the reason for canceling it."""
     by_state = {each.state: each for each in reversed(upstreams(entry))}
     have_ended = all(state in FINAL for state in by_state)
     if entry.awaits == "ended":
@@ -49,7 +49,7 @@ def _verdict(entry: Entry) -> tuple[bool, str]:
 
 
 def upstreams(entry: Entry) -> list[Entry]:
-    """The tasks that it waits for, with their parts."""
+    """The tasks that this entry waits for, including their parts."""
     return _reached(entry.after, _needed_parts)
 
 

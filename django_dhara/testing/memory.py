@@ -49,7 +49,7 @@ class Entry:
     awaits: str | None = None
     expires_at: datetime | None = None
     reason: str | None = None
-    #: The tasks that it waits for, the ids of those whose results it gets, and what it has added with `context.add()`.
+    #: The tasks that this one waits for, the ids of those whose results it gets, and those from its `context.add()`.
     after: list[Entry] = field(default_factory=list, repr=False)
     inputs: tuple[str, ...] = ()
     parts: list[Entry] = field(default_factory=list, repr=False)
@@ -60,7 +60,7 @@ class Entry:
 
     @property
     def is_released(self) -> bool:
-        """Does it wait only for its time and its turn?"""
+        """Whether the task is queued and no longer waits for other tasks."""
         return self.state in QUEUED and not self.awaits
 
     @property
@@ -104,7 +104,7 @@ class Entry:
 
 
 class Memory:
-    """Entries in the order of their enqueue.
+    """The in-memory task store: a list of entries in the order they were enqueued.
 
     Args:
         entries: a list that several objects may share.
@@ -129,7 +129,7 @@ class Memory:
         return next(found, None)
 
     def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
-        """The task that stands for another unique call with this key."""
+        """The existing task that a new unique call with this key would duplicate, or None."""
         for entry in self.entries:
             has_let_go = entry.claim.lease and unique.until == "started"
             is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
@@ -146,7 +146,7 @@ class Memory:
         oldest = {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
         due = [entry for entry in self._pending(unknown) if entry.run_at <= now]
         ready = [entry for entry in due if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
-        # The sort is stable, so equal ones keep their order.
+        # The sort is stable, so ties stay in the order they were enqueued.
         ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
         return start(ready[0], worker) if ready else None
 
@@ -164,7 +164,7 @@ class Memory:
             backend.follow(entry)
 
     def execute(self, run: Run) -> Outcome:
-        """Run a plain function. An atomic one gets a real transaction, but the task is not settled in it."""
+        """Run a synchronous function. An atomic task gets a real transaction, but is settled outside it."""
         from django_dhara.run import execution
 
         if not run.is_atomic:
@@ -174,7 +174,7 @@ class Memory:
             with transaction.atomic(using=run.options.database):
                 outcome = execution.execute(run)
                 if isinstance(outcome, Completed):
-                    # A failed query whose exception was caught: Django would roll back silently.
+                    # If the function caught the exception of a failed query, Django would roll back silently.
                     transaction.get_connection(run.options.database).validate_no_broken_transaction()
                 else:
                     transaction.set_rollback(True, using=run.options.database)
@@ -217,7 +217,7 @@ class Memory:
 
 
 def start(entry: Entry, worker: UUID) -> Claim:
-    """pending, held -> running"""
+    """Mark an entry as running (pending or held -> running), and return its claim."""
     now = timezone.now()
     claim = entry.claim
     entry.state, entry.worker = State.RUNNING, worker
@@ -232,7 +232,7 @@ def start(entry: Entry, worker: UUID) -> Claim:
 
 
 def _end(entry: Entry, outcome: Outcome) -> None:
-    """running -> completed, dead, canceled, pending or held, like `lifecycle.settle`."""
+    """Apply the outcome of a run to an entry, as `lifecycle.settle` does to a row."""
     error, delay = getattr(outcome, "error", None), getattr(outcome, "delay", 0.0)
     entry.outcome = outcome
     if isinstance(outcome, Failed | TimedOut | Discarded):

@@ -1,5 +1,6 @@
-"""The pytest plugin: fixtures for tests of tasks, and the exceptions of tasks in the report of a failing test. To
-disable it, use `-p no:django_dhara`.
+"""The pytest plugin. To disable it, use `-p no:django_dhara`.
+
+It provides fixtures for testing tasks, and adds the exceptions of tasks to the report of a failing test.
 
 pytest imports it before Django is configured, and in projects without Django, too. So this module imports nothing from
 Django, and each fixture imports what it needs.

@@ -1,4 +1,4 @@
-"""The tasks of the real backend, for `drain`: the statements of `lifecycle` on the test's connection."""
+"""The database task store for `drain`. It runs the statements of `lifecycle` on the test's connection."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LEASE_SECONDS = 86_400.0
 
 
 class _TakerWithoutRates(Taker):
-    """Whether a test passes must not depend on how fast it runs."""
+    """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
 
     def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Rooms:
         rooms = super()._rooms(execute, lane, keys)
@@ -66,7 +66,7 @@ class Rows:
         return claim
 
     def _next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
-        """The task with the highest priority; a pending one before a held one of the same."""
+        """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""
         self._taker.look(self._execute)
         while lane := self._taker.next_lane(unknown):
             if claim := self._claim_pending(worker, unknown, ClaimNotes(lane.priority)):
@@ -91,7 +91,7 @@ class Rows:
         return next(iter(claimed.claims), None)
 
     def _sweep(self) -> bool:
-        """Returns whether it has changed a task."""
+        """Expire overdue tasks and resolve finished dependencies. Returns whether any task changed."""
         decided = expire(self._execute, self._backend.alias, limit=MAX_COUNT) + sweep_all(self._execute)
         announce_decided(self._database, decided)
         return bool(decided)

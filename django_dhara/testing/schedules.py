@@ -1,4 +1,4 @@
-"""Take the slots of schedules without waiting for them, and assert which schedules a function has."""
+"""Fire schedules without waiting until they are due, and assert which schedules a function has."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.times import cron_line
 from django_dhara.testing.slots import Fired, Standing, standing
 
-#: The most slots of one schedule that `fire_all` takes.
+#: The maximum number of slots that `fire_all` fires for one schedule.
 MAX_SLOTS = 10_000
 
 
@@ -124,7 +124,7 @@ def _alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
 
 
 def _matching(schedules: Sequence[Standing], wanted: DjangoTask | str | None) -> list[Standing]:
-    """Those of a function, or the one with this name."""
+    """The schedules of a function, or the schedule with a given name, or all of them if `wanted` is None."""
     if wanted is None:
         return list(schedules)
     if isinstance(wanted, str):
@@ -133,7 +133,7 @@ def _matching(schedules: Sequence[Standing], wanted: DjangoTask | str | None) ->
 
 
 def _slots(schedule: Standing, end: datetime) -> list[datetime]:
-    """Those from the next one to `end`."""
+    """The schedule's slots from the next one up to and including `end`."""
     first = schedule.next_slot()
     if first is None:
         return []
@@ -145,19 +145,19 @@ def _slots(schedule: Standing, end: datetime) -> list[datetime]:
 
 
 def _plain(when: Recurrence) -> Recurrence:
-    """Without its name and arguments, and with every value written in the same way."""
+    """Normalize a recurrence for comparison, and drop its name and arguments."""
     start, end = (None if each is None else utc(each) for each in (when.start, when.end))
     line, tz = when.line and cron_line(when.line), when.tz or settings.TIME_ZONE
     return replace(when, line=line, tz=tz, start=start, end=end, name="", args=(), kwargs={})
 
 
 def _text(when: Recurrence, arguments: dict[str, Any] | None) -> str:
-    """One line, with the options that differ from their defaults."""
+    """Describe a recurrence in one line, with the options that differ from their defaults."""
     given = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTIONS}
     options = [f", {name}={value}" for name, value in given.items() if value != _OPTIONS[name]]
     rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
     return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])
 
 
-#: Their defaults.
+#: The default values of the options that `_text` shows.
 _OPTIONS = {"tz": "", "start": None, "end": None, "missed": 1, "overlaps": False, "jitter": timedelta()}

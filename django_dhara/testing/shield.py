@@ -33,12 +33,12 @@ class TransactionGone(RuntimeError):
 
 
 class Shield:
-    """A context for one call of user code. Transactions that were open before it are open and usable after it.
+    """Wraps one call of user code, so that transactions that were open before it are still open and usable after it.
 
-    Without an open transaction (in a TransactionTestCase) it only cleans up what a worker cleans up, too.
+    Without an open transaction (in a TransactionTestCase) it only does the cleanup that a worker does.
 
     Args:
-        function: the name for messages.
+        function: the name to use in messages.
     """
 
     def __init__(self, function: str) -> None:
@@ -82,7 +82,7 @@ class _Kept:
     depth: int
     blocks: int
     hooks: int
-    #: Methods that were replaced already, by the shield of a function that enqueues inline.
+    #: Methods that an outer `Shield` has already replaced. Shields nest when a task enqueues another one inline.
     methods: dict[str, Any]
 
     @classmethod
@@ -95,7 +95,7 @@ class _Kept:
             len(connection.run_on_commit),
             {name: connection.__dict__[name] for name in _METHODS if name in connection.__dict__},
         )
-        # Long functions call close_old_connections(), which would close this connection because autocommit is off.
+        # Long-running tasks call close_old_connections(), which would close this connection because autocommit is off.
         connection.__dict__["close"] = lambda: None
         connection.__dict__["on_commit"] = kept.on_commit
         connection.__dict__["savepoint_commit"] = kept.savepoint_commit

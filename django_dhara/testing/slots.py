@@ -1,4 +1,4 @@
-"""The schedules of a backend, for `testing.schedules`: their rows, or what the code declares if tasks are in memory."""
+"""The schedules for `testing.schedules`: database rows, or for an in-memory backend those declared in code."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from django_dhara.testing.backends import MemoryBackend
 
 #: A slot and its task.
 Fired = tuple[datetime, TaskResult]
-#: No project has more.
+#: Effectively no limit.
 MAX_SCHEDULES = 1_000_000
 
 
 class Standing(Protocol):
-    """A schedule, and where it stands."""
+    """A schedule and its current position in time."""
 
     name: str
     function: str
@@ -37,13 +37,13 @@ class Standing(Protocol):
     arguments: dict[str, Any]
 
     def next_slot(self) -> datetime | None:
-        """The first slot that was not taken, in UTC. None: the schedule is paused or has ended."""
+        """The next slot to fire, in UTC, or None if the schedule is paused or has ended."""
 
     def go_to(self, moment: datetime) -> None:
-        """Stand as at this time. Slots after it were never taken."""
+        """Move the schedule to this time, as if later slots had never fired."""
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
-        """Enqueue the tasks of these slots: the next one and those that follow, none left out."""
+        """Enqueue the tasks of these slots, which must be consecutive and start with the next one."""
 
 
 def standing(alias: str) -> Sequence[Standing]:
@@ -66,7 +66,7 @@ def _rows(backend: DharaBackend) -> list[InTable]:
 
 
 class InTable:
-    """A row, whose slots are taken by the statements of a worker."""
+    """A schedule in the database. Its slots are fired with the same statements that a worker uses."""
 
     def __init__(self, backend: DharaBackend, row: Any) -> None:
         self._backend, self._row, self._database = backend, row, backend.settings.database
@@ -99,7 +99,7 @@ class InTable:
         return self._fired([task.id for task in started])
 
     def _place(self, slot: datetime | None, **columns: Any) -> None:
-        """Without jitter."""
+        """Set the row's next slot, without jitter, and any other columns."""
         self._row.next_slot = self._row.due_at = self._shown(slot)
         for name, value in columns.items():
             setattr(self._row, name, value)
@@ -118,7 +118,7 @@ class InTable:
 
 
 class InMemory:
-    """A schedule of the code, whose tasks are in memory. Where it stands is read from them."""
+    """A schedule declared in code, on an in-memory backend. Its position is derived from the tasks it has enqueued."""
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
         self._backend, self._definition = backend, definition

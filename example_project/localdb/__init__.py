@@ -1,13 +1,13 @@
-"""A private PostgreSQL for people who have none: started when first needed, stopped by the last to leave.
+"""A private PostgreSQL server that starts on first use and stops when the last process that uses it exits.
 
 The folder is a Django database engine (``"ENGINE": "example_project.localdb"``) and a small command
-(``python -m example_project.localdb``). The server's programs are those of the machine's own PostgreSQL, or come from a
-wheel where there is none; the code that starts and stops them is all here:
+(``python -m example_project.localdb``). It uses the machine's own PostgreSQL binaries, or those from a wheel if there
+are none. All the code that starts and stops the server is here:
 
-    place.py     where everything lies, and as whom the server runs
+    place.py     the server's paths, and the account that it runs under
     binaries.py  finding initdb and postgres
-    wire.py      asking a server whether it is there
-    server.py    the life of one server: ensure, release, stop
+    wire.py      checking whether a server responds
+    server.py    the lifecycle of one server: ensure, release, stop
     base.py      the engine Django loads
     __main__.py  the command
 
@@ -22,8 +22,8 @@ __all__ = ["database"]
 def database(profile: str | None = None, name: str = "dhara") -> dict:
     """Return the DATABASES entry of a private server; the server starts with the first connection, not before.
 
-    ``profile`` names a cluster of its own: "dev" keeps what is committed; names that begin with "test" or "pg" trade
-    durability for speed. Without it the environment's LOCALDB_PROFILE decides, then "dev".
+    ``profile`` selects a separate cluster: "dev" is durable, and names that begin with "test" or "pg" trade durability
+    for speed. It defaults to the environment variable LOCALDB_PROFILE, and then to "dev".
     """
     place = Place.of(profile)
     return {

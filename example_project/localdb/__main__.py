@@ -14,11 +14,11 @@ from example_project.localdb.errors import LocalDatabaseError
 
 _DATABASE = "dhara"
 _LOOK_S = 0.5
-_NOT_RUNNING = 3  # As `systemctl status` and the LSB have it.
+_NOT_RUNNING = 3  # The exit code that `systemctl status` and the LSB use.
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run one subcommand and return its exit code: 0 well, 1 an error told in one line, 3 "not running"."""
+    """Run one subcommand and return its exit code: 0 for success, 1 for an error, 3 for "not running"."""
     parser = _parser()
     choice, words = parser.parse_known_args(arguments)
     if words and choice.run is not psql:
@@ -57,13 +57,13 @@ def start(local: server.Server) -> int:
 
 
 def stop(local: server.Server) -> int:
-    """Stop the server, whoever uses it."""
+    """Stop the server, even if it is in use."""
     print("stopped" if local.stop() else "not running")
     return 0
 
 
 def status(local: server.Server) -> int:
-    """Say in one line whether the server runs; exit code 0 or 3."""
+    """Print whether the server is running; exit code 0 if it is, 3 if not."""
     reply = local.cluster.reply()
     if reply == "absent":
         print(f"not running ({local.place.base})")
@@ -79,18 +79,18 @@ def url(local: server.Server) -> int:
 
 
 def psql(local: server.Server, words: list[str]) -> int:
-    """Open psql on the server; what follows goes to psql."""
+    """Open psql on the server; any further arguments are passed to psql."""
     local.ensure(_DATABASE)
     place = local.place
     program = shutil.which("psql") or binaries.find() / "psql"
     where = ["-h", place.sockets, "-p", str(place.port), "-U", place.user, "-d", _DATABASE]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for psql: it ends a query, not us.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Let Ctrl-C cancel psql's query, not this process.
     return subprocess.run([program, *where, *words], env=environment, check=False).returncode
 
 
 def _url(local: server.Server) -> str:
-    # The host as a parameter: django-environ does not decode %2F in the place of a host.
+    # Pass the host as a query parameter, because django-environ does not decode %2F in the host part of a URL.
     place = local.place
     where = urlencode({"host": place.sockets, "port": place.port}, quote_via=quote, safe="/")
     return f"postgresql://{place.user}@/{_DATABASE}?{where}"

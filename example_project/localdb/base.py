@@ -1,4 +1,4 @@
-"""Django's PostgreSQL backend on the private server: the server is there before any connection is tried."""
+"""A Django database backend that starts the private server before it connects."""
 
 import shutil
 
@@ -10,8 +10,8 @@ from django.db.utils import OperationalError
 from example_project.localdb import binaries, server
 from example_project.localdb.errors import LocalDatabaseError, NoPostgres
 
-#: Said explicitly so that the user's PG* variables (PGHOST, PGPORT, PGSSLMODE ...) decide nothing. libpq takes an empty
-#: word in a connection string as an answer; `options` alone needs a blank.
+#: Set explicitly, so that the user's PG* variables (PGHOST, PGPORT, PGSSLMODE ...) have no effect. An empty value is
+#: enough to override a variable in libpq, except for `options`, which needs a space.
 _DEAF_TO_ENVIRONMENT = {
     "hostaddr": "",
     "options": " ",
@@ -33,7 +33,7 @@ class DatabaseClient(client.DatabaseClient):
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """A PostgreSQL connection whose server is started, and whose database is created, when first asked for."""
+    """A PostgreSQL connection that starts its server and creates its database on first use."""
 
     client_class = DatabaseClient
 
@@ -55,7 +55,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return local
 
     def _wanted_database(self):
-        """Return the database to create if missing: ours, never a test's, which Django makes and drops itself."""
+        """Return the database to create if it is missing. Test databases are left to Django."""
         name = self.settings_dict["NAME"] or "postgres"
         test = self.settings_dict.get("TEST", {}).get("NAME")
         return "postgres" if name.startswith(TEST_DATABASE_PREFIX) or name == test else name

@@ -1,4 +1,4 @@
-"""One cluster on disk: made, started, asked, stopped. Who may do that, and when, is server.py's business."""
+"""Creates, starts, queries and stops one cluster on disk. server.py decides which process does that, and when."""
 
 import os
 import shutil
@@ -12,18 +12,18 @@ from example_project.localdb import binaries, wire
 from example_project.localdb.errors import LocalDatabaseError
 from example_project.localdb.place import Place
 
-#: A crash recovery takes as long as it takes; this only ends the wait for a frozen server.
+#: Generous, because crash recovery can be slow. It only ends the wait for a frozen server.
 _START_LIMIT_S = 600
 #: How long the backends of a killed postmaster may keep its shared memory.
 _LEFTOVERS_S = 15
 _PAUSE_S = 0.02
 _LOG_LIMIT = 8_000_000
 
-#: Complaints of a new server that another try may not meet.
+#: Startup errors that may go away on a retry.
 _PASSING = ("shared memory block", "already exists", "is empty")
 _FULL = ("No space left on device", "Disk quota exceeded")
 
-#: What every cluster runs with. `max_connections`: tests and workers open many at once.
+#: The settings of every cluster. `max_connections` is high because tests and workers open many at once.
 _SETTINGS = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
@@ -37,21 +37,21 @@ _FAST = {"fsync": "off", "synchronous_commit": "off", "full_page_writes": "off"}
 
 
 class Cluster:
-    """The cluster at `place`. Every method but `reply`, `pid` and `ask` is for the holder of the start/stop lock."""
+    """The cluster at `place`. All methods except `reply`, `pid` and `ask` require the start/stop lock."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
-        #: More of PostgreSQL's settings, or others than `_SETTINGS`, from the next start on.
+        #: PostgreSQL settings that extend or override `_SETTINGS`. They apply from the next start.
         self.settings: dict[str, str] = {}
-        #: More of the environment of its programs.
+        #: Extra environment variables for the PostgreSQL programs.
         self.environment: dict[str, str] = {}
 
     def ask(self, database: str, sql: str = "") -> str:
-        """Return the SQLSTATE the server answers with, "" for all well; OSError when nobody answers."""
+        """Return the SQLSTATE of the server's error, or "" on success. Raises OSError if there is no response."""
         return wire.ask(self.place.socket, self.place.user, database, sql)
 
     def reply(self) -> str:
-        """Return "ready", "busy" (somebody is there, but not yet) or "absent", by asking the server."""
+        """Probe the server, and return "ready", "busy" (running, but not accepting connections yet) or "absent"."""
         try:
             return "busy" if self.ask("postgres") == wire.STARTING else "ready"
         except (FileNotFoundError, ConnectionRefusedError):
@@ -60,7 +60,7 @@ class Cluster:
             return "busy"
 
     def pid(self) -> int | None:
-        """Return the process id of our server, or None. A number in postmaster.pid alone proves nothing."""
+        """Return the server's process id, or None. The id in postmaster.pid is verified, since it may be stale."""
         try:
             pid = int(self.place.pid_file.read_text().split("\n", 1)[0])
         except (OSError, ValueError):
@@ -68,7 +68,7 @@ class Cluster:
         return pid if self._is_ours(pid) else None
 
     def start(self, programs: Path, lock: int) -> None:
-        """Return once the server answers: make the cluster if there is none, wait for a server that is on its way."""
+        """Create the cluster if necessary, start the server unless it is already starting, and wait for it."""
         if not self.place.data.exists():
             self._make(programs, lock)
         give_up = time.monotonic() + _LEFTOVERS_S
@@ -78,23 +78,24 @@ class Cluster:
             time.sleep(_PAUSE_S * 5)
 
     def stop(self) -> None:
-        """End the server if it runs: politely, then less so."""
+        """Stop the server if it is running, escalating from SIGINT to SIGQUIT to SIGKILL."""
         pid = self.pid()
         for word, patience in ((signal.SIGINT, 60), (signal.SIGQUIT, 10), (signal.SIGKILL, 10)):
             if not pid or self._ended(pid, word, patience):
                 return
 
-    # Making it
+    # Creating the cluster
 
     def _make(self, programs: Path, lock: int) -> None:
-        """Run initdb aside and rename the result, so that a cluster is whole or not there."""
+        """Run initdb in a temporary folder and rename it, so that a half-created cluster is never used."""
         half = self.place.half_made
         shutil.rmtree(half, ignore_errors=True)
         half.mkdir(mode=0o700)
         account = self.place.account()
         if account:
             os.chown(half, account.pw_uid, account.pw_gid)
-        # initdb keeps the lock: if we are killed, nobody clears the folder under an initdb that still writes to it.
+        # initdb inherits the lock, so that if this process is killed, no other one deletes the folder while initdb is
+        # still writing to it.
         run = self._run([*self._initdb(programs), "-D", half], capture_output=True, text=True, pass_fds=[lock])
         if run.returncode:
             shutil.rmtree(half, ignore_errors=True)
@@ -111,10 +112,10 @@ class Cluster:
             command += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         return command if self.place.durable else [*command, "--no-sync"]
 
-    # Starting it
+    # Starting the server
 
     def _came_up(self, programs: Path) -> bool:
-        """Wait for the running server or a new one; False when it ended and another try makes sense."""
+        """Wait for the running server, or start a new one. Returns False if it exited and a retry may succeed."""
         running = self.pid()
         if running:
             return self._await(running)
@@ -124,24 +125,24 @@ class Cluster:
         if self._await(self._launch(programs)):
             return True
         tail = self._log_tail(mark)
-        # Either the backends of a killed postmaster are still leaving, or a server that a killed process had just
-        # launched was faster than ours. All else is an error.
+        # Retry if the backends of a killed postmaster are still exiting, or if a server that a killed process had just
+        # launched started before ours. Anything else is an error.
         if any(word in tail for word in _PASSING) or self.pid():
             return False
         raise self._failure("the server does not start", tail)
 
     def _await(self, pid: int) -> bool:
-        """Return True when the server answers, False when it ended without."""
+        """Return True once the server answers, or False if it exits first."""
         give_up = time.monotonic() + _START_LIMIT_S
         while time.monotonic() < give_up:
-            said_ready = self._says_ready()  # Before asking: it may become ready while we look.
+            said_ready = self._says_ready()  # Read first: the server may become ready during the probe.
             reply = self.reply()
             if reply == "ready":
                 return True
             if not self._is_ours(pid):
                 return False
             if reply == "absent" and said_ready:
-                # Its socket is gone (somebody cleaned up): nobody can reach it, not even to wait for it.
+                # The server's socket file was deleted, so no client can ever reach it.
                 self.stop()
                 return False
             time.sleep(_PAUSE_S)
@@ -154,7 +155,7 @@ class Cluster:
             return False
 
     def _clear(self) -> None:
-        """Remove what a dead server left: its pid may be another program's by now, and PostgreSQL would believe it."""
+        """Remove a dead server's files. If another program has reused its pid, PostgreSQL would refuse to start."""
         socket = self.place.socket
         for left in (self.place.pid_file, socket, socket.with_name(socket.name + ".lock")):
             left.unlink(missing_ok=True)
@@ -168,9 +169,9 @@ class Cluster:
             )
 
     def _launch(self, programs: Path) -> int:
-        """Start postgres as nobody's child, in a session of its own, and return its process id."""
-        # Through a shell that ends at once: as our child it would be a zombie after its death, and Ctrl-C in our
-        # terminal would reach it.
+        """Start postgres detached, in its own session, and return its process id."""
+        # Start it through a shell that exits immediately. As our child it would become a zombie when it dies, and would
+        # receive Ctrl-C from our terminal.
         script = 'exec "$@" >&2 & echo $!'
         with self._open_log() as log:
             run = self._run(
@@ -198,7 +199,7 @@ class Cluster:
         return self.place.log.open("ab")
 
     def _run(self, command: list, **options) -> subprocess.CompletedProcess:
-        """Run a PostgreSQL program as the server's account, blind to the user's PG* variables and language."""
+        """Run a PostgreSQL program as the server's account, ignoring the user's PG* variables and locale."""
         foreign = ("PG", "LC_", "LANG")
         environment = {k: v for k, v in os.environ.items() if not k.startswith(foreign)} | {"LC_ALL": "C"}
         environment |= self.environment
@@ -209,7 +210,7 @@ class Cluster:
             command, check=False, stdin=subprocess.DEVNULL, env=environment, cwd=self.place.base, umask=0o077, **options
         )
 
-    # Stopping it
+    # Stopping the server
 
     def _ended(self, pid: int, word: signal.Signals, patience: float) -> bool:
         try:
@@ -224,7 +225,7 @@ class Cluster:
         return False
 
     def _is_ours(self, pid: int) -> bool:
-        """Return whether process `pid` is a postgres on our data, by its command line."""
+        """Return whether the command line of process `pid` shows a postgres running on our data directory."""
         data = os.fsencode(self.place.data)
         if Path("/proc/self/cmdline").exists():
             words = _command_line(pid)
@@ -232,7 +233,7 @@ class Cluster:
         line = subprocess.run(["ps", "-ww", "-p", str(pid), "-o", "args="], capture_output=True, check=False).stdout
         return b"postgres" in line and b" " + data + b" " in line
 
-    # Telling what went wrong
+    # Reporting errors
 
     def _failure(self, what: str, said: str) -> LocalDatabaseError:
         lines = [line.strip() for line in said.splitlines() if line.strip()]
@@ -256,13 +257,13 @@ class Cluster:
 
 
 def _command_line(pid: int) -> list[bytes]:
-    """Return the words of a live process; none when it is dead."""
+    """Return the command-line arguments of a process; empty if it is dead."""
     try:
         for _ in range(25):
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
             if words != [b""] or Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] in b"ZX":
                 return words
-            # It shows no words for an instant of its exec, when it is not dead, and of its exit, when it is not yet.
+            # A live process briefly has an empty command line during exec and while it exits, so try again.
             time.sleep(_PAUSE_S)
     except OSError:
         pass

@@ -1,4 +1,4 @@
-"""What can go wrong, as sentences a person can act on."""
+"""Errors of the private server, with messages that say what to do."""
 
 
 class LocalDatabaseError(Exception):
@@ -6,4 +6,4 @@ class LocalDatabaseError(Exception):
 
 
 class NoPostgres(LocalDatabaseError):
-    """This machine has no PostgreSQL programs: somebody has to install them or name a database."""
+    """This machine has no PostgreSQL binaries. The user must install them or set DATABASE_URL."""

@@ -1,6 +1,6 @@
-"""File locks: how processes agree on who starts the server and who is still using it.
+"""File locks that coordinate which process starts the server, and track which processes still use it.
 
-The kernel drops a flock when its holder dies, however it dies. That is the whole reason for using them.
+They use flock because the kernel releases it whenever its holder dies.
 """
 
 import os
@@ -12,7 +12,7 @@ from example_project.localdb.errors import LocalDatabaseError
 
 try:
     import fcntl
-except ImportError:  # Windows: ensure() has said what to do long before a lock is taken.
+except ImportError:  # On Windows, ensure() raises a helpful error before any lock is taken.
     fcntl = None
 
 _PAUSE_S = 0.02
@@ -21,12 +21,12 @@ _LIMIT_S = 600
 
 @contextmanager
 def alone(path: Path):
-    """Hold the lock file at `path` for this process only, and give its descriptor; waits for the present holder."""
+    """Wait for an exclusive lock on the file at `path`, and yield its descriptor."""
     handle = _take(path)
     try:
         yield handle
     finally:
-        # Unlocked by word, not by closing alone: a child forked meanwhile by another thread has the descriptor too.
+        # Unlock explicitly. Closing is not enough if another thread has forked a child that shares the descriptor.
         fcntl.flock(handle, fcntl.LOCK_UN)
         os.close(handle)
 
@@ -39,9 +39,9 @@ def share(path: Path) -> int:
 
 
 def unused(path: Path) -> bool:
-    """Return whether no process shares `path`; only sure while the caller is `alone`."""
-    # A fresh descriptor, never one that shares: a forked child has the parent's lock, not one of its own, so asking
-    # for more through the inherited descriptor would succeed and take the lock from both.
+    """Return whether no process holds a shared lock on `path`. Only reliable while the caller is inside `alone`."""
+    # Always open a new descriptor. A forked child shares its parent's lock, so upgrading the lock through the inherited
+    # descriptor would succeed and take it away from both.
     handle = _open(path)
     try:
         return _try(handle)

@@ -1,4 +1,4 @@
-"""Where one private server keeps its things, and the account it runs under."""
+"""The paths of one private server, and the account that it runs under."""
 
 import hashlib
 import os
@@ -11,15 +11,15 @@ from example_project.localdb.errors import LocalDatabaseError
 
 try:
     import pwd
-except ImportError:  # Windows, where settings must still import; ensure() then says what to do.
+except ImportError:  # Settings must still be importable on Windows; ensure() raises a helpful error there.
     pwd = None
 
 PROJECT = Path(__file__).resolve().parents[2]
 
-#: Root's servers live here, because the account they run under can reach it and nobody else may write to it.
+#: Where root's servers are stored. The server's account can access this folder, and only root can write to it.
 ROOT_HOME = Path("/var/lib/dhara-localdb")
 
-#: The longest socket path the operating system takes, in bytes: sun_path less its closing zero.
+#: The longest socket path that the operating system accepts, in bytes: sun_path without its terminating NUL.
 SOCKET_PATH_LIMIT = 107 if sys.platform == "linux" else 103
 
 
@@ -34,7 +34,7 @@ class Place:
 
     @classmethod
     def of(cls, profile: str | None = None) -> "Place":
-        """Return the place of `profile`, by the environment: LOCALDB_PROFILE when None, LOCALDB_HOME for the folder."""
+        """Return the paths for `profile` (default: LOCALDB_PROFILE). LOCALDB_HOME overrides the parent folder."""
         profile = profile or os.environ.get("LOCALDB_PROFILE") or "dev"
         if not re.fullmatch(r"\w[\w.-]{0,39}", profile, re.ASCII):
             raise LocalDatabaseError(f"LOCALDB_PROFILE must be a plain word, not {profile!r}")
@@ -46,7 +46,7 @@ class Place:
 
     @property
     def half_made(self) -> Path:
-        """Return where initdb works; a cluster counts only once it is renamed from here to `data`."""
+        """Return initdb's working folder, which is renamed to `data` once the cluster is complete."""
         return self.base / "data.new"
 
     @property
@@ -80,15 +80,15 @@ class Place:
             return None
 
     def account(self):
-        """Return the password entry the server runs as, or None for "as we are"; PostgreSQL refuses to run as root."""
+        """PostgreSQL refuses to run as root, so root gets the passwd entry of another account. Others get None."""
         if not _is_root():
             return None
-        if self.data.exists():  # Whoever owns it stays in charge, even if a user postgres has come meanwhile.
+        if self.data.exists():  # Keep the data's owner, even if a postgres user has been added since.
             return pwd.getpwuid(self.data.stat().st_uid)
         return _first_account("postgres", "nobody")
 
     def prepare(self) -> None:
-        """Make the folders that are missing and set the rights of our own; folders of others stay as they are."""
+        """Create any missing folders, and set the permissions of our own. Other folders are left unchanged."""
         account = self.account()
         make_folder(self.base.parent)
         if account:
@@ -98,12 +98,12 @@ class Place:
             _own(folder, 0o700 if owner or not account else 0o711, owner)
 
     def _short_sockets(self) -> Path:
-        # A function of nothing but the base and the user: two processes with different TMPDIR or XDG_RUNTIME_DIR
-        # must not look for the same server in different folders.
+        # Derive the path only from the base and the user: two processes with different TMPDIR or XDG_RUNTIME_DIR must
+        # not look for the same server in different folders.
         short = hashlib.sha256(os.fsencode(self.base)).hexdigest()[:12]
         if _is_root():
             return ROOT_HOME / "sock" / short
-        uid = getattr(os, "getuid", int)()  # Windows has none, and gets this far only to be told so.
+        uid = getattr(os, "getuid", int)()  # Windows has no getuid(); it gets a clear error later.
         return Path("/tmp") / f"dhara-localdb-{uid}-{short}"
 
 
@@ -135,7 +135,7 @@ def _usable(socket: Path) -> bool:
 
 
 def make_folder(path: Path) -> None:
-    """Make the folder and what is missing above it: open to pass through under root, private otherwise."""
+    """Create a folder and its missing parents: readable by all when running as root, and private otherwise."""
     if path.is_dir():
         return
     make_folder(path.parent)
@@ -144,7 +144,7 @@ def make_folder(path: Path) -> None:
 
 
 def _check_way(account, base: Path) -> None:
-    """Refuse a folder the server's account cannot get to; the rights of folders above it are not ours to change."""
+    """Raise if the server's account cannot reach the folder. We never change the permissions of its parents."""
     for folder in base.parents:
         found = folder.stat()
         if not found.st_mode & (0o100 if found.st_uid == account.pw_uid else 0o001):
@@ -154,10 +154,10 @@ def _check_way(account, base: Path) -> None:
 
 
 def _own(path: Path, mode: int, account) -> None:
-    """Give our own folder its owner and mode, also when an earlier try was killed half-way; refuse a stranger's."""
+    """Set a folder's owner and mode, which an interrupted run may have missed. Reject another user's folder."""
     found = path.lstat()
     wanted = account.pw_uid if account else os.geteuid()
-    # Only root has an account to give to, and then the folder above is root's own: no stranger made this one.
+    # `account` is only set for root. The parent folder is then root's, so no other user created this one.
     if path.is_symlink() or (found.st_uid != wanted and not account):
         raise LocalDatabaseError(f"{path} belongs to somebody else: remove it, or set LOCALDB_HOME to another folder")
     if found.st_uid != wanted:

@@ -1,8 +1,9 @@
-"""The life of a private server: up while somebody uses it, ended by the last to leave.
+"""Keeps a private server running while it is in use, and stops it when its last user exits.
 
-Two lock files say who is who. `lock` is held alone by whoever starts or stops the server; `users` is shared by every
-process that uses it. A process that ends cleanly lets go and, if nobody else shares `users`, stops the server. A killed
-process lets go too, by the kernel's hand; then the next to end cleanly stops it.
+There are two lock files. A process holds `lock` exclusively while it starts or stops the server, and holds a shared
+lock on `users` while it uses the server. On a clean exit it releases `users`, and stops the server if no other process
+holds that lock. If a process is killed, the kernel releases its lock, and the next process to exit cleanly stops the
+server.
 """
 
 import atexit
@@ -18,7 +19,7 @@ from example_project.localdb.place import Place
 
 
 class Server:
-    """The server of one place, as this process sees it."""
+    """This process's handle on one private server."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
@@ -35,7 +36,7 @@ class Server:
     def ensure(self, database: str = "postgres") -> None:
         """Return once the server answers and `database` exists; from now on this process counts as a user of it.
 
-        Cheap when all is well (one local login), so it is called before every connection.
+        If the server is up this costs only one local login, so it is called before every connection.
         Raises LocalDatabaseError with the reason in one line.
         """
         if self._shares() and database in self._known and self.cluster.reply() == "ready":
@@ -44,7 +45,7 @@ class Server:
             self._bring_up(database)
 
     def release(self) -> None:
-        """Stop using the server, and stop it if nobody else uses it. In a forked child: only let go."""
+        """Stop using the server, and stop it if no other process uses it. A forked child never stops it."""
         with self._threads:
             share, self._share = self._share, None
             if share is None:
@@ -58,12 +59,12 @@ class Server:
                     self.cluster.stop()
 
     def keep(self) -> None:
-        """Let the server outlive its users, until `stop` or the machine's end."""
+        """Keep the server running after its users exit, until `stop` is called or the machine shuts down."""
         with self._threads, _plain_words(self.place), locks.alone(self._lock_path):
             self._kept_path.write_text(str(self.cluster.pid()))
 
     def stop(self) -> bool:
-        """Stop the server whoever uses it; return whether there was one."""
+        """Stop the server even if it is in use, and return whether it was running."""
         if not self.place.base.is_dir():
             return False
         with self._threads, _plain_words(self.place), locks.alone(self._lock_path):
@@ -72,7 +73,7 @@ class Server:
             return running
 
     def was_stopped(self) -> bool:
-        """Return whether somebody stopped the server on purpose; a crash leaves its pid file."""
+        """Return whether the server was stopped deliberately. A crash would have left its pid file behind."""
         with _plain_words(self.place), locks.alone(self._lock_path):
             return self.cluster.reply() == "absent" and not self.place.pid_file.exists()
 
@@ -111,17 +112,17 @@ class Server:
         self._known.add(database)
 
     def _is_kept(self) -> bool:
-        # The process id makes the wish end with the server it was made for.
+        # The file stores the process id, so that `keep` does not carry over to a restarted server.
         return self._kept_path.exists() and self._kept_path.read_text() == str(self.cluster.pid())
 
     def _fresh_thread_lock(self) -> None:
-        # In a forked child too: the thread that held the parent's lock does not exist there.
+        # Also called in a forked child, where the thread that may have held the parent's lock does not exist.
         self._threads = threading.RLock()
 
 
 @contextmanager
 def _plain_words(place: Place):
-    """Turn the operating system's refusals into sentences."""
+    """Convert an OSError into a LocalDatabaseError with a helpful message."""
     try:
         yield
     except OSError as error:
@@ -141,7 +142,7 @@ def for_profile(profile: str | None = None) -> Server:
     return _servers.get(place) or _servers.setdefault(place, Server(place))
 
 
-# Registered as early as the settings are read, so that it runs late: what else happens at exit still has its database.
+# Registered early, when the settings are read, so that it runs late and other exit handlers can still use the database.
 @atexit.register
 def _leave() -> None:
     _leaving.set()
@@ -149,4 +150,4 @@ def _leave() -> None:
         try:
             server.release()
         except (LocalDatabaseError, OSError, KeyboardInterrupt):
-            continue  # At exit there is nobody to tell; the next clean exit stops the server.
+            continue  # The next process that exits cleanly stops the server.

@@ -1,4 +1,4 @@
-"""The few words of PostgreSQL's protocol needed to ask a server something without a client library.
+"""A minimal implementation of PostgreSQL's wire protocol, to query a server without a client library.
 
 https://www.postgresql.org/docs/current/protocol-message-formats.html
 """
@@ -8,7 +8,7 @@ import socket
 import struct
 from pathlib import Path
 
-#: SQLSTATEs the runner tells apart.
+#: The SQLSTATE codes that callers check for.
 STARTING = "57P03"
 NO_DATABASE = "3D000"
 DATABASE_EXISTS = "42P04"
@@ -20,7 +20,7 @@ _TIMEOUT_SECONDS = 5
 def ask(path: Path, user: str, database: str, sql: str = "") -> str:
     """Log in through the socket at `path`, run `sql` if given, and return the SQLSTATE of the first error or "".
 
-    Raises OSError when nobody answers within five seconds.
+    Raises OSError if the server does not respond within five seconds.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
         line.settimeout(_TIMEOUT_SECONDS)

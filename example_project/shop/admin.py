@@ -4,7 +4,7 @@ from example_project.shop.models import Order, Product, Receipt
 
 
 class ToLookAt(admin.ModelAdmin):
-    """Orders come through the shop, with their tasks; the admin shows them."""
+    """A read-only admin: orders must be placed through the shop, so that their tasks are enqueued."""
 
     ordering = ("-id",)
 

@@ -1,8 +1,8 @@
 """A small shop: products, orders, and the receipts that tasks write.
 
-Two rules that a real shop would leave to the database are missing here on purpose: a receipt may name an order that
-does not exist, and an order may have several receipts. What Dhara promises must not hold only because a constraint
-refuses the opposite; the demo counts.
+Two constraints that a real shop would have are left out on purpose: a receipt may refer to an order that does not
+exist, and an order may have several receipts. That way the demo's counts test Dhara's guarantees, and not the
+database's constraints.
 """
 
 from django.db import models

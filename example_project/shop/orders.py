@@ -1,11 +1,11 @@
-"""Placing an order: what the shop's page and the demo do."""
+"""Places orders, for both the shop's page and the demo."""
 
 from django.db import transaction
 
 from django_dhara import publish
 from example_project.shop.models import Order, Product
 
-#: An order of so many pieces leaves a gap on the shelf.
+#: An order of at least this many items is large, and triggers restocking.
 LARGE = 3
 
 
@@ -14,7 +14,7 @@ class PaymentDeclined(Exception):
 
 
 def place(product: Product, quantity: int, customer: str, *, card_works: bool = True) -> Order:
-    """Save an order and tell the subscribers in `tasks.py`: all of it is there afterwards, or nothing.
+    """Save an order and enqueue its subscribers in `tasks.py`, in one transaction.
 
     Raises:
         PaymentDeclined: the order and the subscribers' tasks are rolled back together.
@@ -27,6 +27,6 @@ def place(product: Product, quantity: int, customer: str, *, card_works: bool = 
 
 
 def _charge(card_works: bool) -> None:
-    """Last, as the worst case: the tasks have been inserted by then, and no worker may ever see them."""
+    """Charge last, to show the worst case: the tasks are already inserted, yet no worker may ever see them."""
     if not card_works:
         raise PaymentDeclined

@@ -1,4 +1,4 @@
-"""What the shop does outside the request: after each order, and each night."""
+"""The shop's background tasks, which run after each order and every night."""
 
 import random
 import time
@@ -13,11 +13,11 @@ from example_project.shop.models import Order, Product, Receipt
 from example_project.shop.orders import LARGE
 
 QUEUE = "shop"
-#: What the carrier's API allows us, from all workers together.
+#: The rate limit of the carrier's API, shared by all workers.
 CARRIER = Rate(100, seconds=1, burst=20, name="carrier")
 
 
-#: So many times the supplier does not answer.
+#: The number of calls that the supplier does not answer.
 UNANSWERED = 2
 
 
@@ -26,7 +26,7 @@ class MailServerBusy(Exception):
 
 
 class SupplierClosed(Exception):
-    """Nobody is there."""
+    """The supplier did not answer."""
 
 
 @on("order.placed")
@@ -34,11 +34,11 @@ class SupplierClosed(Exception):
 def send_receipt(context, order_id):
     """Mail the receipt of an order, and keep a copy.
 
-    A task runs at least once: whoever kills a worker between the copy and the end of the run makes the task run again.
-    So the function must not mind, and `get_or_create` finds the copy of the earlier run. (Two runs at the same moment
-    need a worker that is cut off for longer than its lease and works on. A unique constraint on the order covers that,
-    and a real shop has one; it is missing here so that a duplicate would be counted, not refused.) The mail itself is
-    nothing that a database could take back: for it, at least once is what there is.
+    A task runs at least once: if the worker is killed after saving the copy, the task runs again. So the function must
+    be idempotent, and `get_or_create` finds the copy from the earlier run. (Two runs can only overlap if a worker is
+    cut off for longer than its lease and keeps working. A real shop covers that with a unique constraint on the order;
+    it is left out here so that a duplicate would be counted instead of rejected.) A database cannot roll back an email,
+    so the email itself is sent at least once.
     """
     _talk_to_mail_server()
     if context.attempt == 1 and order_id % 10 == 0:
@@ -53,8 +53,8 @@ def send_receipt(context, order_id):
 def restock(order_id):
     """After a large order, note that as many pieces were ordered from the supplier.
 
-    Adding is not idempotent: run twice, it is wrong. With `atomic=True` what it writes and the fact that the task is
-    done are one transaction, so it happens exactly once, whatever is killed in between.
+    Incrementing a counter is not idempotent. With `atomic=True`, the task's writes and its completion commit in one
+    transaction, so the increment happens exactly once, even if the worker is killed.
     """
     order = Order.objects.get(pk=order_id)
     if order.quantity >= LARGE:
@@ -92,7 +92,7 @@ def ship(order_id, tracking_number):
 
 @task(queue_name=QUEUE)
 def tell_support(order_id):
-    """Report a label that has failed for good. If the label is printed, this task is canceled."""
+    """Report a label that could not be printed after all retries. If the label is printed, this task is canceled."""
     return f"order {order_id} has no label"
 
 
@@ -100,8 +100,8 @@ def tell_support(order_id):
 def report_sales(context):
     """Add up the orders since the last report.
 
-    Each report begins where the last one ended, so an order is in one of them, even if a night was left out. An order
-    that is placed before the slot and committed after it would be missed: docs/schedules.md has the remedy.
+    Each report begins where the last one ended, so every order is counted once, even if a night was skipped. An order
+    that is placed before the slot and committed after it would be missed; docs/schedules.md shows how to avoid that.
     """
     placed = Order.objects.filter(placed_at__lt=context.slot)
     if context.previous_slot is not None:
@@ -112,9 +112,9 @@ def report_sales(context):
 
 @task(queue_name=QUEUE, takes_context=True, max_attempts=UNANSWERED, backoff=constant(1))
 def call_supplier(context, product):
-    """Order by telephone. It fails until the budget is used up; who then presses "Retry" in the admin gets through.
+    """Order by telephone. The task fails until its attempts run out, and succeeds after "Retry" in the admin.
 
-    The number of the lease counts the runs of a task for ever, and `context.attempt` begins anew with each retry.
+    `context.lease` counts all runs of a task, whereas `context.attempt` starts over after a manual retry.
     """
     if context.lease <= UNANSWERED:
         raise SupplierClosed(f"nobody answers the telephone ({product})")
@@ -122,8 +122,9 @@ def call_supplier(context, product):
 
 @task(queue_name=QUEUE, takes_context=True)
 def send_newsletter(context, readers):
-    """Mail `readers` people, one a second. It shows how far it is, ends when it is asked to, and goes on where it was
-    after its worker was stopped.
+    """Mail `readers` people, one per second.
+
+    The task reports its progress, can be canceled, and resumes from its checkpoint after its worker is stopped.
     """
     for number in range(context.checkpoint or 0, readers):
         if context.canceled:

@@ -1,4 +1,4 @@
-"""Spans, by the real SDK: an enqueue, and each run linked to it."""
+"""OpenTelemetry spans, checked with the real SDK: one for an enqueue, and a linked one for each run."""
 
 import json
 
@@ -43,7 +43,7 @@ def raise_what_cannot_be_told():
 
 @pytest.fixture(params=[False], ids=["linked"])
 def spans(request):
-    """What has ended so far, as a function."""
+    """An exporter that collects the finished spans."""
     exporter = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
@@ -164,7 +164,7 @@ def test_an_enqueue_that_fails_is_an_error(db, spans):
     assert len(failed.events) == 1
 
 
-# ------------------------------------------------------------------------------------------------- what travels with it
+# ------------------------------------------------------------------------------------------------- context propagation
 
 
 def test_the_context_travels_beside_the_callers_own_metadata(db, spans):
@@ -218,7 +218,7 @@ def test_metadata_that_are_no_object_harm_neither_the_run_nor_the_worker(db, spa
     assert Task.objects.values_list("state", flat=True).get(id=result.id) == "COMPLETED"
 
 
-# ----------------------------------------------------------------------------------------------------------- not there
+# ---------------------------------------------------------------------------------------- missing tracer, SDK or task
 
 
 def test_without_a_tracer_nothing_is_stored(db):

@@ -1,4 +1,4 @@
-"""Events, by the real SDK: one for each DEAD task, grouped by its error, and no arguments unless they are asked for."""
+"""Sentry events, checked with the real SDK: one per DEAD task, grouped by error, with arguments only on request."""
 
 import json
 import logging
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def events(settings):
-    """The events, with a client that takes them, as a list."""
+    """The list of events that a test client captures."""
     yield from listening(settings)
 
 
@@ -44,7 +44,7 @@ def events_with_arguments(settings):
 def listening(settings, **options):
     found = []
     report_to(tell=found.append, **options)
-    sentry_sdk.get_isolation_scope().clear()  # of the breadcrumbs of other tests
+    sentry_sdk.get_isolation_scope().clear()  # drop the breadcrumbs of other tests
     listener.install()
     yield found
     signals.task_dead.disconnect(dispatch_uid=listener._UID)
@@ -54,7 +54,7 @@ def listening(settings, **options):
 
 
 def places(text, found, path="event"):
-    """Where it is."""
+    """The paths in an event at which `text` occurs."""
     if isinstance(found, dict):
         return [each for name, value in found.items() for each in places(text, value, f"{path}.{name}")]
     if isinstance(found, list):
@@ -63,7 +63,7 @@ def places(text, found, path="event"):
 
 
 def test_a_dead_task_is_one_event(db, events, caplog):
-    caplog.set_level(logging.INFO)  # Django's line at ERROR is an event to Sentry as well, were it not for us
+    caplog.set_level(logging.INFO)  # Sentry would also report Django's ERROR log record if we did not filter it
     result = tasks.fail.using(max_attempts=3, queue_name="email").enqueue()
     run_all(include_scheduled=True)
     [event] = events
@@ -108,12 +108,12 @@ def test_failed_runs_are_events_where_that_is_asked_for(db, events_of_attempts):
 
 
 def test_no_argument_leaves_the_process(db, events):
-    """Whatever the SDK sends by default: not in the task, the frames, or the values of queries."""
+    """Regardless of the SDK's defaults, no argument appears in the task context, the frames or query parameters."""
     tasks.fail_with.using(max_attempts=1).enqueue("the-secret")
     run_all()
     [event] = events
     assert "the-secret" not in json.dumps(event), places("the-secret", event)
-    assert "INSERT INTO" in json.dumps(event["breadcrumbs"])  # which had it
+    assert "INSERT INTO" in json.dumps(event["breadcrumbs"])  # the query that contained the secret was recorded
 
 
 def test_queries_in_an_event_of_the_projects_own_have_no_argument_of_what_was_enqueued(db, events):
@@ -143,7 +143,7 @@ def test_arguments_are_sent_where_our_setting_says_so(db, events_with_arguments)
         ({"send_default_pii": None}, False),
         ({"send_default_pii": True}, True),
         ({"send_default_pii": True, "data_collection": {"queues": False}}, False),
-        ({"data_collection": {"queues": True}}, False),  # what SDK 3 has unless it is told otherwise
+        ({"data_collection": {"queues": True}}, False),  # the default in SDK 3
     ],
 )
 def test_no_default_of_the_sdk_lets_arguments_out(settings, options, sends):
@@ -184,7 +184,7 @@ def test_without_a_client_nothing_happens(db):
 
 
 def test_nothing_is_built_for_a_task_that_ends_well(db, events):
-    """Our receivers are not at `task_finished`, which tells of every one."""
+    """We do not connect to `task_finished`, because it is sent for every task."""
     assert not signals.calls_user_code(task_finished)
 
 

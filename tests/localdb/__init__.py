@@ -1,1 +1,1 @@
-"""The promises of the private PostgreSQL. Each test has a cluster of its own and reaches it through real processes."""
+"""Tests of the private PostgreSQL server. Each has its own cluster, and uses it from real processes."""

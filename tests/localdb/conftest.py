@@ -1,4 +1,4 @@
-"""A `lab` per test: a folder of its own, processes that use the server in it, and nothing left afterwards."""
+"""Gives each test a `lab`: its own folder and processes that use the server in it, all cleaned up afterwards."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ from tests.support.localdb import ROOT, Lab, leave
 
 
 def _roomy_memory() -> Path | None:
-    """Return the folder kept in memory, if it holds a few clusters: a cluster is a thousand small files."""
+    """Return /dev/shm if it has space for a few clusters. A cluster has about a thousand small files."""
     shm = Path("/dev/shm")
     return shm if os.access(shm, os.W_OK) and shutil.disk_usage(shm).free > 1_000_000_000 else None
 
@@ -28,14 +28,14 @@ def _home():
 
 @pytest.fixture
 def home():
-    """Return an empty folder the server's account can get to; pytest's own tmp_path is closed to it under root."""
+    """Return an empty folder that the server's account can access. Under root, it cannot access `tmp_path`."""
     with _home() as folder:
         yield folder
 
 
 @pytest.fixture(scope="session")
 def made_once():
-    """Return a cluster that was made and stopped, to copy: initdb is what most tests would spend their time on."""
+    """Return a stopped cluster for tests to copy, because initdb would otherwise dominate their run time."""
     with _home() as folder:
         lab = Lab(folder)
         leave(lab.user())
@@ -45,7 +45,7 @@ def made_once():
 
 @pytest.fixture
 def empty_lab(home):
-    """Return a lab where nobody has started anything yet."""
+    """Return a lab that has no cluster yet."""
     made = Lab(home)
     yield made
     made.close()
@@ -53,7 +53,7 @@ def empty_lab(home):
 
 @pytest.fixture
 def lab(empty_lab, made_once):
-    """Return a lab whose cluster is made, and stopped."""
+    """Return a lab with an initialized, stopped cluster."""
     subprocess.run(["cp", "-a", made_once, empty_lab.base], check=True)
     return empty_lab
 

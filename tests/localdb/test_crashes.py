@@ -1,4 +1,4 @@
-"""Whatever dies, and whenever, the next process finds or makes a working server."""
+"""After any process or server crash, the next process finds or creates a working server."""
 
 import os
 import shutil
@@ -73,7 +73,7 @@ def test_damaged_postmaster_pid_does_not_matter(lab, left):
 )
 def test_kill_at_any_moment_of_the_first_start_is_recovered_from(empty_lab, after_s, whole_group):
     first = empty_lab.spawn(USER)
-    time.sleep(after_s)  # The moment is the point here; there is no event to wait for.
+    time.sleep(after_s)  # The test is about this timing; there is no event to wait for.
     (os.killpg if whole_group else os.kill)(first.pid, signal.SIGKILL)
     first.wait()
     leave(empty_lab.user())

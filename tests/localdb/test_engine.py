@@ -1,4 +1,4 @@
-"""The Django engine and the command line: what settings, tests and people see of the server."""
+"""The Django database engine and the command line of the private server."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The server is up while somebody uses it, and gone after the last clean exit."""
+"""The server runs while any process uses it, and stops after the last clean exit."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""The server belongs to whoever started it: no port, no other user, no foreign folder touched."""
+"""The server is private: it opens no TCP port, admits no other user, and changes no folder that it does not own."""
 
 import re
 import subprocess

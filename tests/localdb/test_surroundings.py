@@ -1,4 +1,4 @@
-"""Odd paths, hostile environments, full disks, missing programs: it works, or says in one line what to do."""
+"""With odd paths, bad environments, full disks or missing binaries, the server works or gives a one-line error."""
 
 import os
 import shutil

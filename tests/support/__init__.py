@@ -1,1 +1,1 @@
-"""What several test modules share. A test module never imports another one."""
+"""Helpers that several test modules share. A test module never imports another one."""

@@ -47,7 +47,7 @@ def button(verb, task):
 
 
 def act(client, verb, tasks, *, address=LIST, **more):
-    """Post the action of the list, confirmed, and follow to its answer."""
+    """Post a confirmed action of the task list, and follow the redirect."""
     data = {"action": verb, "_selected_action": [str(task.pk) for task in tasks], "confirmed": "yes", **more}
     return client.post(address, data, follow=True)
 
@@ -62,7 +62,7 @@ def messages(response):
 
 
 def shown(response):
-    """What a reader sees of a page: its text, without tags."""
+    """The text of a page, without tags."""
     assert response.status_code == 200
     body = re.sub(r"</?(a|bdi|code|time|wbr)\b[^>]*>", "", response.content.decode())
     return " ".join(unescape(re.sub(r"<[^>]+>", " ", body)).split())
@@ -76,7 +76,7 @@ def a_worker(**columns):
 
 @pytest.fixture
 def second_database(transactional_db, settings):
-    """An alias `queue`: the same database, but its Dhara tables are others, in a schema of their own."""
+    """An alias `queue` for the same database, with separate Dhara tables in their own schema."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE SCHEMA second")
         for table in (
@@ -94,7 +94,7 @@ def second_database(transactional_db, settings):
             cursor.execute(f"CREATE TABLE second.dhara_{table} (LIKE public.dhara_{table} INCLUDING ALL)")
     options = {**connection.settings_dict.get("OPTIONS", {}), "options": "-c search_path=second"}
     far = type(connections["default"])({**connection.settings_dict, "OPTIONS": options}, "queue")
-    # Open before the alias is known: tests may not open a connection to an alias that they have not announced.
+    # Connect before registering the alias, because tests may not connect to an alias that they have not declared.
     far.ensure_connection()
     connections.settings["queue"], connections["queue"] = far.settings_dict, far
     backend = settings.TASKS["default"]

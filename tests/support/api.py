@@ -14,10 +14,10 @@ BASE = "/dhara/api/v1"
 
 
 class Api:
-    """Speaks JSON to the API, as somebody.
+    """A JSON client for the API.
 
     Args:
-        secret: of a token.
+        secret: the secret of the token to authenticate with.
     """
 
     def __init__(self, secret="", client=None, **headers):
@@ -56,7 +56,7 @@ def a_session(*permissions):
 
 
 def problem(response, status, field=None):
-    """The problem document of an answer, which has this status and names this field."""
+    """Assert that a response is a problem document with this status and field, and return the document."""
     assert response.status_code == status, response.content
     assert response["Content-Type"] == "application/problem+json"
     document = response.json()
@@ -68,7 +68,7 @@ def problem(response, status, field=None):
 
 
 def rows():
-    """Every row of ours, by model, but for the time at which a token was used."""
+    """All rows of our tables, by model, without the time at which a token was last used."""
     models = {model._meta.db_table: model.__name__ for model in apps.get_app_config("dhara").get_models()}
     parts = [f"SELECT '{table}', to_jsonb(row) - 'used_at' FROM {table} AS row" for table in models]
     found = {name: [] for name in models.values()}

@@ -16,7 +16,7 @@ from tests.support.rows import a_task
 
 NEW = {"type": "tests.app.tasks.add", "payload": {"a": 1}}
 
-#: Every endpoint: a call of it that changes something if it may, the scope that it takes, and a user's permissions.
+#: For each endpoint: a call that changes something if it is allowed, the required scope, and the required permissions.
 CALLS = {
     "enqueue_task": ("POST", "/tasks", NEW, "enqueue", ["add_task"]),
     "enqueue_tasks": ("POST", "/tasks/bulk", {"tasks": [NEW]}, "enqueue", ["add_task"]),
@@ -70,7 +70,7 @@ WRITES = [name for name, (method, *_) in CALLS.items() if method != "GET"]
 
 @pytest.fixture
 def scene(db):
-    """Something that every call can find."""
+    """Create the objects that the calls in `CALLS` refer to."""
     pause("paused")
     for name in ("report", "paused"):
         schedules.set(name, every(hours=1), add.bind(1))
@@ -89,14 +89,14 @@ def call(caller, name, scene, **headers):
 
 
 def csrf(client):
-    """The header and the cookie of a page of the site."""
+    """Set the CSRF cookie, and return the matching header."""
     token = "a" * 32
     client.cookies["csrftoken"] = token
     return {"X-CSRFToken": token}
 
 
 def in_a_thread(work):
-    """Do it where no connection is open yet."""
+    """Run `work` in a new thread, which has no open connection yet."""
     found = []
 
     def run():

@@ -1,10 +1,10 @@
-"""The sizes, looks and policy with which pages are rendered."""
+"""The window sizes, color schemes and Content Security Policy with which pages are rendered."""
 
 import pytest
 
 WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
 SLOW = pytest.mark.slow
-#: Most of what does not fit shows in a narrow window; the other looks are for releases.
+#: A narrow window reveals most layout problems, so the other combinations only run before a release.
 LOOKS = [
     pytest.param(NARROW, "light", id="narrow-light"),
     pytest.param(WIDE, "dark", id="wide-dark", marks=SLOW),

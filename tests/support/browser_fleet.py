@@ -25,7 +25,7 @@ IDLE = """  File "/usr/lib/python3.13/threading.py", line 1044, in _bootstrap
 
 @pytest.fixture
 def fleet(transactional_db):
-    """An afternoon of a shop, with a queue that nobody serves, and workers that drain, were killed and stopped."""
+    """A shop's afternoon of data, with a queue that has no worker, and with draining, killed and stopped workers."""
     an_afternoon()
     a_crew()
     Worker.objects.update(queues=["email", "default", "images", "reports"], memory_bytes=187_000_000)

@@ -8,7 +8,7 @@ WORKER, OTHER = 10, 11
 
 
 class Story:
-    """A history that grows: each call is something that happened a second after the one before."""
+    """A builder for a history. Each call adds something that happens one second after the previous one."""
 
     def __init__(self):
         self.t = 0.0

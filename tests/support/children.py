@@ -1,4 +1,4 @@
-"""Looks at the child processes of workers."""
+"""Helpers for inspecting the child processes of workers."""
 
 import os
 from contextlib import suppress
@@ -24,7 +24,7 @@ def lives(pid):
 
 
 def where(database, name):
-    """The process in which a function left its mark."""
+    """The id of the process in which a task function recorded this effect."""
     until(lambda: database.effects(name))
     return int(database.value("SELECT worker FROM app_effect WHERE task = %s ORDER BY id DESC LIMIT 1", name))
 

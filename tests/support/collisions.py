@@ -1,7 +1,7 @@
-"""Two verbs on one task at the same moment, their order forced, each on a real session of its own.
+"""Runs two operations on one task concurrently, in a forced order, each in its own database session.
 
-What they come to must be what the model (model.py) makes of one after the other, in either order; or what the first one
-alone comes to, where the second is documented to leave out a row that somebody has locked.
+The outcome must match what the model (model.py) gives for running them one after the other, in either order. If the
+second operation is documented to skip locked rows, the outcome of the first one alone is also allowed.
 """
 
 from dataclasses import replace
@@ -16,7 +16,7 @@ from tests.support.verbs import PLACES, PURE, SKIPPED, VERBS, enqueue, told
 
 VERBS = {**VERBS, "enqueue": enqueue}
 
-#: The two-party orders are those of these fourteen: who meets whom. Verbs of one party differ in a column or two.
+#: The fourteen groups of operations that are paired with each other. Those in a group differ in only a column or two.
 PARTIES = {
     "claim": ("claim",),
     "renew": ("renew", "report"),
@@ -38,7 +38,7 @@ _DUE = model.Task(key="k", lease=1, run_at=-1000.0)
 _RUNNING = replace(_DUE, state=State.RUNNING, worker=WORKER, lease_until=300.0, started_at=-900.0, attempted_at=-800.0)
 _OVERDUE = replace(_RUNNING, lease_until=-300.0)
 
-#: Tasks to collide on, their times far apart.
+#: The initial states of the task. Their timestamps are far enough apart to be told from each other.
 STARTS = {
     "absent": None,
     "due": _DUE,
@@ -53,17 +53,17 @@ STARTS = {
     "canceled": replace(_DUE, state=State.CANCELED, finished_at=-600.0, canceled_at=-600.0),
 }
 
-#: These wait for whoever holds the row, since their answer must be the truth. Nobody else ever waits.
+#: These operations wait for a locked row, because their result must be accurate. No other operation ever waits.
 PATIENT = {"cancel", "revive", "run now", "enqueue", "delete", *PLACES}
-#: What a web process does; the rest is done by a worker.
+#: The operations that a web process performs. Workers perform the rest.
 OPERATORS = PATIENT
 
-#: A time may be off by so many seconds: that long a test may take. Those of the starts and delays are further apart.
+#: The tolerance for timestamps in seconds, to allow for a slow test. The initial times and delays are further apart.
 SLACK = 25.0
 
 
 class Table:
-    """Where they meet: two sessions of workers, two of web processes, and one that looks on."""
+    """The sessions for a collision: two for workers, two for web processes, and one observer."""
 
     def __init__(self):
         self.workers, self.operators = [[kind(), kind()] for kind in (Session, Operator)]
@@ -79,10 +79,10 @@ class Table:
         self.watcher.connection.execute("DELETE FROM dhara_task; DELETE FROM dhara_attempt; DELETE FROM dhara_command")
 
     def collide(self, name, first, second, how, planted=()):
-        """Let two verbs meet on one task, and compare with the model.
+        """Run two operations concurrently on one task, and compare the outcome with the model.
 
-        how: "commit" and "rollback": `second` runs while the transaction of `first` is open, which then ends like that.
-             "snapshot": `first` is done wholly while `second` is between its snapshot and its locks.
+        how: "commit", "rollback": `second` runs while the transaction of `first` is open; it then ends that way.
+             "snapshot": `first` runs to completion while `second` is between its snapshot and its locks.
         planted: changes to the SQL of both.
         """
         self.clear()
@@ -91,7 +91,7 @@ class Table:
         row = _row(start) if start is None else put(start)
         leader, follower = self._seat(first, 0), self._seat(second, 1)
         leader.planted = follower.planted = planted
-        follower.holds = False  # a planted bug may have ended the last collision in the middle
+        follower.holds = False  # a planted bug may have aborted the previous collision
         if how == "snapshot":
             answers = self._in_the_middle(leader, follower, row, start, first, second)
         else:
@@ -120,7 +120,7 @@ class Table:
             answer = leader.start(VERBS[first], row).result()
         answers = [told(first, answer), told(second, future.result())]
         follower.holds = False
-        # A statement whose snapshot has no such row is not held: it is over before anything happens.
+        # A statement whose snapshot has no matching row is not paused: it finishes before the other one starts.
         concerned = start is not None if second == "enqueue" else acts(second, start)
         assert was_held or not concerned, f"{second} was not held inside its statement"
         return answers
@@ -136,7 +136,7 @@ class Table:
 
 
 def _told(answers, after, legal):
-    """Where it differs from what it might have come to."""
+    """Describe how the outcome differs from each allowed outcome."""
     lines = [f"{answers} and {after}, but it may only be"]
     for said, task in legal:
         pairs = [(name, getattr(task, name, None), getattr(after, name, None)) for name in model.Task.__annotations__]
@@ -145,23 +145,23 @@ def _told(answers, after, legal):
 
 
 def acts(verb, start):
-    """Does the verb change such a task?"""
+    """Whether the operation changes a task in this state."""
     return _one_by_one(start, [(0, verb)])[1] is not start
 
 
 @cache
 def _legal(name, first, second, how):
-    """What the two may come to: one after the other in either order, or the second leaves the locked row out."""
+    """The allowed outcomes: both operations in either order, or the second one skipping the locked row."""
     start, one, two = STARTS[name], (0, first), (1, second)
     happened = [] if how == "rollback" else [one]
     found = [_one_by_one(start, [*happened, two]), _one_by_one(start, [two, *happened])]
     if second in SKIPPED:
         found.append(_one_by_one(start, happened, left_out=SKIPPED[second]))
     if first == second == "run now" and how == "snapshot":
-        # The time to which the first one moved the task lies in the future of the second, which began before it.
+        # The second one began earlier, so the time that the first one set is still in its future.
         found.append(([True, True], _one_by_one(start, [one])[1]))
     if first == second == "put off" and how == "snapshot":
-        # The second one, which began before, would have the task run sooner than it now does.
+        # The second one began earlier, so its new time would be sooner than the one that the first has set.
         found.append(([True, False], _one_by_one(start, [one])[1]))
     return found
 
@@ -174,6 +174,6 @@ def _one_by_one(start, steps, left_out=None):
 
 
 def _row(start):
-    """What is known of a task before the two meet."""
+    """The row as both operations read it before the collision."""
     known = start or model.Task(key="k")
     return Task(idempotency_key=known.key, state=known.state, lease=known.lease, backend="default")

@@ -6,7 +6,7 @@ from tests.support.processes import until
 
 
 def answer(database, worker_id, verb, argument=None):
-    """Give a command to a worker and wait for what it says."""
+    """Send a command to a worker, and wait for its answer."""
     statement = "INSERT INTO dhara_command (worker_id, verb, argument) VALUES (%s, %s, %s::jsonb) RETURNING id"
     id_ = database.value(statement, worker_id, verb, argument)
     until(lambda: database.value("SELECT answered_at IS NOT NULL FROM dhara_command WHERE id = %s", id_))
@@ -14,7 +14,7 @@ def answer(database, worker_id, verb, argument=None):
 
 
 def ask(database, task, lease=None):
-    """What the worker of this task answers."""
+    """Ask the worker that is running this task for its stack."""
     row = database.task(task)
     argument = json.dumps({"task": str(task), "lease": row["lease"] if lease is None else lease})
     return answer(database, row["worker_id"], "STACKS", argument)

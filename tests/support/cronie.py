@@ -1,7 +1,7 @@
 """When cronie runs a job, minute by minute: a simulation of its rules, to compare schedules with.
 
-cronie has two clocks. One shows the time on the wall. The other, the virtual one, is the minute up to which fixed jobs
-have run: it catches up when the wall is put forward, and waits when it is put back.
+cronie keeps two clocks. One is the wall clock. The other, the virtual one, is the minute up to which fixed-time jobs
+have run: it catches up when the wall clock jumps forward, and waits when it jumps back.
 """
 
 import calendar
@@ -25,7 +25,7 @@ def runs(line, zone, start, end):
 
 @lru_cache
 def _minutes(zone, start, end):
-    """Each minute, with those on the wall whose wildcard jobs and whose fixed jobs run in it."""
+    """Each minute, with the wall-clock minutes whose wildcard jobs and fixed-time jobs run during it."""
     found, virtual = [], _wall(zone, start - MINUTE)
     for number in range((end - start) // MINUTE):
         now = start + number * MINUTE
@@ -47,7 +47,7 @@ def _wall(zone, moment):
 
 
 def matcher(line):
-    """Tells whether a minute on the wall fits a line. It also knows L and #, which cronie does not."""
+    """Return a function that tests a wall-clock minute against a cron line. Unlike cronie, it supports L and #."""
     minute, hour, day, month, weekday = line.upper().split()
     minutes, hours, months = _numbers(minute, 0, 59), _numbers(hour, 0, 23), _numbers(month, 1, 12, MONTHS)
     both = all if day.startswith("*") or weekday.startswith("*") else any

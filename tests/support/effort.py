@@ -1,8 +1,8 @@
-"""How hard the tests try that make up their cases: quickly and the same each time by default.
+"""Sets how many cases the randomized tests try. By default they are quick and, for Hypothesis, deterministic.
 
     EFFORT=50 .venv/bin/pytest -m "not slow" tests/lifecycle/test_model.py
 
-tries fifty times as many, and others each time.
+tries fifty times as many cases, and different ones on each run.
 """
 
 import os
@@ -14,12 +14,12 @@ EFFORT = float(os.environ.get("EFFORT", "1"))
 
 
 def times(number):
-    """So many, at the usual effort."""
+    """Scale a number of cases by EFFORT."""
     return max(1, round(number * EFFORT))
 
 
 def some(cases, number):
-    """So many of these cases, drawn anew in each run, or all if there are no more."""
+    """A random sample of `number` cases (scaled by EFFORT), or all of them if there are fewer."""
     cases = list(cases)
     return random.sample(cases, min(len(cases), times(number)))
 

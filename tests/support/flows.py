@@ -27,7 +27,7 @@ def claim(limit=100):
 
 
 def settle(claims, verb="complete", execute=here):
-    """As a worker that dies right after it."""
+    """Settle the claims without releasing dependent tasks, like a worker that dies right after settling."""
     lifecycle.settle(execute, WORKER, [an_ending(each, verb) for each in claims], max_interrupted=9)
 
 

@@ -1,7 +1,7 @@
-"""Management commands as forks of a process that has imported Django already.
+"""Starts management commands by forking a process that has already imported Django.
 
-A new interpreter computes for a second before a worker says its first word, and the tests start hundreds of them. What
-was forked is a process like any other: with a session, an environment and an output of its own, and killed like one.
+A new interpreter takes a second to start a worker, and the tests start hundreds of them. A forked command behaves like
+any other process: it has its own session, environment and output, and can be killed as usual.
 """
 
 import atexit
@@ -19,9 +19,10 @@ from contextlib import suppress
 
 from example_project.localdb.place import PROJECT
 
-#: What tests/settings.py installs other apps for: a launcher that has set Django up cannot take that back.
+#: Variables that make tests/settings.py install other apps. A launcher that has already set up Django cannot apply
+#: them.
 SPECIAL = ("DHARA_TEST_LOG", "DHARA_TEST_SPANS", "DHARA_TEST_EVENTS", "PROMETHEUS_")
-#: A library that is there before Python, and a worker that starts itself anew, need an interpreter of their own.
+#: Variables that require a fresh interpreter: for a preloaded library, and for a worker that restarts itself.
 OWN = {"LD_PRELOAD", "DHARA_TEST_DEBUG"}
 SETTINGS = "tests.settings"
 
@@ -33,7 +34,7 @@ class Launchers:
         self._found = {}
 
     def of(self, words, environ, folder):
-        """Return who starts this command, None if it needs an interpreter of its own."""
+        """Return the launcher for this command, or None if it needs a fresh interpreter."""
         if command(words) is None or not OWN.isdisjoint(environ.keys() - os.environ.keys()):
             return None
         is_usual = (
@@ -48,7 +49,7 @@ class Launchers:
 
 
 def command(words):
-    """Return what Django is to do, None if these words start something else."""
+    """Return the arguments of the management command, or None if this command line runs something else."""
     for start in ([sys.executable, "manage.py"], [sys.executable, "-m", "django"]):
         if words[: len(start)] == start:
             return words[len(start) :]
@@ -56,10 +57,10 @@ def command(words):
 
 
 class Launcher:
-    """A process that forks commands for this one.
+    """A helper process that forks management commands on request.
 
     Args:
-        environ: what it lives in.
+        environ: the environment of the helper process.
         how: "import" Django, or "set up" Django as well.
     """
 
@@ -90,7 +91,7 @@ class Launcher:
 
 
 class Forked:
-    """A process that a launcher has started, with what the tests use of a `subprocess.Popen`."""
+    """A process that a launcher has started. It has the parts of the `subprocess.Popen` API that the tests use."""
 
     def __init__(self, args, status):
         self.args, self.returncode = args, None
@@ -112,7 +113,7 @@ class Forked:
 
 
 def serve(control):
-    """Fork until nobody asks any more; returns, in each fork, the words of its command."""
+    """Fork for each request until the control socket closes. In each child, returns the command's arguments."""
     running = {}
     wakes, wakened = os.pipe()
     os.set_blocking(wakened, False)
@@ -165,7 +166,7 @@ def _become(environ, folder, output):
 
 
 def _import():
-    """Import what every command imports and what needs no settings."""
+    """Import the modules that every command needs and that do not require settings."""
     import django.contrib.postgres.fields
     import django.core.mail
     import django.core.management
@@ -178,17 +179,17 @@ def _import():
 
 
 def _set_up():
-    """Do what every command does first, as far as another environment would not make it something else."""
+    """Do the startup work that every command shares and that does not depend on its environment."""
     import django
     from django.core.management import call_command, load_command_class
 
     django.setup()
     load_command_class("django_dhara", "dhara_worker")
-    call_command("check", stderr=io.StringIO())  # imports the addresses
+    call_command("check", stderr=io.StringIO())  # imports the URLconf
 
 
 def _read_databases():
-    """Let Django know the databases that the settings name in this environment."""
+    """Reload the DATABASES setting, which depends on this process's environment."""
     from django.conf import settings
     from django.db import connections
 

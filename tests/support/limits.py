@@ -1,4 +1,4 @@
-"""Takes limited tasks as a worker would."""
+"""Claims tasks that have limits, as a worker would."""
 
 from django_dhara import lifecycle
 from django_dhara.database import sql
@@ -12,7 +12,7 @@ TERMS = Terms(WORKER, 60)
 
 
 def taken(most=100, *, execute=here, left_out=(), taker=None, terms=TERMS):
-    """What a worker with so much room takes now."""
+    """Claim what a worker with capacity for `most` tasks would claim now."""
     taker, claims = taker or Taker(Wanted("default"), 1), []
     taker.look(execute)
     while len(claims) < most and taker.next_lane(left_out):

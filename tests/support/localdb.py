@@ -14,7 +14,8 @@ from example_project.localdb.place import PROJECT, Place
 
 ROOT = os.geteuid() == 0
 
-#: A process that uses the server: it says "up" when it does, again for every line it reads, and ends with its input.
+#: A script that uses the server. It prints "up" once connected and again for each input line, and exits at end of
+#: input.
 USER = """
 import sys
 from example_project.localdb import server
@@ -26,7 +27,7 @@ for line in sys.stdin:
     print("up", flush=True)
 """
 
-#: The smallest Django project on the engine; `django.setup()` is done when the code after it runs.
+#: A minimal Django project that uses the engine. It calls `django.setup()`, so tests can append their own code.
 DJANGO = """
 import sys
 from django.conf import settings
@@ -69,7 +70,7 @@ class Lab:
         return process
 
     def user(self) -> subprocess.Popen:
-        """Return a process that uses the server, and whose server answers."""
+        """Start a process that uses the server, and wait until the server answers it."""
         process = self.spawn(USER)
         heard(process)
         return process
@@ -90,13 +91,13 @@ class Lab:
         return self.cluster.reply() == "ready"
 
     def postmasters(self) -> list[int]:
-        """Return every postmaster on this lab's data, counted from outside."""
+        """Return the process ids of all postmasters on this lab's data directory, according to `ps`."""
         listing = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True).stdout
         lines = (line.split(None, 1) for line in listing.splitlines() if f"-D {self.cluster.place.data}" in line)
         return [int(pid) for pid, args in lines if args.split()[0].endswith("postgres")]
 
     def kill_server(self) -> int:
-        """End the postmaster as a power cut would, wait until its backends are gone too, and return its late pid."""
+        """Kill the postmaster with SIGKILL, wait until it is gone, and return its process id."""
         pid = self.cluster.pid()
         os.kill(pid, signal.SIGKILL)
         until(lambda: self.cluster.pid() is None)
@@ -115,7 +116,7 @@ class Lab:
 
 
 def end(*postmasters: int) -> None:
-    """End servers at once, but not by SIGKILL: after that nobody frees their shared memory when their data is gone."""
+    """Stop servers immediately with SIGQUIT. SIGKILL would leak their shared memory once their data is deleted."""
     for pid in postmasters:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGQUIT)
@@ -141,7 +142,7 @@ def leave(process: subprocess.Popen) -> None:
 
 
 def until(condition, seconds: float = 20) -> None:
-    """Wait for something another process does, and fail when it does not."""
+    """Wait until `condition()` is true, and fail after `seconds`."""
     give_up = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < give_up, "waited in vain"

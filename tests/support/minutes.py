@@ -58,8 +58,10 @@ CREW = (UUID(int=1), UUID(int=2), UUID(int=3))
 
 
 def an_afternoon(workers=CREW, *, days=0, seed=5):
-    """Minutes of an hour and more: a spike of mail 25 minutes ago, a payment provider that fails since 6 minutes,
-    reports paused since 40 minutes; with `days`, hours and quarters of so many days before."""
+    """Create 75 minutes of statistics and, with `days`, that many days of older aggregates.
+
+    Mail spiked 25 minutes ago, a payment provider has been failing for 6 minutes, and reports have been paused for 40.
+    """
     chance = random.Random(seed)
     now = server_minute()
     rows = []
@@ -90,7 +92,7 @@ def _row(chance, model, load, minutes, divisor, **key):
         share, typical = 0.45, 6.0
     if function == REPORT and minutes < 40:
         return None
-    # A minute has as many runs as chance brings; a busy quarter nearly its share.
+    # The number of runs varies randomly: a lot for a minute, and relatively little for a busy quarter hour.
     mean = rate / divisor
     runs = max(round(chance.gauss(mean, mean**0.5)), 0)
     if not runs:
@@ -107,7 +109,7 @@ def _row(chance, model, load, minutes, divisor, **key):
 
 
 def a_crew():
-    """Workers of that afternoon, with what they run and what waits: reports paused, mail behind, one worker silent."""
+    """Create workers and tasks for `an_afternoon`: reports are paused, mail has a backlog, and one worker is lost."""
     values = {
         "backend": "default",
         "version": "0.2.0",

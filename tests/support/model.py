@@ -1,8 +1,8 @@
-"""The life of a task without a database: what each verb answers, and what it makes of the task.
+"""A model of the task lifecycle without a database: what each operation returns, and how it changes the task.
 
-Written from the promises and not from the SQL, so that the two can be compared. A verb takes the task as it stands
-(None: there is none) and the time in seconds, and gives its answer and the task as it stands then. A verb that does not
-apply gives back the very task that it was given.
+It is written from the guarantees and not from the SQL, so that the two can be compared. Each operation takes the
+current task (None if there is none) and the time in seconds, and returns its result and the new task. An operation that
+does not apply returns the same task object that it was given.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,9 +15,9 @@ from django_dhara.states import FINAL, REVIVABLE, State
 MAX_LOST = 3
 MAX_INTERRUPTED = 2
 
-#: Ends of a run that count against `max_attempts`, with what their attempt is called.
+#: Outcomes that count against `max_attempts`, each with the `ended` value of its attempt.
 FAILURES = {"fail": "FAILED", "time out": "TIMED_OUT", "discard": "FAILED"}
-#: Ends of a run after which the task waits.
+#: Outcomes after which the next run is delayed.
 DELAYED = ("fail", "time out", "snooze")
 
 RESULT, ERROR, LOSS = {"answer": 42}, "tests.Boom", "django_dhara.errors.WorkerLost"
@@ -26,7 +26,7 @@ PROGRESS, CHECKPOINT = {"done": 7}, "here"
 
 @dataclass(frozen=True)
 class Task:
-    """What one can see of a task. Times are in seconds since some moment."""
+    """The observable state of a task. Times are in seconds since an arbitrary moment."""
 
     argument: int = 1
     key: str | None = None
@@ -50,7 +50,7 @@ class Task:
     error: str | None = None
     progress: Any = None
     checkpoint: Any = None
-    #: How runs that counted ended: (how, number of the attempt, lease).
+    #: The recorded attempts: (how it ended, attempt number, lease).
     attempts: tuple[tuple[str, int, int], ...] = ()
     #: How many times its worker was told to stop it.
     commands: int = 0
@@ -70,13 +70,13 @@ TIMES = ("run_at", "lease_until", "canceled_at", "started_at", "attempted_at", "
 
 
 def later(task, seconds):
-    """The same task, when so much time has passed that all its times lie so much further back."""
+    """The same task after `seconds` have passed: all its times move back by that amount."""
     moved = {name: getattr(task, name) for name in TIMES}
     return replace(task, **{name: time - seconds for name, time in moved.items() if time is not None})
 
 
 def with_times_of(task, other, seconds):
-    """`task`, its times those of `other` as far as they differ by no more than `seconds`."""
+    """A copy of `task` that takes each time from `other` if the two differ by at most `seconds`."""
     if task is None or other is None:
         return task
     times = {name: (getattr(task, name), getattr(other, name)) for name in TIMES}
@@ -84,7 +84,7 @@ def with_times_of(task, other, seconds):
     return replace(task, **near)
 
 
-# ------------------------------------------------------------------------------------------------------- its beginning
+# ----------------------------------------------------------------------------------------------------------- enqueuing
 
 
 def enqueue(task, now, **options):
@@ -95,7 +95,7 @@ def enqueue(task, now, **options):
     return ("duplicate" if same else "conflict"), task
 
 
-# ----------------------------------------------------------------------------------------------------------- its runs
+# -------------------------------------------------------------------------------------------------------------- running
 
 
 def claim(task, now, worker, *, seconds):
@@ -109,7 +109,7 @@ def claim(task, now, worker, *, seconds):
 
 def renew(task, now, lease, *, seconds):
     if task is not None and (task.lease, task.state) == (lease, State.COMPLETED):
-        return "skipped", task  # by this run itself, whose answer may be on its way
+        return "skipped", task  # this run completed it, and the response may still be in flight
     if task is None or not task.is_run(lease):
         return "refused", task
     return "renewed", replace(task, lease_until=now + seconds)
@@ -122,7 +122,7 @@ def report(task, lease):
 
 
 def settle(task, now, verb, lease, *, delay=0.0, seconds=0.5):
-    """The state that the run has left the task in, or `refused`. A run may ask again: its answer may have got lost."""
+    """Return the task's new state, or `refused`. A run may settle twice, since the first response can be lost."""
     if task is None or task.lease != lease or task.was_lost(lease):
         return "refused", task
     if task.state != State.RUNNING:
@@ -154,7 +154,7 @@ def _after(task, verb):
 
 
 def _began(task, now, seconds):
-    """A run began when its function did. One that was handed back unstarted did not begin."""
+    """A run starts when its function does, so one that was handed back unstarted has no start time."""
     is_first = task.started_at == task.attempted_at
     began = None if seconds is None else now - seconds
     if is_first:
@@ -168,7 +168,7 @@ def _ended(task, state, now):
     return replace(task, state=state, lease_until=None, finished_at=now)
 
 
-# ---------------------------------------------------------------------------------------------- what is done about it
+# ------------------------------------------------------------------------------------- maintenance and operator actions
 
 
 def rescue(task, now):
@@ -234,7 +234,7 @@ def put_off(task, now, seconds):
 
 
 def _moved(task, is_other, **columns):
-    """Only what waits moves, and only to where it is not yet."""
+    """Change the columns only if the task is pending and the change would make a difference."""
     if task is None:
         return None, None
     if task.state != State.PENDING or not is_other:
@@ -252,7 +252,7 @@ def delete(task, now):
 
 
 def in_order(tasks: Mapping[UUID, Task], now: float, queues: Iterable[str], suspects: int) -> list[UUID]:
-    """Whom a worker may claim from these queues, in the order of claiming: so many suspects, and all others."""
+    """The ids that a worker may claim from these queues, in order. At most `suspects` of them have lost a run."""
     due = [id_ for id_, task in tasks.items() if claim(task, now, None, seconds=0)[0] and task.queue in queues]
     due.sort(key=lambda id_: (-tasks[id_].priority, tasks[id_].run_at, id_))
     allowed = [id_ for id_ in due if tasks[id_].lost][:suspects]

@@ -1,4 +1,4 @@
-"""The real SDKs of OpenTelemetry and Sentry, with ends that a test can read: lists here, files of other processes."""
+"""The real OpenTelemetry and Sentry SDKs, with output that tests can read: lists, or files for other processes."""
 
 import json
 import logging
@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, Sp
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
-#: For a client of Sentry's that may send whatever the SDK would; from version 3 on that is the default.
+#: Options that let a Sentry client send everything. From SDK version 3 on, that is the default.
 EVERYTHING = {} if int(sentry_sdk.VERSION.partition(".")[0]) >= 3 else {"send_default_pii": True}
 
 
@@ -35,7 +35,7 @@ def trace_to(path):
 
 
 class Events(Transport):
-    """Events, not sent anywhere: to a function, or as JSON to a file."""
+    """A Sentry transport that passes each event to a function instead of sending it."""
 
     def __init__(self, options=None, *, tell=None):
         super().__init__(options)
@@ -48,7 +48,7 @@ class Events(Transport):
 
 
 def report_to(path=None, *, tell=None, **options):
-    """Set up Sentry's client, with its own integrations; ERRORs in the log are events, as SDK 2 has it by default."""
+    """Set up Sentry's client with its default integrations. ERROR log records become events, as they do in SDK 2."""
 
     def write(event):
         with Path(path).open("a") as file:

@@ -1,4 +1,4 @@
-"""Large tables, and what statements read of them."""
+"""Fills large tables, and measures how much of them a statement reads."""
 
 from threading import Event
 from time import monotonic
@@ -9,7 +9,7 @@ from django.db import connection
 from django_dhara.states import State
 from tests.support.rows import WORKER
 
-#: Runs of a worker that lives, and of one that died.
+#: The number of running tasks, and how many of them have an expired lease.
 RUNNING, ABANDONED = 1000, 50
 
 _FILL = """
@@ -41,7 +41,7 @@ def fill(number, state=State.PENDING, *, queue="'default'", priority="0", run_at
 
 
 class Plan:
-    """What a statement did."""
+    """The figures from a statement's query plan."""
 
     def __init__(self, plan):
         self.nodes = list(_nodes(plan))
@@ -54,7 +54,7 @@ class Plan:
 
     @property
     def rows(self):
-        """Read of our tables, and compared in joins."""
+        """The number of rows read from our tables, plus those that join filters discarded."""
         read = [n for n in self.nodes if n.get("Relation Name", "").startswith("dhara_") and "Scan" in n["Node Type"]]
         return sum(map(_read, read)) + sum(_times(n, "Rows Removed by Join Filter") for n in self.nodes)
 
@@ -81,7 +81,7 @@ def run(statement):
 
 @pytest.fixture
 def without_statistics(commits):
-    """The planner knows nothing of the table, and autovacuum tells it nothing."""
+    """Delete the planner's statistics for the task table, and keep autovacuum from collecting new ones."""
     run("ALTER TABLE dhara_task SET (autovacuum_enabled = false)")
     run("DELETE FROM pg_statistic WHERE starelid = 'dhara_task'::regclass")
     yield

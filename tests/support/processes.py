@@ -1,7 +1,7 @@
-"""What the tests of workers stand on: real `manage.py dhara_worker` processes, and ways to break what they rely on.
+"""Support for worker tests: real `manage.py dhara_worker` processes, and ways to break what they rely on.
 
-A test waits for events by asking the database (`until`), and shows that its fault really happened: a stopped process is
-seen stopped, an ended session is seen gone, a server that restarted has another start time.
+A test waits for events by polling the database (`until`). It also verifies that its fault really happened: that a
+process is stopped, that a session is gone, or that a restarted server has a new start time.
 """
 
 import os
@@ -30,17 +30,17 @@ launchers = Launchers()
 
 
 def until(condition, seconds=15.0):
-    """Wait for something another process does, and return what `condition` then answers."""
+    """Poll `condition` until it returns a true value, and return that value."""
     began = monotonic()
     while not (answer := condition()):
         waited = monotonic() - began
         assert waited < seconds, f"waited {seconds:g} s in vain"
-        sleep(min(0.01 + waited / 50, 0.05))  # a long wait leaves the processors to others
+        sleep(min(0.01 + waited / 50, 0.05))  # back off, to leave the CPU to other processes
     return answer
 
 
 def for_as_long_as(seconds, condition):
-    """It stays true: looked at again and again."""
+    """Assert repeatedly, for `seconds`, that `condition` stays true."""
     deadline = monotonic() + seconds
     while monotonic() < deadline:
         assert condition()
@@ -64,11 +64,11 @@ DJANGOS_LOGGER = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 
 
 class Process:
-    """A management command, its output in a file.
+    """A running management command, with its output in a file.
 
     Args:
-        folder: another project than this one, where the command finds its code; what is not there it takes from here.
-        settings: of that project.
+        folder: the project in which the command looks for its code first. It falls back to this project.
+        settings: the settings module of that project.
     """
 
     def __init__(self, words, log, folder=PROJECT, settings="tests.settings", **env):
@@ -118,14 +118,14 @@ class Process:
         return self.ends(seconds)
 
     def kill(self):
-        """End it, whatever it does, as the kernel would when memory is short."""
+        """Kill the process group with SIGKILL, as abruptly as the out-of-memory killer would."""
         with suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self.popen.wait(15)
 
     @contextmanager
     def frozen(self):
-        """It stands still, and so does all that it is about to do."""
+        """Suspend the process with SIGSTOP for the duration of the block."""
         self.signal(signal.SIGSTOP)
         until(lambda: self._stat()[0] == "T")
         yield
@@ -146,7 +146,7 @@ class Process:
 
 
 class Database:
-    """A database seen through a session of the test's own, outside of Django."""
+    """A direct psycopg connection to a database, outside Django."""
 
     def __init__(self, **parameters):
         self.parameters = parameters
@@ -176,12 +176,12 @@ class Database:
         return dict(zip(columns, cursor.fetchone(), strict=True))
 
     def states(self, *ids):
-        """Where the tasks are, each in turn; of all tasks the set of states."""
+        """The states of these tasks, in order. Without ids, the set of the states of all tasks."""
         found = dict(self.rows("SELECT id, state FROM dhara_task"))
         return [found[id_] for id_ in ids] if ids else set(found.values())
 
     def effects(self, name=None):
-        """How often functions have left a mark (of this name)."""
+        """The number of effects that task functions have recorded, optionally only those with this name."""
         return self.value("SELECT count(*) FROM app_effect WHERE task = coalesce(%s::text, task)", name)
 
     def history(self, id_):
@@ -194,7 +194,7 @@ class Database:
         return {pid for (pid,) in self.rows(statement, like)}
 
     def terminate(self, like):
-        """End sessions by their application_name, and see that they are gone."""
+        """Terminate sessions by their application_name, and wait until they are gone."""
         ended = self.sessions(like)
         for pid in ended:
             self.rows("SELECT pg_terminate_backend(%s)", pid)
@@ -221,7 +221,7 @@ class Crew:
         return worker
 
     def _is_ready(self, worker):
-        """It has introduced itself and gone on to other things."""
+        """Whether the worker has registered and entered its main loop."""
         statement = """
             SELECT 1 FROM dhara_worker AS worker JOIN pg_stat_activity AS session
                 ON session.application_name = left('dhara worker ' || worker.id, 21)
@@ -247,17 +247,17 @@ class Crew:
             process.kill()
             print(f"--- {process.popen.args}, exit code {process.popen.returncode}:\n{process.log}")
         if self.database.connection.closed:
-            return  # the test has stopped the server, and with it whatever it worked on
-        # The server does not notice that a client is gone while it still works for it.
+            return  # the test has stopped the server, so no sessions are left
+        # The server does not notice that a client is gone while it is still executing that client's query.
         busy = "datname = current_database() AND state = 'active' AND pid <> pg_backend_pid()"
         self.database.rows(f"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE {busy}")
 
 
 class Proxy:
-    """A TCP port that leads to PostgreSQL's Unix socket, and can be made slow, silent or broken.
+    """A TCP proxy to PostgreSQL's Unix socket that can be made slow, unresponsive or broken.
 
     Args:
-        target: the path of the socket; it may be changed, for connections to come.
+        target: the path of the socket. Changing it affects only new connections.
     """
 
     def __init__(self, target):
@@ -268,12 +268,12 @@ class Proxy:
         self._flows.set()
         self._sockets = set()
         self.delay = 0.0
-        #: Nobody gets through.
+        #: Whether to refuse new connections.
         self.refuses = False
         self.refused = 0
-        #: Pieces of data that came through, and that had to wait while nothing flowed.
+        #: The number of chunks that were forwarded, and of those that had to wait during a freeze.
         self.passed = self.held = 0
-        #: Text of statements whose answer is lost, with the connection.
+        #: The next statement that contains this text loses its response, and its connection is closed.
         self.swallows = b""
         self.swallowed = 0
         Thread(target=self._accept, daemon=True).start()
@@ -336,7 +336,7 @@ class Proxy:
         return not doomed.is_set()
 
     def freeze(self):
-        """Nothing arrives any more, and nobody is told: a half-open network."""
+        """Stop forwarding data without closing any connection, like a network partition."""
         self.held = 0
         self._flows.clear()
 
@@ -344,7 +344,7 @@ class Proxy:
         self._flows.set()
 
     def cut(self):
-        """End all connections; returns how many sockets that were."""
+        """Close all connections, and return the number of sockets closed."""
         ends = list(self._sockets)
         self._end(*ends)
         return len(ends)

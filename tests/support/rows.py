@@ -1,6 +1,6 @@
 """Rows for tests, one line each: `a_task(State.RUNNING, lost=1)`. Times are the database's own.
 
-`put` makes the row of a task as the model has it (see model.py), `read` reads rows as the model would have them.
+`put` creates the row for a task of the model (see model.py), and `read` converts rows back to model tasks.
 """
 
 from datetime import timedelta
@@ -77,7 +77,7 @@ _PLAIN = [name for name in model.Task.__annotations__ if name not in (*model.TIM
 
 
 def put(task, **columns):
-    """The row of a task of the model, whose times are now and thereabouts."""
+    """Create the row for a task of the model. Its times are offsets from now."""
     values = {_COLUMNS.get(name, name): getattr(task, name) for name in (*_PLAIN, *model.TIMES)}
     for name in model.TIMES:
         column = _COLUMNS.get(name, name)
@@ -105,7 +105,7 @@ FROM dhara_task AS task
 
 
 def read(execute, since):
-    """All tasks that there are, by id, as the model has them, their times in seconds since `since`."""
+    """All tasks by id, as model tasks, with their times in seconds since `since`."""
     names = (*_PLAIN, "argument", *model.TIMES, "attempts", "commands")
     found = {}
     for id_, *values in execute(_READ, {"since": since}):

@@ -17,5 +17,5 @@ def an_id(seconds_ago=0.0):
 
 
 def put(state=State.PENDING, seconds_ago=0.0, **columns):
-    """A task as it is after an enqueue so long ago."""
+    """Create a task that was enqueued `seconds_ago`."""
     return a_task(state, **{"id": an_id(seconds_ago), "enqueued_at": ago(seconds_ago), **columns})

@@ -1,4 +1,4 @@
-"""Workers on the test's database, a proxy before it, and a server of one's own to stop and start."""
+"""Fixtures for workers on the test database, a proxy in front of it, and a separate server that tests can stop."""
 
 import os
 import re
@@ -38,7 +38,7 @@ def crew(database, tmp_path):
 
 @pytest.fixture
 def proxy(database):
-    """A way to the test's database that can be broken; `env` leads a worker through it."""
+    """A breakable proxy to the test database. Pass its `env` to a worker to connect through it."""
     where = database.parameters
     proxy = Proxy(Path(where["host"]) / f".s.PGSQL.{where['port']}")
     proxy.env = {"DATABASE_URL": f"postgresql://{where['user']}@127.0.0.1:{proxy.port}/{where['dbname']}"}
@@ -50,7 +50,7 @@ class OwnServer:
     """A PostgreSQL server that a test may stop."""
 
     def __init__(self, folder):
-        # Not a profile of tests: what was committed is there after a crash.
+        # Use a durable profile, not a test profile, so that commits survive a crash.
         self.folder = folder
         self._server = Server(Place(folder / "crash", "crash"))
         self.cluster = self._server.cluster
@@ -82,7 +82,7 @@ class OwnServer:
 
 
 class Standby:
-    """A copy of a server that follows it and only reads, until it is promoted."""
+    """A read-only streaming replica of a server, which can be promoted."""
 
     def __init__(self, folder, primary):
         place = Place(folder / "standby", "standby")
@@ -100,7 +100,7 @@ class Standby:
         self.database = Database(**self.parameters)
 
     def has_all_of(self, primary):
-        """It has replayed all that the primary has written by now."""
+        """Wait until the standby has replayed everything that the primary has written so far."""
         written = primary.database.value("SELECT pg_current_wal_lsn()::text")
         until(lambda: self.database.value("SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn", written))
 
@@ -168,7 +168,7 @@ def server_crew(server, tmp_path):
 
 
 class Pooler:
-    """PgBouncer in transaction mode before the test's database; no start-up option is ignored, as it comes."""
+    """PgBouncer in transaction mode in front of the test database. As by default, it ignores no startup parameter."""
 
     PROGRAM = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
 
@@ -189,7 +189,7 @@ class Pooler:
         self.start()
 
     def start(self):
-        """Start it, and be sure that it lets one in."""
+        """Start PgBouncer, and wait until it accepts connections."""
         rights = {"user": self._account.pw_uid, "group": self._account.pw_gid, "extra_groups": []}
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -210,12 +210,12 @@ class Pooler:
         return (self._folder / "log").read_text()
 
     def kill(self):
-        """End it at once, with all that goes through it."""
+        """Kill PgBouncer, which drops all of its connections."""
         self._process.kill()
         self._process.wait(10)
 
     def restart(self, seconds=0.0, mode="transaction"):
-        """End it and start it again, that much later, maybe in another mode."""
+        """Kill PgBouncer, wait for `seconds`, and start it again in the given pool mode."""
         self.kill()
         ini = self._folder / "ini"
         ini.write_text(re.sub("pool_mode = .*", f"pool_mode = {mode}", ini.read_text()))
@@ -229,10 +229,10 @@ class Pooler:
         self.start()
 
     def sessions(self):
-        """What a client finds in each of the pooler's sessions with the server, by the session's process id."""
+        """The settings and LISTEN channels of each of the pooler's server sessions, by process id."""
         found = {}
         clients = [psycopg.connect(**self.parameters, prepare_threshold=None) for _ in range(5)]
-        for client in clients:  # in transactions at the same time, each on a session of its own
+        for client in clients:  # concurrent transactions, so that each gets its own session
             [row] = client.execute(
                 "SELECT pg_backend_pid(), current_setting('statement_timeout'), current_setting('plan_cache_mode'),"
                 " current_setting('default_transaction_isolation'), current_setting('search_path'),"
@@ -247,7 +247,7 @@ class Pooler:
 
 @pytest.fixture
 def pooler(database):
-    """The test's database through PgBouncer; `env` leads a worker through it."""
+    """The test database behind PgBouncer. Pass its `env` to a worker to connect through it."""
     if not Pooler.PROGRAM:
         pytest.skip("needs pgbouncer (apt-get install --no-install-recommends pgbouncer)")
     account = Place.of().account()

@@ -1,7 +1,7 @@
 """Real sessions for tests of races: each has a connection and a thread of its own.
 
-A session can be held inside a statement, after its snapshot is taken and before it has locked a row (`holds`), and its
-statements can be changed on the way (`planted`), which is how the tests prove that they would notice a missing guard.
+A session can be paused inside a statement, after its snapshot is taken and before it locks a row (`holds`). Its
+statements can also be rewritten (`planted`), which is how the tests prove that they would notice a missing guard.
 """
 
 import re
@@ -14,7 +14,7 @@ from django.db import connections, transaction
 
 from django_dhara.database import sql
 
-#: The advisory lock behind which a held statement waits.
+#: The advisory lock that a paused statement waits for.
 GATE = 7_077
 
 
@@ -26,7 +26,7 @@ def planted(statement, changes):
 
 
 def held(statement):
-    """The statement, waiting at the gate after its snapshot is taken and before it has locked a row."""
+    """Rewrite a statement so that it waits for `GATE` after taking its snapshot and before locking a row."""
     pause = f"WHERE (SELECT pg_advisory_xact_lock_shared({GATE}) IS NOT NULL) AND "
     return re.sub(r"WHERE ", pause, statement, count=1)
 
@@ -40,9 +40,9 @@ class Session:
             parameters.pop(name, None)
         self.connection = psycopg.connect(**parameters, autocommit=True)
         self.pid = self.connection.info.backend_pid
-        #: Changes to the text of every statement, (old, new), as a bug would make them.
+        #: (old, new) replacements that are applied to every statement, to simulate a bug.
         self.planted = ()
-        #: Statements wait at the gate after their snapshot is taken.
+        #: Whether statements wait for `GATE` after taking their snapshot.
         self.holds = False
         self._thread = ThreadPoolExecutor(1)
 
@@ -54,7 +54,7 @@ class Session:
 
     @contextmanager
     def gate(self):
-        """While this lasts, statements of sessions that hold wait after their snapshot was taken."""
+        """Hold `GATE` during the block, which pauses the statements of sessions that have `holds` set."""
         self.connection.execute("SELECT pg_advisory_lock(%s)", [GATE])
         try:
             yield
@@ -72,7 +72,7 @@ class Session:
         return self._thread.submit(function, self.execute, *arguments)
 
     def cancel(self):
-        """End whatever it waits for."""
+        """Cancel the current statement, and stop the thread."""
         self.connection.cancel_safe()
         self._thread.shutdown()
 
@@ -97,17 +97,17 @@ class Caller:
         return self._thread.submit(function, *arguments, **named)
 
     def close(self):
-        """Close its connections, after whatever it does."""
+        """Close the thread's connections once its current call has finished."""
         self.start(connections.close_all)
         self._thread.shutdown()
 
 
 class Operator:
-    """A web process with the manners of a `Session`: what it executes runs on Django's connection of its thread."""
+    """Simulates a web process with the interface of a `Session`. It uses Django's connection in its own thread."""
 
     def __init__(self):
         self.planted = ()
-        #: As in a Session; and an enqueue that has met its key waits before it reads whose it is.
+        #: As in `Session`. An enqueue whose key already exists also pauses before it reads the existing task.
         self.holds = False
         self._caller = Caller()
         self.pid = self._caller.pid
@@ -138,7 +138,7 @@ class Operator:
 
 
 def wait(future, session, watcher, seconds=20):
-    """Wait until the call has ended (True) or stands before somebody's lock (False), whichever comes first."""
+    """Wait until the call has finished (True) or is blocked by a lock (False)."""
     deadline = monotonic() + seconds
     while monotonic() < deadline:
         if future.done():
@@ -153,7 +153,7 @@ def wait(future, session, watcher, seconds=20):
 
 
 def at_once(session, watcher, function, *arguments):
-    """The answer of a call that must not wait for anybody."""
+    """Return the result of a call, and assert that it did not wait for a lock."""
     future = session.start(function, *arguments)
     assert wait(future, session, watcher), f"{function} waits for a lock"
     return future.result()

@@ -1,4 +1,4 @@
-"""Checkouts of releases, and migrations that are cut off."""
+"""Checkouts of releases, and interrupted migrations."""
 
 from contextlib import contextmanager
 
@@ -22,11 +22,11 @@ ZERO, NEWEST = [("dhara", None)], None
 
 
 class Cut(Exception):
-    """The process ends here."""
+    """Simulates the process dying in the middle of a migration."""
 
 
 class Cutter:
-    """Ends a migration before each statement that it has not seen yet."""
+    """Interrupts a migration before each statement that it has not seen yet."""
 
     def __init__(self):
         self._seen = set()

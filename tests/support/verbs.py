@@ -1,7 +1,7 @@
-"""Every verb of the lifecycle, as one call on one task: `VERBS["cancel"](execute, task)`.
+"""Every lifecycle operation ("verb") as one call on one task: `VERBS["cancel"](execute, task)`.
 
-`task` is the row as it was read before; a verb of a run carries the lease that stands there. `PURE` has the verbs as
-the model has them: `PURE["cancel"](task, now, row)`, where `task` is how things stand and `row` what was read before.
+`task` is the row as it was read earlier, and operations on a run use that row's lease. `PURE` has the model's version
+of each: `PURE["cancel"](task, now, row)`, where `task` is the current state and `row` is what was read earlier.
 """
 
 import re
@@ -49,17 +49,17 @@ def prune(execute, task):
 
 
 def _pruned(task):
-    """The final state that the task was read in, or of canceled tasks."""
+    """The state to prune: the task's own if it is final, and otherwise CANCELED."""
     return task.state if task.state in FINAL else State.CANCELED
 
 
 def enqueue(execute, task):
-    """The call that has made the task, once more; on Django's connection of this thread, as everywhere."""
+    """Repeat the call that created the task. Like any enqueue, it uses this thread's Django connection."""
     return add.using(idempotency_key=task.idempotency_key).enqueue(1)
 
 
 def look_then_insert(monkeypatch):
-    """Plant what many queues do: a key is looked up first, and inserted if it is not there."""
+    """Plant a race that many queues have: look a key up first, and insert it if it is not there."""
     look, insert = enqueue_module._read_taken, enqueue_module._insert_fresh
 
     def _insert_fresh(connection, backend, rows, now):
@@ -73,12 +73,12 @@ def look_then_insert(monkeypatch):
         monkeypatch.setattr(insert_module, name, bold)
 
 
-#: Where an operator puts a task: another queue, a priority, seconds from now.
+#: The arguments of the operations that move a task: another queue, a priority, or seconds from now.
 PLACES = {"change queue": {"queue": "mail"}, "change priority": {"priority": 7}, "put off": {"seconds": 300.0}}
 
 
 def _one(verb, execute, task, **arguments):
-    """Of a verb that takes many tasks what it says of one, as `revive` does."""
+    """Apply a bulk operation to one task, and return its result in the same form as `revive`."""
     tally = getattr(lifecycle, verb)(execute, [task.id], wait=True, **arguments)
     return None if tally.missing else bool(tally.changed)
 
@@ -104,7 +104,7 @@ def _take(execute, task):
     return taker.take(execute, claim_one.Terms(OTHER_WORKER, 60), 1)
 
 
-#: With the verbs of limits and flows, which have a model of their own.
+#: `VERBS` plus the operations of limits and flows, which have their own model.
 ALL_VERBS = {
     **VERBS,
     "take": _take,
@@ -148,7 +148,7 @@ def _renewed(answer):
     return "renewed" if answer.renewed else "refused" if answer.refused else "skipped"
 
 
-#: Answers as the model puts them; `skipped`: the verb has left out a locked row. Those not here are the same.
+#: Converts results to the model's form, where they differ. `skipped` means that the operation skipped a locked row.
 _TOLD = {
     "claim": lambda claims: next(((claimed.lease, claimed.attempt) for claimed in claims), None),
     **dict.fromkeys(OUTCOMES, _settled),
@@ -160,11 +160,11 @@ _TOLD = {
 
 
 def told(verb, answer):
-    """What a verb of `VERBS` has answered for one task, as the model puts it."""
+    """Convert the result of an operation in `VERBS` to the model's form."""
     return _TOLD[verb](answer) if verb in _TOLD else answer
 
 
-#: Where a verb does something without an arrow in `states.ARROWS`: the state stays, or the row goes.
+#: Operations that have an effect but no transition in `states.ARROWS`: the state stays, or the row is deleted.
 NO_ARROW = {
     (State.RUNNING, "cancel"),
     (State.RUNNING, "renew"),
@@ -175,7 +175,7 @@ NO_ARROW = {
 
 DOES_SOMETHING = NO_ARROW | {(arrow.source, arrow.verb) for arrow in ARROWS}
 
-#: What a verb answers when it leaves out a row that somebody else has locked. The others wait for it.
+#: The result of each operation that skips a row locked by another session. The other operations wait for the lock.
 SKIPPED = {
     "claim": None,
     **dict.fromkeys(OUTCOMES, "skipped"),

@@ -21,7 +21,7 @@ from django_dhara.testing import (
     run_all,
 )
 
-# Installed or not, pytest finds the plugin's fixtures here.
+# Make the plugin's fixtures available even if the package is not installed.
 dhara_inline, dhara_manual = plugin.dhara_inline, plugin.dhara_manual
 
 FRIDAY, MONDAY = datetime(2027, 3, 26, 18, tzinfo=UTC), datetime(2027, 3, 29, 8, tzinfo=UTC)
@@ -74,7 +74,7 @@ def mode(request):
 
 
 def ended(result):
-    """The task of an enqueue after its run."""
+    """Run the task if it has not run yet, and return its current result."""
     if not result.is_finished:
         run_all()
         result.refresh()

@@ -1,4 +1,4 @@
-"""`django_dhara.testing`: what it runs, that the test's transaction survives, and that it tells what a worker tells."""
+"""`django_dhara.testing`: which tasks it runs, that the test's transaction survives, and that it acts like a worker."""
 
 import asyncio
 import subprocess
@@ -55,7 +55,7 @@ from django_dhara.worker import Worker
 from tests.app.models import Note
 from tests.support.rows import a_task
 
-# Installed or not, pytest finds the plugin's fixtures here.
+# Make the plugin's fixtures available even if the package is not installed.
 dhara_inline, dhara_manual, dhara_run_all = plugin.dhara_inline, plugin.dhara_manual, plugin.dhara_run_all
 
 ROOT = Path(__file__).parents[2]
@@ -73,7 +73,7 @@ def notes():
 
 @contextmanager
 def heard_by(receiver, *signals):
-    """Not until the collector finds the receiver: exceptions in log records keep it alive."""
+    """Connect a receiver for the block. Garbage collection would not disconnect it: log records keep it alive."""
     for signal in signals:
         signal.connect(receiver)
     try:
@@ -748,7 +748,7 @@ AWKWARD = {
 
 
 def answer_of(value):
-    """What comes of enqueueing the value, alone and nested: the refusal, or what the function got and gave."""
+    """Enqueue the value, alone and nested. Returns the error, or what the function received and returned."""
     answers = []
     for awkward in (value, {"inside": [value]}):
         try:

@@ -4,7 +4,7 @@ The public modules have the names of Celery's. The private ones translate, in th
 
     Task.apply_async -> _sending -> [task row] -> _native -> _running -> [task row] -> _lookup -> AsyncResult
 
-Projects import this package while their settings load, so its import reads no setting and loads no model.
+Projects import this package while their settings load, so importing it must not read a setting or load a model.
 """
 
 from django_dhara.contrib.celery import (

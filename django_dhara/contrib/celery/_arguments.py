@@ -1,4 +1,4 @@
-"""The arguments of a call: which ones a task takes, and how a row stores them."""
+"""Determines which arguments a task accepts, and converts them to and from their stored form."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
-#: Django takes the name `context` for its own parameter, so the function's is stored under another.
+#: Django reserves the parameter name `context`, so a function's own `context` argument is stored under another name.
 _STORED, _RECEIVED = {"context": "context__"}, {"context__": "context"}
 _ANY = signature(lambda *args, **kwargs: None)
 
 
 def accepted(task: Task) -> Signature:
-    """What callers may pass. A decorator may add arguments, so the function inside of it does not count."""
+    """The signature that calls are checked against. Wrapped functions are ignored: a decorator may add arguments."""
     is_checked = task.app.strict_typing if task.typing is None else task.typing
     try:
         return signature(task.__wrapped__, follow_wrapped=False) if is_checked else _ANY
@@ -42,7 +42,11 @@ def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[
 
 
 def order_of(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
-    """The note of `_order` for encoded arguments. It goes backwards, so that results before them do not shift it."""
+    """The `_order` note for encoded arguments.
+
+    Positional arguments are listed last to first, so that prepending the result of an earlier step does not shift their
+    entries.
+    """
     if len(kwargs) > 1 and not any(each.kind == each.VAR_KEYWORD for each in accepted(task).parameters.values()):
         kwargs = _order.as_stored(kwargs)  # the function cannot see the order of its named arguments
     return _order.note_of([kwargs, *reversed(args)])

@@ -1,4 +1,4 @@
-"""Celery's calls block, and projects make them in `async def` all the same. Django refuses queries there."""
+"""Lets `async def` code make Celery's blocking calls, although Django refuses queries on an event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ R = TypeVar("R")
 
 
 def blocking(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a function that queries. On an event loop it gets a thread and a connection, and the loop waits."""
+    """Decorate a function that queries the database.
+
+    If it is called on an event loop, it runs in a separate thread with its own connection, and blocks the loop.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:

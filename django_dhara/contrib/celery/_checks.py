@@ -1,4 +1,4 @@
-"""System checks: what a project has told Celery that has no effect here, or probably never had one."""
+"""System checks for Celery settings and options that have no effect here, or that are probably mistakes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def check_celery(**named: Any) -> list[CheckMessage]:
             return []
         _lookup.backend()
         problems = _loading.load()
-    except Exception as error:  # noqa: BLE001 - whatever the import of a module raises
+    except Exception as error:  # noqa: BLE001 - importing a module can raise anything
         message = f"Celery's tasks cannot be loaded: {type(error).__name__}: {error}"
         hint = "Workers cannot run them until this is corrected."
         return [Error(message, hint=hint, id="dhara.E101")] if _loading.is_used() else []

@@ -1,4 +1,4 @@
-"""The metadata of a row: what its request needs, and no column has."""
+"""Reads and writes a row's metadata, which holds the parts of a Celery request that have no column."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from django_dhara.contrib.celery._request import Context, Follower
 if TYPE_CHECKING:
     from django_dhara.compat import TaskResult
 
-#: The keys of the metadata: attributes of the request, the task's place in its flow, and the note of `_order`.
+#: The metadata keys for the request's attributes, the task's position in its flow, and the `_order` note.
 REQUEST, FLOW, ORDER = "celery", "celery.flow", "celery.order"
-#: The attributes of a request that list the tasks which wait for it. `FLOW` has their numbers.
+#: The request attributes that list the tasks waiting for this one. `FLOW` stores the length of each list.
 FOLLOWERS = ("chain", "callbacks", "errbacks")
 
 
@@ -34,13 +34,13 @@ def metadata_of(result: TaskResult) -> dict[str, Any]:
 
 
 def part(metadata: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """`REQUEST` or `FLOW` of some metadata. Other code may have used the same key for something else."""
+    """The `REQUEST` or `FLOW` part of the metadata, or {} if it is missing or other code has reused the key."""
     found = metadata.get(key)
     return found if isinstance(found, dict) else {}
 
 
 def id_of(result: TaskResult) -> str:
-    """The id by which Celery's code knows the task."""
+    """The task's Celery id, which may differ from the id of its row."""
     return str(part(metadata_of(result), REQUEST).get("id", result.id))
 
 

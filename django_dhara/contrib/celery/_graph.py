@@ -26,14 +26,14 @@ def dead_upstream(task: str) -> TaskResult | None:
 
 
 def is_waiting_for_work(task: str) -> bool:
-    """Whether any of the tasks that this one waits for can still run. Those behind a failed task cannot."""
+    """Whether any task that this one waits for can still run. A task that waits for a failed task cannot."""
     edges = [edge for level in _unmet(UUID(task)) for edge in level]
     unheld = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
     return any(state not in _FAILED for state in _states(unheld).values())
 
 
 def _unmet(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
-    """Pairs of a task and an upstream or a part of it that has not succeeded. The nearest come first."""
+    """Yield (task, dependency) pairs, nearest level first, for the upstream tasks and parts that have not succeeded."""
     seen = owners = {task}
     while edges := _unmet_of(owners):
         yield edges
@@ -51,7 +51,7 @@ def _unmet_of(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
 
 def _is_done(entry: Any) -> bool:
     entries = [entry]
-    for each in entries:  # it grows
+    for each in entries:  # the list grows during the loop
         entries += each.parts
     return all(each.state == State.COMPLETED for each in entries)
 
@@ -69,7 +69,7 @@ def followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, d
 
 
 def started_by(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
-    """The metadata of the calls that the function of a task has made, without the later steps of their flows."""
+    """The metadata of the tasks that this task's function enqueued, excluding the later steps of their flows."""
     if _lookup.has_rows():
         found = _metadata(_lookup.rows().filter(parent_id=task).values_list("id", flat=True))
     else:

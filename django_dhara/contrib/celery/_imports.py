@@ -1,4 +1,4 @@
-"""Adds a remedy to the error from importing a module or a name that this package does not have.
+"""Adds advice to the error that is raised on importing a module or a name that this package does not have.
 
 Only the messages change. Each error has the class that Python would raise, so `hasattr`, `mock.patch`, `find_spec` and
 `except ImportError` work as they do for any other package.
@@ -23,7 +23,7 @@ from django_dhara.contrib.celery._unmapped import advice, remedy_for
 def install() -> None:
     package = sys.modules[__package__]
     names = [each.name for each in walk_packages(package.__path__, f"{__package__}.")]
-    public = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import that one
+    public = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import `_state`
     for module in (package, *map(import_module, public)):
         vars(module).setdefault("__getattr__", partial(_missing_name, module))
     sys.meta_path.append(MissingModules())
@@ -33,7 +33,7 @@ def _missing_name(module: ModuleType, name: str) -> Never:
     path = "celery" + module.__name__.removeprefix(__package__)
     rest = advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
     is_loading = f"{module.__name__}.{name}" in sys.modules  # after an AttributeError, `from` looks there
-    if not is_loading and _is_from_import(sys._getframe(1)):  # noqa: SLF001 - documented, in spite of its name
+    if not is_loading and _is_from_import(sys._getframe(1)):  # noqa: SLF001 - documented, despite the underscore
         message = f"cannot import name {name!r} from {module.__name__!r}."
         raise ImportError(message + rest, name=module.__name__, path=module.__file__)
     raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}.{rest}", name=name)
@@ -45,11 +45,11 @@ def _is_from_import(caller: FrameType) -> bool:
 
 
 class MissingModules(MetaPathFinder):
-    """Finds nothing. Python asks it after the finders that know the files."""
+    """Raises for a missing module of this package. Python consults it only after the regular finders have failed."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         parent, _, last = name.rpartition(".")
-        package = getattr(sys.modules.get(parent), "__name__", "")  # "celery" is ours only after the stand-in
+        package = getattr(sys.modules.get(parent), "__name__", "")  # "celery" may be an alias of this package
         if f"{package}.".startswith(f"{__package__}.") and _is_import(sys._getframe(1)):  # noqa: SLF001
             rest = advice(last, _remedy_for_module(package, last), (each.name for each in iter_modules(path)))
             raise ModuleNotFoundError(f"No module named {name!r}.{rest}", name=name)

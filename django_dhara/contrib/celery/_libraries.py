@@ -1,4 +1,4 @@
-"""System checks of libraries that were written for Celery. They import none of them, and Celery neither."""
+"""System checks for third-party Celery libraries. The checks import neither those libraries nor Celery."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _real_celery() -> Any:
 
 
 def _check_tasks_left_behind() -> Iterator[CheckMessage]:
-    """Tasks of Celery's own `shared_task` go to its default broker once the project has no app of Celery."""
+    """Tasks declared with Celery's own `shared_task` are sent to its default broker if there is no real Celery app."""
     theirs = _real_celery().current_app
     if theirs.main != "default":
         return

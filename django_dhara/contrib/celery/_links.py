@@ -1,7 +1,7 @@
-"""`link` and `link_error`: calls that are enqueued together with the task that they wait for.
+"""Implements `link` and `link_error`: callbacks are enqueued together with the task that they wait for.
 
-A callback waits for the success of the task, like the next step of a chain. For an errback, the built-in task
-`celery.errback` waits with `when="dead"`, because only after the failure is it known what the errback gets.
+A callback waits for the task to succeed, like the next step of a chain. An errback's arguments are only known after the
+failure, so the built-in task `celery.errback` waits with `when="dead"` and then calls the errback.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 ERRBACK = "celery.errback"
-#: The longest pause between two looks at a header that has failed, but still has work to do.
+#: The longest interval between checks of a chord header that has a failed task but is still running others.
 MAX_PAUSE_SECONDS = 30
 
 
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncResult:
-    """Enqueue a call and its links: all of them, or none."""
+    """Enqueue a call and its links atomically."""
     callbacks, errbacks = (_signatures(options.get(name)) for name in ("link", "link_error"))
     if not (callbacks or errbacks):
         return _sending.send(task, args, kwargs, options)
@@ -61,7 +61,7 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
     assert context is not None
     own, dead = _lookup.find(row_id), _graph.dead_upstream(context.task_result.id)
     is_header = own is not None and _is_body(own, dead)
-    if is_header and _graph.is_waiting_for_work(row_id):  # Celery tells the body when the whole header has ended
+    if is_header and _graph.is_waiting_for_work(row_id):  # Celery reports only after the whole header has ended
         raise Snooze(min(context.lease / 2, MAX_PAUSE_SECONDS))
     request = Context(id=self.request.parent_id, root_id=self.request.root_id, args=(), kwargs={})
     if failed := own if is_header else dead or own:
@@ -75,7 +75,7 @@ def relay_failure(self: Task, errback: Mapping[str, Any], row_id: str) -> None:
 
 
 def _is_body(own: TaskResult, dead: TaskResult | None) -> bool:
-    """Whether a task has failed as the body of a chord. So has one that a group with a dead member has replaced."""
+    """Whether the task failed as the body of a chord, or was replaced by a group in which a member died."""
     if dead is None or own.started_at is None:
         return own.started_at is None and (dead is None or dead.id != own.id)
     own_group, group_id = (_facts.metadata_of(each).get(_facts.REQUEST, {}).get("group") for each in (own, dead))
@@ -111,7 +111,7 @@ def after_eager_failure(request: Context, error: Exception) -> None:
 
 
 def _takes_exception(errback: Signature) -> bool:
-    """Celery's rule: a function that is not bound and has room for several arguments is called with the exception."""
+    """Celery's rule: an errback gets the exception if it is unbound and accepts several positional arguments."""
     if errback.immutable or isinstance(errback, (chain, group)):
         return False
     function = getattr(errback.type, "__wrapped__", None)

@@ -1,4 +1,4 @@
-"""Gives the registry all of Celery's tasks, with the entries of `beat_schedule` as their schedules in code."""
+"""Registers all Celery tasks, and turns the entries of `beat_schedule` into schedules declared in code."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def _load_changes() -> None:
 
 
 def is_used() -> bool:
-    """False if this package was only imported."""
+    """Whether the project has declared a Celery app or task, rather than just importing this package."""
     return bool(_state.declared.tasks) or not all(app.is_implicit for app in _state.declared.apps)
 
 
 def task_named(name: str) -> Task:
-    """The task with this name, or a foreign one that can only be enqueued."""
+    """The task with this name, or a placeholder that can only be enqueued if the project does not define it."""
     if name in BUILT_IN_TASKS:
         return _state.get_current_app().built_in_task(name)
     if name not in _state.declared.tasks:
@@ -54,7 +54,7 @@ def task_named(name: str) -> Task:
 
 
 def load() -> list[str]:
-    """Import and register all tasks. Returns what is wrong with those tasks and entries that had to be left out."""
+    """Import and register all tasks. Returns a message for each task or beat entry that had to be skipped."""
     declared, problems = _state.declared, list[str]()
     for app in _state.apps() if is_used() else ():
         app.import_modules()
@@ -62,7 +62,7 @@ def load() -> list[str]:
     changes, schedules = declared.changes, dict[str, list[Recurrence]]()
     for app, name, entry in entries():
         with _noting(problems, f"The entry {name!r} of beat_schedule"):
-            if entry.get("task") in declared.tasks:  # a system check names the others
+            if entry.get("task") in declared.tasks:  # a system check reports entries with an unknown task
                 schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_recurrence(app, name, entry))
     declared.schedules = schedules
     for task in list(declared.tasks.values()):
@@ -84,7 +84,7 @@ def _noting(problems: list[str], what: str) -> Iterator[None]:
 
 
 def entries() -> list[tuple[Celery, str, Any]]:
-    """The app, name and value of each entry of beat. Apps that read the same settings have each entry once."""
+    """The app, name and value of each beat entry. An entry that several apps share is listed once."""
     found = {}
     for app in _state.apps() if is_used() else ():
         for name, entry in {**(app.conf.beat_schedule or {}), **app.periodic_tasks}.items():
@@ -99,7 +99,7 @@ def _recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
     metadata = _metadata(task, options, _arguments.order_of(task, args, kwargs))
     using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": metadata})
     times = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
-    # A mistake must cost this entry only, not its task or the other schedules.
+    # Validate now, so that a mistake disables only this entry and not its task or the other schedules.
     definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
     return replace(times, args=args, kwargs=kwargs, using=using)
 

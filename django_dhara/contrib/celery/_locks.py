@@ -1,7 +1,7 @@
 """Frees the locks of celery-once and celery-singleton for calls that will never run.
 
-Both libraries take a lock outside the database before the enqueue, and free it at the end of the run. With a broker
-there always is a run. Here the enqueue can be rolled back, and a whole chain can be canceled.
+Both libraries take a lock outside the database before the enqueue, and release it when the task has run. With a broker,
+the task always runs. Here the enqueue can be rolled back, and a whole chain can be canceled.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.results import TaskResult
 
-#: A lock that has no expiry gets this one until its transaction commits, in case the process dies before that.
+#: A lock without an expiry gets this temporary one, in case the process dies before its transaction commits.
 UNCOMMITTED_SECONDS = 600
 
 
 class _OnceLock:
-    """A lock of celery-once. It has a timeout, and does not say which task holds it."""
+    """A celery-once lock. It has a timeout, and does not record which task holds it."""
 
     key: str
 
@@ -41,7 +41,7 @@ class _OnceLock:
             self.backend.clear_lock(self.key)
 
     def free_if_abandoned(self, ended: TaskResult | None = None) -> None:
-        # After any other end, the library may have freed the lock, and a later call may have taken it.
+        # If the task ended in any other way, the library may have freed the lock, and a later call may now hold it.
         if ended is not None and (ended.started_at is None or ended.reason == EXPIRED):
             self.free(ended.id)
 
@@ -88,7 +88,7 @@ _LOCKS: dict[str, type[_Lock]] = {
 
 
 def guard(task: Task) -> None:
-    """If the task has the class of one of these libraries, put `_Guarded` directly in front of that class."""
+    """If the task inherits from a class of these libraries, insert `_Guarded` just before that class in its MRO."""
     own: Any = type(task)
     for library in () if issubclass(own, _Guarded) else own.__mro__:
         if lock := _LOCKS.get(f"{library.__module__}.{library.__name__}"):
@@ -100,7 +100,7 @@ def guard(task: Task) -> None:
 
 
 class _Guarded:
-    """It sees the arguments from which the library makes its key, whatever the project's subclasses do to them."""
+    """Wraps the library's `apply_async`, so it sees the arguments that form the lock key after any subclass edits."""
 
     _library: Any
     _lock_class: type[_Lock]
@@ -122,7 +122,7 @@ class _Guarded:
         lock.free_if_abandoned()
         try:
             result = locking.apply_async(args, kwargs, *more, **options)
-        except (db.Error, DharaError):  # from the enqueue, so the lock was taken
+        except (db.Error, DharaError):  # raised by the enqueue, so the lock is already held
             lock.free(None)
             raise
         if getattr(result, "enqueued", None) is not None and _lookup.has_rows():
@@ -139,9 +139,10 @@ class _Guarded:
 
 
 def _free_unless_committed(lock: _Lock, task_id: str) -> None:
-    """Django has no hook for a rollback, but it drops the callbacks of `on_commit` then, which a finalizer notices.
+    """Free the lock if the current transaction is rolled back.
 
-    It also drops them when it rolls back to a savepoint, and when the connection is closed.
+    Django has no rollback hook, but a rollback discards the `on_commit` callbacks, which a finalizer can detect. Django
+    also discards them when it rolls back to a savepoint, and when the connection is closed.
     """
     connection = db.connections[_lookup.backend().settings.database]
     if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
@@ -151,7 +152,7 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
 
     def committed() -> None:
         finalizer.detach()
-        if _lookup.find(task_id) is None:  # `savepoint_rollback()` by hand keeps the callbacks
+        if _lookup.find(task_id) is None:  # a manual `savepoint_rollback()` keeps the callbacks
             lock.free(task_id)
         else:
             lock.confirm(task_id)
@@ -161,7 +162,7 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
 
 
 def _ended(task_result: TaskResult, **named: Any) -> None:
-    """A task is CANCELED or DEAD, possibly without a run of the hooks that free its lock."""
+    """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
     if isinstance(task, _Guarded):
         args, kwargs = _arguments.of_result(task_result)

@@ -1,4 +1,4 @@
-"""Finds the rows behind one of Celery's ids. A caller may have chosen it, and other tasks may have replaced its own."""
+"""Finds the rows for a Celery task id. The caller may have chosen the id, and the task may have been replaced."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 
 def backend() -> QueueBackend:
-    """The backend of all of Celery's tasks.
+    """The backend that all Celery tasks use.
 
     Raises:
-        ImproperlyConfigured: it is not one of ours.
+        ImproperlyConfigured: it is not a django_dhara backend.
     """
-    from django_dhara.backend import QueueBackend  # its import reads the settings
+    from django_dhara.backend import QueueBackend  # importing it reads the settings
 
     alias = _state.get_current_app().conf.dhara_backend
     found = task_backends[alias]
@@ -43,7 +43,7 @@ def backend() -> QueueBackend:
 
 
 def has_rows() -> bool:
-    """False for the backends of tests, which keep their tasks in memory."""
+    """Whether tasks are stored in the database. The test backends keep them in memory."""
     return not hasattr(backend(), "memory")
 
 
@@ -59,7 +59,7 @@ def memory() -> Any:
 
 
 def key_of(task_id: object) -> str:
-    """The idempotency key under which a caller's own id is found."""
+    """The idempotency key that stores a task id chosen by the caller."""
     return f"celery:{payload.plain(task_id)}"
 
 
@@ -73,7 +73,7 @@ def find(task_id: object) -> TaskResult | None:
 
 
 def free(task_id: object) -> None:
-    """Take a caller's id from a task that no longer waits: in Celery, a further call with the same id runs, too."""
+    """Make a caller-chosen id reusable unless its task is still queued: Celery also runs a second call with that id."""
     if has_rows():
         _holders(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
         return
@@ -94,14 +94,14 @@ def cancel(ids: Collection[Any]) -> None:
 def _holders(task_id: object) -> Any:
     if not has_rows():
         return [entry for entry in memory().entries if entry.claim.idempotency_key == key_of(task_id)]
-    functions = list(registry.paths())  # the index of the keys begins with the function
+    functions = list(registry.paths())  # the index on idempotency keys starts with the function
     return rows().filter(function__in=functions, idempotency_key=key_of(task_id)).only("id")
 
 
 def successors(result: TaskResult) -> Iterator[TaskResult]:
-    """The tasks that stand for this one: itself, or those that have replaced it."""
+    """Yield the task itself or, if it was replaced, the tasks that replaced it."""
     open_ = [result]
-    for each in open_:  # it grows
+    for each in open_:  # the list grows during the loop
         if each.state == State.COMPLETED and not each.reason and _values.kind_of(each.return_value) == _values.REPLACED:
             for_each(each.return_value[_values.VALUE], lambda id_: open_.append(backend().get_result(id_)))
         else:
@@ -109,7 +109,7 @@ def successors(result: TaskResult) -> Iterator[TaskResult]:
 
 
 def decode(stored: Any) -> Any:
-    """A stored value, with the results of their successors in place of those of replaced tasks."""
+    """Decode a stored value, substituting the results of replacement tasks for those of the tasks they replaced."""
     return _values.decode(stored, lambda ids: for_each(ids, _value_of))
 
 
@@ -121,12 +121,12 @@ def _value_of(id_: str) -> Any:
 
 
 def stored_value(result: TaskResult) -> Any:
-    """The encoded result of a task, in the order in which its function has returned it."""
+    """The encoded result of a task, with dict keys in the order in which its function returned them."""
     return _order.restored(result.return_value, _notes.of(result).get("order"))
 
 
 def expiry_of(task: UUID) -> datetime | None:
-    """When a task expires. One that was revived or copied does not, whatever its call has said."""
+    """The task's expiry time. A revived or copied task has none, even if the original call set one."""
     found: datetime | None = (rows().only("expires_at").get(id=task) if has_rows() else memory().find(task)).expires_at
     return found
 

@@ -1,6 +1,6 @@
 """The public names of Celery that this package does not have, and what to use instead.
 
-A key is a list of names, separated by spaces. A test compares these tables with the installed Celery.
+Each key is a space-separated list of names. A test compares these tables with the installed Celery.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ MODULES = _by_name(
     }
 )
 
-#: Names by the class that would have them, or by the path of their module.
+#: Missing names, grouped by the class or module that has them in Celery.
 _NAMES = {
     "celery": {
         "SERIES VERSION VERSION_BANNER __version__ version_info version_info_t": _VERSION,
@@ -233,7 +233,7 @@ _NAMES = {
 }
 NAMES = {owner: _by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
 
-#: Settings that the project has not made, by the first word of their name. Celery's other settings read as None.
+#: Advice for reading an unset setting, by the first word of its name. Celery's other unset settings read as None.
 SETTINGS = _by_name(
     {
         "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (

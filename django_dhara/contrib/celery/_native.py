@@ -1,4 +1,4 @@
-"""The task of django_dhara behind each of Celery's. It is made at first use, when the settings can be read."""
+"""The native django_dhara task behind each Celery task. It is created on first use, once settings are available."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _making = RLock()
 
 
 def task_of(task: Task) -> tasks.Task:
-    """Make and register it, unless that was done with the same options.
+    """Create and register the native task, or reuse the existing one if its options have not changed.
 
     Raises:
         InvalidTask: (Django's) an option is not valid.
@@ -35,7 +35,7 @@ def task_of(task: Task) -> tasks.Task:
 
 
 def using(task: Task, **options: Any) -> DjangoTask:
-    """The task for one call."""
+    """The native task with the options of one call applied."""
     from django_dhara import results
 
     if not task.is_foreign:
@@ -43,7 +43,7 @@ def using(task: Task, **options: Any) -> DjangoTask:
     options = _options.without_none(options)
     if known := registry.known(task.name):
         return known.using(**options)
-    # `using()` would register the name, and workers of this project would then take its tasks for theirs.
+    # `using()` would register the name, and this project's workers would then claim tasks that they cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")
     return results.changed(results.missing_task(task.name), stored_name=task.name, **_options.of_task(task) | options)

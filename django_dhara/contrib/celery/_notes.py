@@ -1,6 +1,6 @@
-"""What Celery stores of the end of a run and a row has no column for: the order of a result, the `args` of an error.
+"""Stores details of a run that have no column: the key order of its result and the `args` of its exception.
 
-The note is added to the run's progress, which the worker writes just before the outcome. Most runs need none.
+This "note" is added to the run's progress, which the worker writes just before the outcome. Most runs need none.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _KEY = "celery"
 
 
 def run_of(context: Context) -> Run:
-    return context._run  # noqa: SLF001 - a request has more of the claim than Dhara's own functions need
+    return context._run  # noqa: SLF001 - a request needs claim fields that the public context does not expose
 
 
 def leave(context: Context, **note: Any) -> None:
-    """Add a note to the progress. One that does not fit in is left out, and must not change the outcome."""
+    """Add a note to the run's progress. A note that cannot be stored is dropped, so that it cannot fail the run."""
     progress = json.loads(run_of(context).last_progress or "{}")
     if isinstance(progress, dict):
         with suppress(PayloadError, SoftTimeout):

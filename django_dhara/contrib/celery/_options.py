@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.limits import Rate
 
-#: Between a soft limit and the hard one, if there is no other.
+#: The minimum gap between the soft and the hard time limit if only the soft one is set.
 GRACE_SECONDS = 60
-#: An `expires` that is over.
+#: A value for `expires` that is already in the past.
 _PAST = datetime(2000, 1, 1, tzinfo=UTC)
 _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
@@ -44,7 +44,7 @@ def of_task(task: Task) -> dict[str, Any]:
 
 
 def of_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """The queue, priority and time limits for `using()`, where a call has its own."""
+    """The queue, priority and time limits for `using()`, if the call overrides those of the task."""
     routed = _route(task, (args, kwargs, given))
     routed = {} if routed == _route(task, None) else routed | _own(task)
     has_limits = given.get("time_limit") or given.get("soft_time_limit")
@@ -52,7 +52,7 @@ def of_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: M
 
 
 def times(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
-    """`run_after` and `expires` for `using()`. Celery takes a call that expires before it is due, and drops it."""
+    """`run_after` and `expires` for `using()`. As in Celery, a call that expires before it is due is dropped."""
     countdown, eta, expires = given.get("countdown"), given.get("eta"), given.get("expires", task.expires)
     delay = max(length(countdown or 0, "countdown"), timedelta())
     if expires is not None and not isinstance(expires, (datetime, str)):
@@ -68,7 +68,7 @@ def length(given: object, option: str) -> timedelta:
 
 
 def moment(given: Any) -> Any:
-    """A time as the project's settings want it. A naive one is in UTC, as in Celery."""
+    """Make a time aware or naive according to USE_TZ. A naive input is taken to be UTC, as in Celery."""
     when = datetime.fromisoformat(given) if isinstance(given, str) else given
     if not isinstance(when, datetime):
         return when
@@ -77,12 +77,12 @@ def moment(given: Any) -> Any:
 
 
 def aware(when: datetime) -> datetime:
-    """The reverse of `moment`: a time from Django, with its zone."""
+    """The reverse of `moment`: make a time from Django aware."""
     return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
 
 
 def setting(task: Task, name: str) -> Any:
-    """An option of the task, or else of its app. Celery's worker may have had another app, so that counts too."""
+    """The task's option, or else its app's setting. Other apps count too: Celery's worker may have used one of them."""
     own = getattr(task, name)
     configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
     return next(filter(None, configured), None) if own is None else own
@@ -97,7 +97,7 @@ def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 
 def listed(given: Any) -> list[Any]:
-    """The value of an option such as `link`, which may be one thing or several."""
+    """Normalize an option such as `link`, which may be None, one value or several, to a list."""
     return [] if given is None else list(given) if isinstance(given, (list, tuple)) else [given]
 
 
@@ -110,9 +110,9 @@ def rate_of(limit: str) -> Rate | None:
     """Translate a `rate_limit` such as "10/m". Zero is no limit.
 
     Raises:
-        ValueError: Celery would not understand it.
+        ValueError: the value is not in Celery's format.
     """
-    from django_dhara.limits import Rate  # its import reads the settings
+    from django_dhara.limits import Rate  # importing it reads the settings
 
     text, _, unit = limit.partition("/")
     try:
@@ -125,7 +125,7 @@ def rate_of(limit: str) -> Rate | None:
 
 
 def _limits(task: Task) -> dict[str, Any]:
-    """A rate among the options of Dhara wins. A system check reports a `rate_limit` that is not valid."""
+    """Add `rate_limit` to the limits, unless the `dhara` option has a rate. A system check reports invalid values."""
     rate = None
     with suppress(ValueError):
         rate = rate_of(str(rate_limit(task) or 0))
@@ -151,7 +151,7 @@ def priority_sign(task: Task) -> int:
 
 def _budgets(task: Task, max_lost: int) -> dict[str, Any]:
     attempts, is_late = _retries.max_attempts(task), setting(task, "acks_late")
-    if is_late and setting(task, "reject_on_worker_lost"):  # the death of a child uses an attempt
+    if is_late and setting(task, "reject_on_worker_lost"):  # a child process that dies uses up an attempt
         return {"backoff": _retries.backoff_or_death, "max_attempts": max(attempts, max_lost), "max_lost": max_lost}
     return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if is_late else 1}
 
@@ -179,7 +179,7 @@ def _time_limits(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
-    """The first answer of `task_routes`. Functions are only asked about a call: its args, kwargs and options."""
+    """The first matching route in `task_routes`. Router functions are only used for a call: (args, kwargs, options)."""
     routers = task.app.conf.task_routes or ()
     for router in routers if isinstance(routers, (list, tuple)) else [routers]:
         if isinstance(router, (Mapping, list, tuple)):

@@ -1,8 +1,8 @@
-"""Keeps two things that PostgreSQL's `jsonb` forgets: the order of keys, and that a large number was a float.
+"""Preserves two things that PostgreSQL's `jsonb` loses: the order of keys, and that a large number was a float.
 
-The stored value stays plain JSON, so searches, limits and older workers can read it. A note beside it has one entry for
-each dict with several keys and for each large number: the positions of the keys, 1 for a float, or 0 if there is
-nothing to restore.
+The stored value stays plain JSON, so searches, limits and older workers can read it. A separate list, the "note", has
+one entry for each dict with several keys and for each large number: the positions of the keys, 1 for a float, or 0 if
+there is nothing to restore.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _LARGE = 1e16
 
 
 def note_of(value: Any) -> list[Any]:
-    """The note for a value that has only JSON's types. It is empty if the value comes back as it is."""
+    """The note for a JSON value. It is empty if `jsonb` returns the value unchanged."""
     entries = list(_entries(value))
     while entries and not entries[-1]:
         entries.pop()
@@ -43,7 +43,7 @@ def _entries(value: Any) -> Iterator[Any]:
 
 
 def restored(stored: Any, note: Any) -> Any:
-    """The value as `note_of` saw it. An entry that does not fit is skipped: the value may have been replaced since."""
+    """Restore the value that was passed to `note_of`. Mismatched entries are skipped: the value may have changed."""
     return _restored(stored, iter(note)) if note and isinstance(note, list) else stored
 
 
@@ -65,7 +65,7 @@ def _restored(value: Any, entries: Iterator[Any]) -> Any:
 
 
 def as_stored(value: dict[str, Any]) -> dict[str, Any]:
-    """A copy of a dict in the order of `jsonb`."""
+    """A copy of a dict with its keys in the order that `jsonb` uses."""
     return {key: value[key] for key in _stored_order(value)}
 
 

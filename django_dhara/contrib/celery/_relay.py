@@ -1,4 +1,4 @@
-"""Does what Celery's worker does at its start and end, and sends `task_revoked`, on the signals of django_dhara."""
+"""Sends Celery's worker signals and `task_revoked` in response to django_dhara's own signals."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ def _started(worker: str, processes: int = 0, **named: Any) -> None:
 
 
 def _warn_of_time_limits() -> None:
-    """Celery's default pool has processes, in which a time limit stops the function wherever it is."""
+    """Warn that time limits are weaker on threads than in Celery's process pool, which can interrupt any function."""
     tasks, options = _state.declared.tasks.values(), ("time_limit", "soft_time_limit")
     if names := sorted({task.name for task in tasks if any(_options.setting(task, each) for each in options)}):
         log_lines.CELERY_LIMITS_ON_THREADS.log(function=names[0], count=len(names))
 
 
 def _report_to_sentry() -> None:
-    """Sentry's SDK watches Celery's workers without being asked, so no project has a line to change for that.
+    """Enable our Sentry integration, since projects rely on Sentry's SDK instrumenting Celery automatically.
 
-    Releases of the SDK that are too old for our integration make an event of the log record about a DEAD task.
+    SDK versions that are too old for our integration still create an event from the log record of a DEAD task.
     """
     version = getattr(sys.modules.get("sentry_sdk"), "VERSION", "0.0")
     if _loading.is_used() and tuple(map(int, version.split(".")[:2])) >= (2, 20):
@@ -82,7 +82,7 @@ def boot_steps() -> list[Any]:
 
 
 def is_run(step: Any) -> bool:
-    """Workers run no boot step but that of django-structlog, which only connects receivers when it is created."""
+    """Whether workers run this boot step. They only run django-structlog's, which just connects signal receivers."""
     is_ours = isinstance(step, type) and issubclass(step, bootsteps.Step)
     return is_ours and step.__module__ == "django_structlog.celery.steps"
 

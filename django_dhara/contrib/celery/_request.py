@@ -1,4 +1,4 @@
-"""What functions and hooks see of a run."""
+"""The request and exception objects that task functions and hooks receive."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Context:
     callbacks: Any = None
     errbacks: Any = None
     reply_to = shadow = taskset = None
-    # Parts of Celery's message that a row does not have.
+    # Fields of a Celery message that have no equivalent here.
     chord = origin = None
 
     #: The context of django_dhara, in a worker.
@@ -54,7 +54,7 @@ class Context:
     #: Set by `retry()` and `replace()`, which take effect even if the function catches their exceptions.
     next_try: Retry | None = None
     next_tries: list[Retry] | None = None
-    #: The last `max_retries` that the function has passed to `retry()`. It counts for `autoretry_for`, too.
+    #: The last `max_retries` that the function passed to `retry()`. It also applies to `autoretry_for`.
     own_max_retries: int | None = None
     replaced_by: Any = None
 
@@ -75,7 +75,7 @@ class Context:
 
 
 class Follower(dict[str, Any]):
-    """Stands for a task in `request.chain`, `callbacks` or `errbacks`, as an empty signature: it is a row already."""
+    """An empty placeholder in `request.chain`, `callbacks` or `errbacks`. The real task is already enqueued."""
 
     def __init__(self, attribute: str) -> None:
         super().__init__(task=None, args=(), kwargs={}, options={})

@@ -1,4 +1,4 @@
-"""Celery's retries. There the function asks for each one; here a policy decides, so the exception carries the delay."""
+"""Celery-style retries. The function requests each retry, and the exception carries the delay to the backoff policy."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 #: The largest `max_attempts`.
 MAX_ATTEMPTS = 10_000
-#: Until a rejected task runs again.
+#: The delay before a rejected task runs again.
 REQUEUE_SECONDS = 1.0
 _DELAY = "_dhara_retry_delay"
 
 
 def max_attempts(task: Task) -> int:
-    """The runs that the options of a task foresee. Further retries continue in a new row."""
+    """The number of attempts that the task's options allow for. Any further retries continue in a new row."""
     if not (task.autoretry_for or ismethod(task.run)):
         return 1
     retries = (task.retry_kwargs or {}).get("max_retries")
@@ -32,7 +32,7 @@ def max_attempts(task: Task) -> int:
 
 
 def retrying(task: Task) -> Callable[..., Any]:
-    """The function of a task, with a retry after the exceptions of `autoretry_for`."""
+    """Wrap the task's function so that it retries on the exceptions in `autoretry_for`."""
     function = task.run
 
     @wraps(function)
@@ -58,7 +58,7 @@ def _countdown(task: Task) -> dict[str, int]:
 
 
 def check_allowed(task: Task, error: BaseException | None, max_retries: int | None) -> None:
-    """Raise what `Task.retry` raises if there is no retry."""
+    """Raise the same exception as Celery's `Task.retry` if the task cannot be retried."""
     request = task.request
     if request.called_directly:
         raise error or Retry(f"{task.name} was called directly, so nothing retries it.")
@@ -97,7 +97,7 @@ def _names(task: Task) -> list[Any]:
 def record(request: Context, retry: Retry) -> None:
     """Remember a retry until the run ends.
 
-    A function that catches its own `Retry` with `except Exception` and retries again has asked for one retry, not two.
+    If a function catches its own `Retry` with `except Exception` and calls `retry()` again, that counts as one retry.
     """
     request.next_try, known = retry, request.next_tries
     if known is None:
@@ -117,7 +117,7 @@ def delayed(error: BaseException, seconds: float) -> BaseException:
 
 
 def backoff(exception: BaseException, task_result: object) -> float | None:
-    """The usual policy: retry only what `delayed` has returned."""
+    """The default backoff policy: retry only exceptions that `delayed` has marked."""
     seconds: float | None = vars(exception).pop(_DELAY, None)
     return seconds
 

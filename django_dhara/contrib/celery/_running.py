@@ -1,4 +1,4 @@
-"""One run with Celery's hooks and signals: in a worker, or eagerly in the caller."""
+"""Runs a task with Celery's hooks and signals, either in a worker or eagerly in the calling process."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Run a claimed task. Returns or raises what makes the worker settle it as Celery would."""
+    """Run a claimed task, and return or raise so that the worker records the same outcome as Celery would."""
     metadata = context.metadata
     request = _request_in_worker(task, context, metadata)
     _keep_times(request, context, metadata)
@@ -84,7 +84,7 @@ def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, A
 
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
-    """Keep the times that the row does not: the countdown of a later step, and the expiry of a slot or a retry."""
+    """Enforce the times that have no column: a later step's countdown, and the expiry of a beat task or a retry."""
     facts, result = _facts.part(metadata, _facts.REQUEST), context.task_result
     if "pause" in facts and context.checkpoint is None:
         context.save_checkpoint("paused")
@@ -93,7 +93,7 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
     due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
     if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
         raise Cancel(EXPIRED)
-    if request.expires and context.lease > 1:  # the claim checks only the first start
+    if request.expires and context.lease > 1:  # claiming checks the expiry only on the first run
         expiry = _lookup.expiry_of(UUID(result.id))
         if expiry is None:
             request.expires = None
@@ -102,7 +102,7 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """The stored arguments. The results of earlier steps are read again if their notes could change them."""
+    """The stored arguments. Results of earlier steps are read again if their key order or floats may need restoring."""
     run = _notes.run_of(context)
     if run.inputs != "values" or not (args and _order.can_differ(args[0])):
         return args, kwargs
@@ -117,7 +117,7 @@ def _drop_followers(request: Context, context: RunContext, flow: Mapping[str, An
         now = request.get(name) or ()
         if now and not (len(now) == flow.get(name) and all(isinstance(each, Follower) for each in now)):
             Follower(name).refuse()
-    # A unique task can have followers that it has not counted: those of the calls that were merged into it.
+    # A unique task can have more followers than its metadata counts, because duplicate calls add theirs to it.
     if dropped := [name for name in _facts.FOLLOWERS if name in vars(request) and not request.get(name)]:
         _lookup.cancel(list(_graph.followers(context.task_result.id, request.id, dropped)))
 
@@ -147,7 +147,7 @@ def _storable(request: Context, value: Any) -> Any:
 
 
 def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[Any, Any]) -> Any:
-    """Fail this attempt. If the row cannot be the next one, because the calls or the budget differ, add other rows."""
+    """Retry in the same row if possible. Otherwise (e.g. changed arguments or no attempts left) enqueue new rows."""
     context, last = request.dhara, retries[-1]
     assert context is not None
     calls = [(each.sig or task.signature(*received), _seconds(each)) for each in retries]
@@ -173,13 +173,13 @@ def _seconds(retry: Retry) -> float:
 
 
 def hand_over(request: Context, replacement: Signature) -> dict[str, Any]:
-    """Enqueue calls as parts of a run. Returns the result of that run, which points to theirs."""
+    """Enqueue a replacement as part of this run. Returns this run's result, which points to the new tasks."""
     facts = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
     return _pointer(enqueue_whole(replacement, _continuing(request, **facts)))
 
 
 def _continuing(request: Context, **facts: Any) -> _sending.Place:
-    """The place of a call that takes over from this run."""
+    """The flow position for a call that retries or replaces this run."""
     kept = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
     return _sending.Place(
         part_of=request.dhara,
@@ -227,8 +227,8 @@ def _run(task: Task, request: Context, finish: Callable[[str, Any], Any], *, pro
     """Run the function with its hooks and signals, and return what `finish` returns.
 
     Args:
-        finish: gets Celery's state, and what the function has returned or raised. It comes before `task_postrun`,
-            because the calls that it enqueues need what receivers have set up for the run, such as a tenant.
+        finish: called with Celery's state and the function's return value or exception. It runs before `task_postrun`,
+            because the tasks that it enqueues need what receivers have set up for the run, such as a tenant.
     """
     limits = {name: request.get(name) or _options.setting(task, name) for name in ("time_limit", "soft_time_limit")}
     request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
@@ -265,7 +265,7 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
 
 
 def _explain(task: Task, error: Exception) -> None:
-    """A function that expects a model of pydantic fails at its first attribute. Its message gets the reason."""
+    """Add a hint to the AttributeError of a function that expected a pydantic model but received a dict."""
     if isinstance(error, AttributeError) and isinstance(error.obj, dict) and getattr(task, "pydantic", False):
         error.args = (f"{error}. Celery's option pydantic=True is not supported. {REMEDIES['pydantic']}",)
 
@@ -283,7 +283,7 @@ def _report(task: Task, request: Context, error: Exception) -> str:
 
 
 def _hook(request: Context, hook: Callable[..., object], *arguments: Any) -> None:
-    """In a worker, the outcome of the function stands whatever a hook raises afterwards."""
+    """Call a hook. In a worker, an exception from the hook is logged and does not change the task's outcome."""
     try:
         hook(*arguments)
     except Exception:

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 #: The options of a call that have an effect.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
-#: Those about the way to a broker, or about what is always stored.
+#: Options that can be ignored: they concern the broker, or data that is always stored.
 NEEDLESS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
-#: Those that only the request shows. Celery's own code sets most of them, also in the dicts of its signatures.
+#: Options that only appear in the request. Celery sets most of them itself, including in serialized signatures.
 _FACTS = ("headers", "retries", "time_limit", "soft_time_limit", "parent_id", "root_id", "group_index", "shadow")
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
 _KNOWN = {*OPTIONS, *NEEDLESS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link", "link_error", "route_name"}
@@ -36,32 +36,32 @@ _KNOWN = {*OPTIONS, *NEEDLESS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a call stands in a flow. It passes through `apply_async`, which projects override, as an option."""
+    """A call's position in a flow. It is passed as an option, because projects override `apply_async`."""
 
     after: After | None = None
-    #: Arguments before its own: the result of the step before it.
+    #: Arguments to prepend to the call's own: the result of the previous step.
     inputs: tuple[Any, ...] = ()
-    #: The run that it replaces.
+    #: The run that this call replaces.
     part_of: Context | None = None
-    #: The id of the task that it retries or replaces, which it takes over.
+    #: The Celery id that this call inherits from the task that it retries or replaces.
     continues: str | None = None
     when: When | None = None
-    #: The attribute of its parent's request that lists it, or "body" if it follows a group.
+    #: The attribute of the parent's request that lists this call, or "body" if the call follows a group.
     role: str | None = None
-    #: How many tasks the attributes of its own request list.
+    #: The lengths of `chain`, `callbacks` and `errbacks` in this call's request.
     followers: Mapping[str, int] = field(default_factory=dict)
     #: Attributes of its request, such as `parent_id`.
     facts: Mapping[str, Any] = field(default_factory=dict)
-    #: If it is the body of a chord: the tasks of the header, whose failures its errbacks hear of.
+    #: For the body of a chord: the header tasks. Their failures trigger the body's errbacks.
     header: tuple[After, ...] = ()
 
     @property
     def is_binding(self) -> bool:
-        """Whether the call would run too early, or with other arguments, if it lost its place."""
+        """Whether the call would run too early, or with the wrong arguments, if this position were dropped."""
         return bool(self.after or self.inputs or self.part_of)
 
     def following(self, result: Any, role: str) -> Place:
-        """The place after the step that was enqueued at this one, and has returned `result`."""
+        """The position of the next step. `result` is what enqueuing the step at this position returned."""
         before = enqueued_by(result)
         after, parent, facts = after_of(before) if before else self.after, before, dict(self.facts)
         while parent and isinstance(parent, list):
@@ -80,7 +80,7 @@ _offer: ContextVar[tuple[str, Place] | None] = ContextVar("dhara_celery_offer", 
 
 @contextmanager
 def offered(name: str, place: Place) -> Iterator[None]:
-    """Give a place that is not binding to a call of this task, without an option that its `apply_async` may refuse."""
+    """Pass a non-binding position through a context variable, since a custom `apply_async` may reject extra options."""
     token = _offer.set((name, place))
     try:
         yield
@@ -130,7 +130,7 @@ def as_received(
 
 
 def _check(task: Task, options: Mapping[str, Any], place: Place) -> None:
-    """Celery takes any option, so an unknown one must not stop a call that has always worked."""
+    """Warn about options that behave differently here. Unknown ones must not raise, because Celery accepts them."""
     for name in sorted(options.keys() - _KNOWN):
         remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
@@ -142,7 +142,7 @@ def _check(task: Task, options: Mapping[str, Any], place: Place) -> None:
 
 
 def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> dict[str, Any]:
-    """Send `before_task_publish`, whose receivers read the id and add headers. Returns what they were given."""
+    """Send `before_task_publish`, whose receivers read the id and add headers. Returns the signal's arguments."""
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
     message = {"body": (args, kwargs, {}), "headers": headers, "exchange": "", "routing_key": queue}
@@ -182,7 +182,7 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Pl
 
 
 def metadata_of_slots(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
-    """The metadata for the tasks of an entry of beat, which expire `lasts` seconds after their slot."""
+    """The metadata for the tasks of a beat entry. They expire `lasts` seconds after their scheduled time."""
     facts = _facts_of(options) | {"lasts": lasts, "pause": pause}
     return _facts.metadata(facts, {"retries_expire": bool(lasts)}, order)
 

@@ -1,4 +1,4 @@
-"""For libraries whose import lines a project cannot change."""
+"""Redirects imports of Celery to this package, for libraries whose imports a project cannot change."""
 
 import sys
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.contrib.celery.app import shared_task
 
-#: Modules that patch Celery's internals, and what to do without them.
+#: Modules that patch Celery's internals, with advice on how to replace each.
 _INSTRUMENTS = {
     "opentelemetry.instrumentation.celery": (
         "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
@@ -49,13 +49,13 @@ def adopt_shared_tasks() -> None:
     """
     if "celery" not in sys.modules and find_spec("celery") is None:
         raise ImproperlyConfigured("Celery is not installed. Call stand_in_for_celery(), not adopt_shared_tasks().")
-    # The package `celery` is lazy: it copies the name from `celery.app` again whenever it loads that module's names.
+    # The `celery` package is lazy, and may copy the name from `celery.app` again later, so patch both.
     for name in ("celery.app", "celery"):
         vars(import_module(name))["shared_task"] = shared_task
 
 
 class _Refusals(MetaPathFinder, Loader):
-    """Refuses the modules in `_INSTRUMENTS`. Their own errors would name no remedy that a project can apply."""
+    """Blocks imports of the modules in `_INSTRUMENTS`, whose own errors would not tell the user what to do."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         is_refused = name in _INSTRUMENTS and PathFinder.find_spec(name, path) is not None
@@ -63,7 +63,7 @@ class _Refusals(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        # `sentry_sdk.init()` tries its import too, and goes on only after an error of its own class.
+        # `sentry_sdk.init()` also attempts this import, and only tolerates its own `DidNotEnable` error.
         error = getattr(sys.modules[name.rpartition(".")[0]], "DidNotEnable", ImportError)
         raise error(f"{name} does not work after stand_in_for_celery(). {_INSTRUMENTS[name]}")
 

@@ -36,16 +36,16 @@ class Tasks(dict[str, "Task"]):
 
 @dataclass(slots=True)
 class Declared:
-    """What the project has declared. All apps share their tasks, since a row has only the name."""
+    """The project's apps and tasks. All apps share one set of tasks, since a row stores only the task's name."""
 
     apps: list[Celery] = field(default_factory=list)
     current: Celery | None = None
     tasks: Tasks = field(default_factory=Tasks)
-    #: The tasks of this package itself, once they are needed.
+    #: This package's built-in tasks, created on first use.
     built_in: dict[str, Task] = field(default_factory=dict)
-    #: Further names that the project has put into `tasks`, each with the task's own.
+    #: Maps each extra name under which the project registered a task to the task's real name.
     aliases: dict[str, str] = field(default_factory=dict)
-    #: The paths of functions whose name another function had taken, with that name.
+    #: Maps the path of each function whose task name was already taken to that name.
     shadowed: dict[str, str] = field(default_factory=dict)
     #: The entries of `beat_schedule`, by the name of their task.
     schedules: dict[str, list[Recurrence]] = field(default_factory=dict)
@@ -55,14 +55,14 @@ class Declared:
 
 
 declared = Declared()
-#: `Celery`. The package sets it, because that class is built on this module.
+#: The `Celery` class. The package sets it, because importing it here would be circular.
 app_class: Any = None
 #: The tasks that are being called in this thread, the innermost last.
 calls: ContextVar[tuple[tuple[Task, Context], ...]] = ContextVar("dhara_celery_calls", default=())
 
 
 def get_current_app() -> Celery:
-    """The app that was created last. A project without one gets an app that reads the settings `CELERY_*`."""
+    """The most recently created app. If the project has none, a default app reads the `CELERY_*` settings."""
     if declared.current is None:
         declared.current = app_class("default", config_source="django.conf:settings", namespace="CELERY")
         declared.current.is_implicit = True
@@ -74,12 +74,12 @@ def get_current_task() -> Task | None:
 
 
 def apps() -> list[Celery]:
-    """The apps whose settings count."""
+    """The apps whose settings apply."""
     return [app for app in declared.apps if not app.is_implicit] or [get_current_app()]
 
 
 class Proxy:
-    """Stands for whatever a function returns at the time of use."""
+    """Forwards to the object that `find()` returns, calling it again on each access."""
 
     _get_current_object: Callable[[], Any]
 

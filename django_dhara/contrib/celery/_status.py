@@ -15,7 +15,7 @@ from django_dhara.states import State
 if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
-#: The reason of a task that is CANCELED by its function.
+#: The `reason` stored on a task that was canceled because its function raised `Ignore`.
 IGNORED = "The function raised Ignore."
 
 
@@ -23,12 +23,12 @@ class Status(NamedTuple):
     state: str
     value: Any = None
     traceback: str | None = None
-    #: The task that decides it.
+    #: The task that this status was derived from.
     source: TaskResult | None = None
 
 
 class Missing(NamedTuple):
-    """The value of a success whose result could not be stored. Only a read of it is an error, not one of the state."""
+    """Marks a successful task whose result could not be stored. Reading the result raises, but not the state."""
 
     error: ResultMissing
 
@@ -55,7 +55,7 @@ def revoked(source: TaskResult) -> Status:
 
 
 def _reported(source: TaskResult, default: str | None = None) -> Status | None:
-    """What the function has last given to `update_state`."""
+    """The status that the function last reported with `update_state`."""
     progress = source.progress if isinstance(source.progress, dict) else {}
     state = progress.get("state") or default
     meta = _order.restored(progress.get("meta"), progress.get("order"))
@@ -70,8 +70,8 @@ def _value_of(result: TaskResult) -> Any:
 
 
 def note_on(error: BaseException) -> dict[str, Any] | None:
-    """The note that `exception_of` needs, unless the message of the exception is its only argument."""
-    if is_redacting():  # `args` can hold more of the task's arguments than the message does
+    """The note that `exception_of` needs to rebuild an exception, or None if the message is its only argument."""
+    if is_redacting():  # `args` can reveal more of the task's arguments than the message does
         return None
     with suppress(Exception):  # `str()` and `repr()` are the project's code; the message is stored anyway
         text = str(error)
@@ -90,7 +90,7 @@ def _storable(value: object) -> Any:
 
 
 def exception_of(result: TaskResult) -> Exception:
-    """Build the last exception of a task from its class and its arguments. A row never causes an import."""
+    """Rebuild a task's last exception from its class and arguments. Stored class paths are never imported."""
     error, note = result.errors[-1], _notes.of(result)
     shown = error.exception_class_path.removeprefix("builtins.")
     message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
@@ -99,7 +99,7 @@ def exception_of(result: TaskResult) -> Exception:
         choices.insert(0, _values.decode(_order.restored(note["args"], note.get("order"))))
     kind = _loaded(error.exception_class_path)
     for args in choices if isinstance(kind, type) and issubclass(kind, Exception) else ():
-        with suppress(Exception):  # it needs other arguments
+        with suppress(Exception):  # the constructor may need different arguments
             built: Exception = kind(*args)
             return built
     return TaskError(f"{shown}: {message}")

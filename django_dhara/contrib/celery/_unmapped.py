@@ -1,4 +1,4 @@
-"""What has no translation, and what to write instead."""
+"""Celery features that are not supported, and what to use instead."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _REMEDIES = {
     "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",
 }
 REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
-#: The same sentence in each message, so that users can search for it.
+#: Every message contains this sentence, so that users can search for it.
 UNSUPPORTED = "This part of Celery is not supported."
 
 
@@ -48,7 +48,7 @@ def refuse(name: str) -> Never:
 
 
 def refusing(name: str) -> Callable[..., Never]:
-    """A function in place of one of Celery's. It can be imported and patched, but not called."""
+    """A stub for an unsupported Celery function. It can be imported and patched, but raises when called."""
 
     def function(*args: Any, **kwargs: Any) -> Never:
         refuse(name)
@@ -57,7 +57,7 @@ def refusing(name: str) -> Callable[..., Never]:
 
 
 def keywords(**ours: str | None) -> Callable[[F], F]:
-    """Decorate a function that lacks keywords of Celery's. Each becomes one of its own, or with None is refused."""
+    """Map Celery's keyword arguments to the decorated function's own names. A keyword mapped to None is rejected."""
 
     def decorate(function: F) -> F:
         @wraps(function)
@@ -75,19 +75,19 @@ def keywords(**ours: str | None) -> Callable[[F], F]:
 
 
 def missing_attribute(thing: object, name: str) -> Any:
-    """Use it as `__getattr__` of a class."""
+    """A `__getattr__` for classes, which adds advice to the AttributeError."""
     owners = [cls.__name__ for cls in type(thing).__mro__]
     message = f"{owners[0]!r} object has no attribute {name!r}."
     raise AttributeError(message + advice(name, remedy_for(name, owners), dir(thing)), name=name)
 
 
 def remedy_for(name: str, owners: Iterable[str]) -> str | None:
-    """What to use in place of a name of one of these classes or modules."""
+    """The advice for a missing name in one of these classes or modules, or None."""
     return next((NAMES[owner][name] for owner in owners if name in NAMES.get(owner, ())), REMEDIES.get(name))
 
 
 def advice(name: str, remedy: str | None, known: Iterable[str]) -> str:
-    """The rest of a message about a missing name: its remedy, or else the known name that was probably meant."""
+    """The end of the error message for a missing name: the remedy, or else a "Did you mean" suggestion."""
     if remedy:
         return f" {UNSUPPORTED} {remedy}"
     return "" if name.startswith("_") else _did_you_mean(name, tuple(known))

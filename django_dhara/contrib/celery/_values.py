@@ -1,4 +1,4 @@
-"""Arguments and results as JSON. A value that JSON lacks is stored as `{"__type__": kind, "__value__": text}`."""
+"""Encodes arguments and results as JSON. Other types are stored as `{"__type__": kind, "__value__": text}`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.errors import PayloadError, PayloadTypeError
 
 KIND, VALUE = "__type__", "__value__"
-#: The kind of the result of a task that others have replaced. Its value is an id, or lists of ids.
+#: Marks the result of a task that was replaced. The value is the replacement's id, or nested lists of ids.
 REPLACED = "replaced"
 
 #: The class of each kind, and how to write and read it. A datetime is also a date, so it comes first.
@@ -42,7 +42,7 @@ def encode(value: Any, place: str) -> Any:
     """A copy of the value that has only JSON's types.
 
     Raises:
-        PayloadError: there is none. The message has the path of the wrong part, from `place` on.
+        PayloadError: the value cannot be encoded. The message gives the path to the invalid part, starting at `place`.
     """
     try:
         return json.loads(json.dumps(_marked(value, place)))
@@ -82,7 +82,7 @@ def decode(stored: Any, replaced: Callable[[Any], Any] = lambda ids: ids) -> Any
     """The value that `encode` was given.
 
     Args:
-        replaced: returns the results of the tasks that have replaced one.
+        replaced: called with the ids of replacement tasks; returns their results.
     """
     kind = kind_of(stored)
     if kind in _KINDS:

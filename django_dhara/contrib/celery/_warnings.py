@@ -11,7 +11,7 @@ _PACKAGE = str(Path(__file__).parent)
 
 
 def warn(message: str) -> None:
-    """Warn at the line of the project's code that has called this package."""
+    """Issue a warning that points to the line of project code that called this package."""
     frame = currentframe()
     for level in count(1):
         if frame is None or not frame.f_code.co_filename.startswith(_PACKAGE):
@@ -21,7 +21,7 @@ def warn(message: str) -> None:
 
 
 def is_called_by_project() -> bool:
-    """Whether the function that asks was called from outside this package."""
+    """Whether the calling function was itself called from outside this package."""
     frame = currentframe()
     caller = frame and frame.f_back and frame.f_back.f_back
     return caller is not None and not caller.f_code.co_filename.startswith(_PACKAGE)

@@ -1,8 +1,8 @@
-"""Lets modules load that extend Celery's worker with steps."""
+"""Exists so that modules which define Celery boot steps can be imported."""
 
 
 class Step:
-    """Workers do not run its subclasses. A system check names those in `app.steps`, and what to use instead."""
+    """Workers do not run boot steps. A system check reports those in `app.steps`, and says what to use instead."""
 
     def __init__(self, parent: object = None, **options: object) -> None:
         pass

@@ -30,7 +30,7 @@ class NotSupported(CeleryError, NotImplementedError):
 
 
 class TaskError(CeleryError):
-    """A task cannot run. It also stands for a stored exception whose class this process cannot build."""
+    """A task cannot run. Also used in place of a stored exception that this process cannot rebuild."""
 
 
 class NotRegistered(TaskError, KeyError):
@@ -38,7 +38,7 @@ class NotRegistered(TaskError, KeyError):
 
 
 class ChordError(TaskError):
-    """What the errback of a chord's body gets if the header has failed. `get()` raises the member's own exception."""
+    """Passed to the errback of a chord's body if the header failed. `get()` raises the member's own exception."""
 
 
 class MaxRetriesExceededError(TaskError):
@@ -50,7 +50,7 @@ class MaxRetriesExceededError(TaskError):
 
 
 class TaskPredicate(CeleryError):
-    """An exception by which a function decides what becomes of its task."""
+    """The base class of the exceptions that a function raises to control what happens to its task."""
 
 
 class Retry(TaskPredicate):
@@ -81,7 +81,7 @@ class Reject(TaskPredicate):
         self.reason, self.requeue = reason, requeue
 
 
-# Nothing here raises the classes below. Projects name them in `except` clauses and in filters for warnings.
+# This package never raises the classes below. They exist for projects' `except` clauses and warning filters.
 
 
 class AlreadyRegistered(TaskError): ...

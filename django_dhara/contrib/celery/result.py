@@ -31,21 +31,21 @@ __all__ = ["AsyncResult", "EagerResult", "GroupResult", "ResultSet", "allow_join
 
 #: A task may always wait for another one.
 allow_join_result = nullcontext
-#: How often `get()` looks for what wakes nobody: the failure of an earlier step, and a task that does not exist yet.
+#: How often `get()` polls for changes that send no notification: an earlier step failing, or the task being created.
 POLL_SECONDS = 0.5
 
 Observer = Callable[[Status], None]
 
 
 class AsyncResult:
-    """The task with this id. Each attribute reads it anew; an unknown id is PENDING."""
+    """The result of the task with this id. Every attribute access reads the task again; an unknown id is PENDING."""
 
     TimeoutError = WaitTimeout
-    #: What the enqueue has returned, if this result comes from one.
+    #: The native result, if this object was returned by an enqueue.
     enqueued: TaskResult | None = None
-    #: That enqueue knew its place in a flow.
+    #: Whether that enqueue received its position in a flow.
     is_placed = False
-    #: The call had `ignore_result`. Its result is stored all the same.
+    #: Whether the call had `ignore_result`. The result is stored anyway.
     ignored = False
 
     __getattr__ = missing_attribute
@@ -139,7 +139,7 @@ class AsyncResult:
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
         """This result and those of all its descendants, each with its value. It waits for each of them."""
         results = [self]
-        for each in results:  # it grows
+        for each in results:  # the list grows during the loop
             yield each, each.get(**options)
             results += each.children or ()
 
@@ -198,10 +198,10 @@ class AsyncResult:
 
     @blocking
     def revoke(self, *, terminate: bool = False, **delivery: Any) -> None:
-        """Cancel the task if it waits; with `terminate` also if it runs.
+        """Cancel the task if it is waiting. With `terminate`, cancel it even if it is running.
 
         Args:
-            delivery: how Celery would reach its workers, such as `signal`. There is only one way here.
+            delivery: Celery's options for reaching its workers, such as `signal`. They are ignored.
         """
         found = self.native
         chosen = [each for each in _lookup.successors(found) if terminate or each.state in QUEUED] if found else []
@@ -216,7 +216,7 @@ class AsyncResult:
             operations.change("delete", [id_of(found)], database=database)
 
     def _get_task_meta(self) -> dict[str, Any]:
-        """Private in Celery too, but the tests of projects patch it."""
+        """Private in Celery too, but projects patch it in their tests."""
         return self._meta(self._status())
 
     def _meta(self, status: Status) -> dict[str, Any]:
@@ -231,14 +231,14 @@ class AsyncResult:
 
     @blocking
     def _final_status(self, timeout: float, interval: float, observe: Observer | None) -> Status:
-        began = monotonic()  # the timeout is not read unless there is a wait: celery-progress passes a string
+        began = monotonic()  # `timeout` is only used when waiting, because celery-progress passes a string
         while True:
             status = self._status()
             if observe:
                 observe(status)
             if status.state in states.READY_STATES:
                 return status
-            if status.source and status.source.is_canceled:  # it keeps a state of its own, but will never end otherwise
+            if status.source and status.source.is_canceled:  # canceled with a custom state, which will never change
                 return revoked(status.source)
             if (left := began + timeout - monotonic()) <= 0:
                 found = status.state if status.source else "unknown"
@@ -265,7 +265,7 @@ def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
     if source is None:
         sleep(min(seconds, interval))
     elif not _lookup.has_rows():
-        source.wait()  # it raises that no worker runs tasks in memory
+        source.wait()  # raises, because no worker runs in-memory tasks
     else:
         with suppress(ResultMissing, TaskFailed, WaitTimeout):
             source.wait(min(seconds, interval) if source.state == State.HELD else seconds)
@@ -355,7 +355,7 @@ class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
     save, restore = refusing("save"), refusing("restore")
-    #: The tasks whose failure is that of the step after the group.
+    #: The tasks whose failure also fails the step after the group.
     header: tuple[After, ...] = ()
 
     @keywords(ready_barrier=None)
@@ -379,7 +379,7 @@ class GroupResult(ResultSet):
 
 
 def result_from_tuple(r: Any, app: Any = None) -> Any:
-    """The result whose `as_tuple()` this is."""
+    """Rebuild a result from the output of its `as_tuple()`."""
     if isinstance(r, (AsyncResult, ResultSet)):
         return r
     own, members = r
@@ -391,7 +391,7 @@ def result_from_tuple(r: Any, app: Any = None) -> Any:
 
 
 def with_parents(result: object) -> Iterator[Any]:
-    """A result and those of the steps before it. Anything else that `apply_async` has returned has none."""
+    """Yield a result and those of the earlier steps. Yields nothing if `apply_async` returned some other object."""
     while isinstance(result, (AsyncResult, GroupResult)):
         yield result
         result = result.parent
@@ -405,7 +405,7 @@ def _ids_in(result: AsyncResult | GroupResult) -> list[str]:
 
 
 def _grouped(requests: dict[str, dict[str, Any]], without: str) -> list[Any]:
-    """Results for rows with these facts: one for each group, and one for each other task."""
+    """Build results from the request metadata of rows: one for each group, and one for each task outside a group."""
     found: dict[str, Any] = {}
     for row_id, facts in requests.items():
         result, group = AsyncResult(facts.get("id", row_id)), facts.get("group")
@@ -422,7 +422,7 @@ def _tracks_starts() -> bool:
 
 
 def enqueued_by(result: object) -> Any:
-    """The result of django_dhara in what `apply_async` has returned; a list for a group."""
+    """Extract the native result from the return value of `apply_async`; for a group, a list of them."""
     if isinstance(result, ResultSet):
         return [enqueued_by(each) for each in result]
     if isinstance(result, AsyncResult) and (found := result.enqueued or result.native):

@@ -116,7 +116,7 @@ class BaseSchedule:
 
 @dataclass(init=False, repr=False, unsafe_hash=True)
 class crontab(BaseSchedule):  # noqa: N801 - Celery's name
-    """The times that fit all five fields. A field that is left out fits always, so `crontab(hour=4)` has 60 a day.
+    """The times that match all five fields. An omitted field matches anything: `crontab(hour=4)` runs 60 times a day.
 
     Raises:
         ScheduleError: a field is not valid.
@@ -154,7 +154,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         return f"<crontab: {' '.join(_written(name, getattr(self, name)) for name in _FIELDS)}>"
 
     def _after(self, moment: datetime) -> datetime:
-        """Both kinds of day must fit, which cron cannot say. So skip the days whose weekday does not fit."""
+        """Celery requires both the day of the month and the weekday to match. Cron does not, so filter here."""
         times = cron(" ".join(_written(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz)
         while slot := times.after(moment):
             local = slot.astimezone(self.tz)
@@ -165,7 +165,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
 
 
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
-    """Times at equal distances. Workers always align them to the clock; `is_due()` counts from the last run."""
+    """A fixed interval. Workers always align it to the clock, whereas `is_due()` counts from the last run."""
 
     #: For `is_due()`: round down to a whole day, hour or minute, whichever is the largest that fits into the interval.
     relative = False
@@ -240,11 +240,11 @@ def _number(name: str, word: str) -> int:
 
 
 def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **options: Unpack[Options]) -> Recurrence:
-    """Translate the "schedule" of an entry of beat.
+    """Translate the "schedule" value of a beat entry.
 
     Args:
         schedule: a `crontab` or a `schedule`, of this module or of Celery; a timedelta; or seconds.
-        timezone: of a crontab. Default: TIME_ZONE of the settings.
+        timezone: the time zone of a crontab. Default: the TIME_ZONE setting.
         options: as in `cron()`. Runs may overlap unless they say otherwise, as in beat.
 
     Raises:
@@ -265,9 +265,9 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
 
 
 def differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
-    """For the system checks: why an entry of this app runs at other times than in Celery, each with a remedy.
+    """Yield (problem, remedy) for each reason why a beat entry runs at different times than in Celery.
 
-    The zone of `nowfun` counts up to Celery 5.6, and the attribute `tz` since 5.7. Workers follow 5.6.
+    Celery uses the time zone of `nowfun` up to 5.6, and the `tz` attribute since 5.7. Workers follow 5.6.
     """
     if _overrides(schedule, "remaining_estimate"):
         problem = f"ignores the method remaining_estimate() of {type(schedule).__name__}"
@@ -299,7 +299,10 @@ def _line(times: Any) -> str:
 
 
 def _numbered_weekdays(times: Any) -> str:
-    """In Celery both kinds of day must fit, in cron either. Cron can only say "the second Monday": 1#2."""
+    """Express a day of the month plus a weekday in cron's "nth weekday" syntax, such as 1#2 for the second Monday.
+
+    Celery requires both fields to match, but cron runs when either does, so no other combination can be translated.
+    """
     weeks = {(day + 6) // 7 for day in times.day_of_month}
     if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(times.day_of_month):
         raise ScheduleError(
@@ -320,7 +323,7 @@ def _written(name: str, given: Iterable[int]) -> str:
 
 
 def running_entries() -> set[str]:
-    """The names of the entries of `beat_schedule` that workers run as schedules in code. They need no import."""
+    """The names of the `beat_schedule` entries that workers already run, so `dhara_import` need not import them."""
     from django_dhara.tasks import registry
 
     registry.discover()

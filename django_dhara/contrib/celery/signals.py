@@ -1,4 +1,4 @@
-"""Celery's signals. What a receiver raises is logged, and has no other effect."""
+"""Celery's signals. An exception from a receiver is logged, and has no other effect."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Receiver = Callable[..., Any]
 
 
 class Signal:
-    """Unlike Django's signals, it has `connect` as a decorator, and compares senders by value: some are names."""
+    """Unlike in Django, `connect` works as a decorator, and senders are compared by value, since some are strings."""
 
     __getattr__ = missing_attribute
 
@@ -21,7 +21,7 @@ class Signal:
     ) -> None:
         self.name, self.providing_args = name, set(providing_args or ())
         self.receivers: dict[tuple[Hashable, Hashable], Receiver] = {}
-        #: Turns on the source of a signal that costs queries.
+        #: Called on each `connect`, so that a signal that costs queries is only enabled once it has a receiver.
         self.on_connect: Callable[[], object] = lambda: None
 
     def connect(
@@ -34,7 +34,7 @@ class Signal:
     ) -> Any:
         """Call `receiver` for this sender, or for all, until `disconnect`.
 
-        The reference is never weak, and a receiver that raises is not called again, whatever `retry` says.
+        `weak` and `retry` are ignored: the reference is always strong, and a call that raises is not retried.
         """
         if receiver is None:
             return partial(self.connect, sender=sender, dispatch_uid=dispatch_uid)
@@ -51,7 +51,7 @@ class Signal:
         return bool(self._receivers_for(sender))
 
     def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
-        """Call the receivers. Returns each with what it has returned or raised."""
+        """Call the receivers. Returns pairs of a receiver and its return value or exception."""
         return [(receiver, self._answer(receiver, sender, named)) for receiver in self._receivers_for(sender)]
 
     send_robust = send
@@ -98,7 +98,7 @@ worker_shutdown = Signal("worker_shutdown")
 worker_process_init = Signal("worker_process_init")
 worker_process_shutdown = Signal("worker_process_shutdown")
 
-# Never sent. A system check names their receivers, and what to use instead.
+# Never sent. A system check reports their receivers, and says what to use instead.
 setup_logging = Signal("setup_logging")
 after_setup_logger = Signal("after_setup_logger")
 after_setup_task_logger = Signal("after_setup_task_logger")

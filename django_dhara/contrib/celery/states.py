@@ -10,7 +10,7 @@ REVOKED = "REVOKED"
 IGNORED = "IGNORED"
 REJECTED = "REJECTED"
 
-#: `get()` raises in these.
+#: `get()` raises an exception in these states.
 PROPAGATE_STATES = frozenset((FAILURE, REVOKED))
 EXCEPTION_STATES = PROPAGATE_STATES | {RETRY}
 READY_STATES = PROPAGATE_STATES | {SUCCESS}

@@ -1,4 +1,4 @@
-"""Spans for enqueues and runs, after OpenTelemetry's semantic conventions for messaging, version 1.44 (in development).
+"""Spans for enqueues and runs, following OpenTelemetry's messaging conventions, version 1.44 (in development).
 
 An enqueue is a span `enqueue {queue}` of kind PRODUCER and operation type `send`. A run is a span `run {queue}` of kind
 CONSUMER and operation type `process`, with a link to the enqueue.
@@ -42,7 +42,7 @@ class OtelTracer:
 
     @contextmanager
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> Iterator[Carrier]:
-        """Trace one enqueue. A bulk has one span, whose context is stored in each of its tasks."""
+        """Trace one enqueue. A bulk enqueue has a single span, whose context is stored in each of its tasks."""
         queues, functions = {row.queue for row in rows}, {row.function for row in rows}
         attributes = _attributes("enqueue", "send", backend)
         if len(queues) == 1:

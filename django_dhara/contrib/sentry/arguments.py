@@ -13,7 +13,7 @@ from sentry_sdk.types import Event, Hint
 
 from django_dhara.conf import project
 
-#: Every statement on our tables contains it.
+#: Every SQL statement on our tables contains this prefix.
 _TABLES = "dhara_"
 
 
@@ -36,8 +36,7 @@ def without_arguments(event: Event, hint: Hint) -> Event:
 
 
 def without_payloads(event: Event) -> Event:
-    """Remove query values of statements on our tables from any event. An enqueue in a request has its arguments
-    there."""
+    """Remove the parameters of queries on our tables from any event, since an enqueue puts task arguments there."""
     for crumb in _breadcrumbs(event):
         if _TABLES in str(crumb.get("message")):
             _drop_values(crumb)

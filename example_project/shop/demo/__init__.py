@@ -1,9 +1,9 @@
-"""What `manage.py dhara_demo` does, one part a file.
+"""The parts of `manage.py dhara_demo`.
 
-stage.py      reach the database, migrate it, take away what the last demo left
-crew.py       the processes: started, watched, frozen, killed, never left behind
-play.py       the play: orders come in, a worker is killed, its tasks come back
-report.py     what the database says about it, and the verdict
+stage.py      connects to the database, migrates it, and deletes the last demo's data
+crew.py       starts, watches, freezes, kills and cleans up the processes
+play.py       the scenario: orders come in, a worker is killed, and its tasks run again
+report.py     reads the results from the database, and checks them
 screen.py     the terminal: events, a progress bar, a table
 open_shop.py  --serve: the site, a worker, a customer now and then
 """

@@ -1,4 +1,4 @@
-"""The demo's processes. None of them outlives the demo, whatever that ends by."""
+"""Manages the demo's processes. None of them outlives the demo, however it ends."""
 
 import os
 import signal
@@ -13,8 +13,8 @@ from typing import Self
 from django.conf import settings
 from django.core.management import CommandError
 
-#: The leader of the processes' group. It reads a pipe that only the demo holds open: when the demo is gone, even by
-#: SIGKILL, the pipe ends, and the leader removes the logs and ends the group.
+#: The script of the process group's leader. It reads a pipe that only the demo holds open. When the demo exits, even by
+#: SIGKILL, the pipe closes, and the leader removes the logs and kills the group.
 _LEADER = """
 import os, shutil, signal, sys, time
 for word in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -30,7 +30,7 @@ STOP_SECONDS = 8.0
 
 
 class Crew:
-    """Processes by name: `with Crew() as crew`. At the end of the block all of them are stopped."""
+    """A context manager that holds processes by name, and stops all of them at the end of the block."""
 
     def __init__(self) -> None:
         self.members: dict[str, subprocess.Popen] = {}
@@ -50,7 +50,7 @@ class Crew:
         self._logs.cleanup()
 
     def start(self, name: str, *words: str, **environment: str) -> None:
-        """Start `manage.py WORDS`; what it prints goes to a file that is read if it fails."""
+        """Start `manage.py WORDS`. Its output goes to a log file, which is shown if the process fails."""
         with self._log(name).open("wb") as log:
             self.members[name] = subprocess.Popen(
                 [sys.executable, settings.BASE_DIR / "manage.py", *words],
@@ -63,7 +63,7 @@ class Crew:
             )
 
     def wait_until(self, is_up: Callable[[], bool]) -> None:
-        """Wait for what was started.
+        """Wait until `is_up()` is true.
 
         Raises:
             CommandError: a process ended, or it takes too long.
@@ -77,10 +77,10 @@ class Crew:
             time.sleep(0.05)
 
     def check(self) -> None:
-        """See that all of them live.
+        """Check that all processes are still running.
 
         Raises:
-            CommandError: one has ended, with the last lines it said.
+            CommandError: a process has exited. The message includes its last lines of output.
         """
         for name, process in self.members.items():
             if process.poll() is not None:
@@ -99,7 +99,7 @@ class Crew:
         process.wait()
 
     def stop(self) -> None:
-        """Ask all of them to stop, as a deploy would; after a while without asking."""
+        """Send SIGTERM to all processes, as a deploy would, and kill those that do not stop in time."""
         for process in self.members.values():
             process.terminate()
         give_up = time.monotonic() + STOP_SECONDS

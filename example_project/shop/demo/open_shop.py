@@ -1,4 +1,4 @@
-"""`--serve`: the site with its admin, a worker, some tasks to try it on, and a customer now and then, until Ctrl-C."""
+"""`--serve`: runs the site, its admin and a worker, with sample tasks and occasional orders, until Ctrl-C."""
 
 import random
 import socket
@@ -20,7 +20,7 @@ from example_project.shop.models import Order, Product, Receipt
 
 HOST, FIRST_PORT, LAST_PORT = "127.0.0.1", 8000, 8099
 USER = PASSWORD = "demo"
-#: The long newsletter takes a second for each.
+#: The number of recipients of the long-running newsletter task, which takes one second for each.
 READERS = 1800
 
 
@@ -57,7 +57,7 @@ def exhibit() -> None:
 
 
 def make_login() -> str:
-    """Make the superuser demo/demo if DEBUG is on and nobody has that name; returns what to tell people."""
+    """Create the superuser demo/demo if DEBUG is on and the name is free. Returns the login hint to print."""
     users = get_user_model().objects
     if users.filter(username=USER).exists():
         return f"login: {USER}, with the password {PASSWORD} unless you changed it"
@@ -68,7 +68,7 @@ def make_login() -> str:
 
 
 def free_port() -> int:
-    """The first port from 8000 up that nobody listens at."""
+    """The first free port from 8000 up."""
     for port in range(FIRST_PORT, LAST_PORT + 1):
         with socket.socket() as trial:
             trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,4 +1,4 @@
-"""The play: customers order in small rushes, three workers send receipts, and one of the three is killed."""
+"""The demo scenario: customers order in bursts, three workers send receipts, and one worker is killed."""
 
 import random
 import time
@@ -20,15 +20,16 @@ from example_project.shop.demo.stage import FUNCTIONS, NAME, REPORT, SHIPPING
 from example_project.shop.models import Product
 
 WORKERS = tuple(f"{NAME}{number}" for number in (1, 2, 3))
-#: Short, so that nobody has to wait for the killed worker's tasks; by default a lease is 30 s, a sweep every 5 s.
+#: Short, so that the killed worker's tasks are rescued quickly. The defaults are a 30 s lease and a sweep every 5 s.
 ENVIRONMENT = {"DHARA_LEASE_SECONDS": "3", "DHARA_SWEEP_SECONDS": "1", "DHARA_DRAIN_SECONDS": "5"}
-#: The orders come within so many seconds, but not slower than so many a second, and in rushes.
+#: The time over which orders are spread, the minimum orders per second, and the interval between bursts.
 PLAY_SECONDS, SLOWEST, RUSH_SECONDS = 12.0, 50.0, 0.5
-#: When so much has been ordered, the worker with the most tasks in its hands is killed: so many, or at least one later.
+#: Once the fraction KILL_FROM of the orders is placed, the busiest worker is killed as soon as it is running
+#: KILL_HANDFUL tasks. After the last order, one task is enough.
 KILL_FROM, KILL_HANDFUL = 0.35, 3
 #: A bank declines one payment in six.
 DECLINED = 1 / 6
-#: The play is given up when nothing has changed for so long.
+#: The demo gives up if nothing has changed for this long.
 STUCK_SECONDS = 30.0
 
 
@@ -48,7 +49,7 @@ def start_worker(crew: Crew, name: str) -> None:
 
 
 def wait_for_workers(crew: Crew, *names: str) -> None:
-    """Return once they have said to the database that they are there."""
+    """Wait until these workers have registered in the database."""
     pids = {crew.members[name].pid for name in names}
     up = Worker.objects.filter(name__in=names, pid__in=pids)
     crew.wait_until(lambda: up.count() == len(names))
@@ -61,7 +62,7 @@ def run_report(crew: Crew) -> None:
 
 
 class Play:
-    """One performance of `count` orders."""
+    """One run of the scenario, with `count` orders."""
 
     def __init__(self, count: int, crew: Crew, screen: Screen) -> None:
         self._count, self._crew, self._screen = count, crew, screen
@@ -92,7 +93,7 @@ class Play:
     # Ordering
 
     def _rush(self, elapsed: float) -> None:
-        """Everybody who wants to order by the end of this rush does it now, as far as the screen can wait."""
+        """Place the orders that are due in the current burst, but return in time to redraw the screen."""
         due = self._due((elapsed // RUSH_SECONDS + 1) * RUSH_SECONDS)
         until = time.monotonic() + 0.2
         while self._placed < due and time.monotonic() < until:
@@ -114,7 +115,7 @@ class Play:
     # Killing
 
     def _kill_one(self) -> None:
-        """Freeze the busiest worker, look again what it has in its hands, and kill it; or let it go on."""
+        """Freeze the busiest worker, and kill it if it still has running tasks. Otherwise let it continue."""
         if self.killed is not None or self._placed < self._count * KILL_FROM:
             return
         enough = KILL_HANDFUL if self._placed < self._count else 1
@@ -122,7 +123,7 @@ class Play:
         if worker is None or handful < enough:
             return
         self._crew.freeze(worker.name)
-        time.sleep(0.05)  # for a statement that was on its way
+        time.sleep(0.05)  # let a statement that is in flight finish
         held = self._held_by(worker.id)
         if not held:
             self._crew.thaw(worker.name)
@@ -143,7 +144,7 @@ class Play:
     def _held_by(self, worker: UUID) -> list[UUID]:
         return list(Task.objects.owned_by(worker).values_list("id", flat=True))
 
-    # Looking
+    # Tracking progress
 
     @property
     def _unfinished(self) -> int:
@@ -172,7 +173,7 @@ class Play:
         states, placed = self._states, self._placed - self.rolled_back
         done = sum(states[state] for state in FINAL)
         known = sum(states.values())
-        # A rolled back order is done with; the tasks of the others stand for them.
+        # A rolled-back order counts as done. The progress of the others is estimated from their tasks.
         share = self.rolled_back + (placed * done / known if known else 0)
         waiting, running = states[State.PENDING] + states[State.HELD], states[State.RUNNING]
         self._screen.draw(

@@ -1,4 +1,4 @@
-"""What the database says after the play, and whether that is what was promised."""
+"""Reads the demo's results from the database, and checks them against the guarantees."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,11 +15,11 @@ from example_project.shop.tasks import ship
 
 
 class Comeback(NamedTuple):
-    """The tasks that a killed worker had in its hands."""
+    """What happened to the tasks that a worker was running when it was killed."""
 
     worker: str
     tasks: int
-    #: How many of them run again, or did, and after how many seconds since the kill.
+    #: How many of them have restarted, and the first and last restart in seconds after the kill.
     back: int
     first: float | None
     last: float | None
@@ -34,7 +34,7 @@ class Comeback(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """All of it counted by the database, except how many transactions the demo rolled back."""
+    """The demo's results. All figures come from the database, except the number of rolled-back transactions."""
 
     orders: int
     rolled_back: int
@@ -47,10 +47,10 @@ class Report:
     failed_runs: int
     lost_runs: int
     per_worker: dict[str, int]
-    #: Milliseconds from due to started: the median, and what 95 % and 99 % of the tasks did not exceed.
+    #: Milliseconds from due to started: the 50th, 95th and 99th percentiles.
     latency: tuple[float, float, float] | None
     comeback: Comeback | None
-    #: The four that must be 0.
+    #: These four counts must be 0.
     duplicates: int
     strangers: int
     unserved: int
@@ -66,12 +66,12 @@ class Report:
         }
 
     def wrong(self) -> str:
-        """What is not as promised, in one line; empty if all is well."""
+        """The violated guarantees, in one line; empty if there are none."""
         return ", ".join(f"{name}: {count}" for name, count in self.zeros.items() if count)
 
 
 def read(rolled_back: int, killed: "Killed | None") -> Report:
-    """Ask the database."""
+    """Build the report from the database."""
     counts = dict(zip(_COUNTED, _row(_COUNTS, {"functions": FUNCTIONS, "large": LARGE}), strict=True))
     return Report(
         rolled_back=rolled_back,
@@ -110,8 +110,8 @@ WHERE function = ANY(%(f)s) AND state = 'COMPLETED' GROUP BY 1 ORDER BY 1
 """
 
 
-#: No task of a subscriber is scheduled for later: each is due when it is enqueued. `run_at` tells no more, since a
-#: retry moves it.
+#: Measured from `enqueued_at`, because subscriber tasks are due as soon as they are enqueued. `run_at` cannot be used,
+#: since a retry changes it.
 _LATENCY = """
 SELECT percentile_cont(ARRAY[0.5, 0.95, 0.99]) WITHIN GROUP (
     ORDER BY 1000 * extract(epoch FROM started_at - enqueued_at)::float8)
@@ -125,7 +125,7 @@ def _latency() -> tuple[float, float, float] | None:
 
 
 class Killed(NamedTuple):
-    """The worker that was killed, when by the database's clock, and what it had in its hands."""
+    """The worker that was killed, the time of the kill by the database's clock, and the tasks it was running."""
 
     name: str
     id: UUID
@@ -133,8 +133,8 @@ class Killed(NamedTuple):
     tasks: list[UUID]
 
 
-#: The start of the run after the lost one: of the next run that left an attempt, else of the newest run. The worker of
-#: a task that waits is none, and that of a task nobody has taken back yet is still the killed one.
+#: Finds when each task restarted after its lost run: at its next recorded attempt, or else at its latest run. A task
+#: has not restarted if its worker is NULL (it is waiting) or is still the killed one (not rescued yet).
 _COMEBACK = """
 WITH again AS (
     SELECT task.id, task.function, task.payload, CASE WHEN lost.id IS NOT NULL THEN coalesce(
@@ -160,7 +160,7 @@ def comeback(killed: Killed) -> Comeback:
 
 
 def told(report: Report) -> Iterator[tuple[str, str]]:
-    """The report as lines: a name and what there is to say."""
+    """Yield the lines of the report as (label, text) pairs."""
     yield "orders", f"{report.orders} placed, {report.rolled_back} rolled back with their tasks"
     yield "events", f"{report.events} order.placed, each with {len(FUNCTIONS)} subscribers"
     yield "large orders", f"{report.shipped} labeled and shipped, their alerts canceled"

@@ -1,4 +1,4 @@
-"""The terminal: events with their time, and below them one line that changes. Without a terminal, a line a second."""
+"""Terminal output: timestamped events above a live status line. Without a terminal, the status prints each second."""
 
 import shutil
 import time
@@ -12,7 +12,7 @@ _PAUSE_TTY, _PAUSE_LINES = 0.1, 1.0
 
 
 class Screen:
-    """Writes to `out`; `style` is the command's, and knows whether colours are wanted."""
+    """Writes to `out`. `style` is the management command's, which determines whether to use color."""
 
     def __init__(self, out: OutputWrapper, style: Style) -> None:
         self.style = style
@@ -23,11 +23,11 @@ class Screen:
 
     @property
     def seconds(self) -> float:
-        """Since the beginning."""
+        """Seconds since the demo started."""
         return time.monotonic() - self._began
 
     def say(self, text: str = "") -> None:
-        """Write a line, above the line that changes."""
+        """Write a line above the status line."""
         self._out.write(f"{self._clearing}{text}")
         self._out.flush()
 
@@ -36,11 +36,11 @@ class Screen:
         self.say(f"{self.seconds:5.1f} s  {text}")
 
     def draw(self, done: int, begun: int, total: int, text: str) -> None:
-        """Show the progress; calls that come too soon do nothing.
+        """Show the progress. Calls are throttled.
 
         Args:
-            done: finished of `total`.
-            begun: begun of `total`, with those that are done.
+            done: how many of `total` have finished.
+            begun: how many of `total` have started, including the finished ones.
         """
         if time.monotonic() < self._next_draw:
             return
@@ -56,7 +56,7 @@ class Screen:
             self.event(f"{share}  {text}")
 
     def change(self, text: str) -> None:
-        """Write the line that changes; nothing without a terminal."""
+        """Replace the status line. Does nothing without a terminal."""
         if self._is_terminal:
             self._out.write(f"{_CLEAR}{text}", ending="")
             self._out.flush()
@@ -76,7 +76,7 @@ class Screen:
 
 
 def first_line(error: BaseException) -> str:
-    """What an exception says, in one line."""
+    """The first line of an exception's message."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     return lines[0] if lines else type(error).__name__
 

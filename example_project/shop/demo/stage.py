@@ -1,8 +1,7 @@
-"""Before the play: a database that answers, has all tables, and nothing of an earlier demo.
+"""Prepares the database for the demo: connects, migrates, and deletes the data of any earlier demo.
 
-`DATABASE_URL` may name a database that holds more than the demo. Taken away are the rows of the shop's own tables, the
-tasks of the shop's own functions with their attempts, links, events and schedule, and the rows of the demo's own
-stopped or dead workers.
+`DATABASE_URL` may name a database that holds other data too. Only these rows are deleted: those in the shop's own
+tables, the shop's tasks with their attempts, links, events and schedule, and the demo's stopped or dead workers.
 """
 
 import time
@@ -19,24 +18,24 @@ from example_project.shop import tasks
 from example_project.shop.demo.screen import first_line
 from example_project.shop.models import Order, Product, Receipt
 
-#: The functions of the play, whose tasks the report counts, and those that `--serve` adds to look at.
+#: The demo's task functions, which the report counts, and the sample tasks that `--serve` adds.
 FUNCTIONS = [tasks.send_receipt.module_path, tasks.restock.module_path, tasks.pack.module_path]
 SHIPPING = [tasks.print_label.module_path, tasks.ship.module_path, tasks.tell_support.module_path]
 REPORT = tasks.report_sales.module_path
 EXHIBITS = [tasks.call_supplier.module_path, tasks.send_newsletter.module_path]
-#: Worker names of the demo begin with it.
+#: The prefix of the names of the demo's workers.
 NAME = "demo-"
-#: A worker of the demo that has been silent for so long is dead: it says that it lives every second.
+#: A demo worker counts as dead after this long without a heartbeat. It normally sends one every second.
 SILENT_SECONDS = 4.0
 
 PRODUCTS = {"Tea": 4, "Coffee": 9, "Mug": 12, "Kettle": 39, "Spoon": 3, "Honey": 7, "Biscuits": 5, "Teapot": 45}
 
 
 def reach() -> str:
-    """Connect, which starts the private server unless DATABASE_URL names one; returns what answered.
+    """Connect, which starts the private server unless DATABASE_URL is set. Returns the server's version.
 
     Raises:
-        CommandError: nobody answers.
+        CommandError: the database cannot be reached.
     """
     try:
         connection.ensure_connection()
@@ -47,7 +46,7 @@ def reach() -> str:
 
 
 def prepare() -> None:
-    """Migrate, and clear the stage."""
+    """Migrate, delete the data of any earlier demo, and create the products."""
     call_command("migrate", verbosity=0, interactive=False)
     _wait_for_silence()
     _clear()
@@ -55,7 +54,7 @@ def prepare() -> None:
 
 
 def _wait_for_silence() -> None:
-    """Two demos at once would take each other's rows away.
+    """Make sure that no other demo is running, because two demos would delete each other's rows.
 
     Raises:
         CommandError: a worker of another demo is alive.

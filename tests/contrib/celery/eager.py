@@ -1,4 +1,4 @@
-"""Eager calls and what they do, written once for Celery and for our package. As a script, it reports on Celery."""
+"""Eager calls that run on both Celery and our package. Run as a script, it prints Celery's outcomes."""
 
 import json
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""What a call of a task becomes, and what its function gets."""
+"""How a call is stored, and which arguments and request its function receives."""
 
 import asyncio
 import pickle

@@ -1,4 +1,4 @@
-"""Real libraries for Celery, with a real worker. Cases share a shop, because its start takes longer than they do."""
+"""Real Celery libraries with a real worker. The cases share one project, because it is slow to start."""
 
 import re
 import signal

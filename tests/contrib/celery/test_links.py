@@ -27,7 +27,7 @@ def heard():
 
 @pytest.fixture
 def tell(app, heard):
-    """It has room for one argument, so as an errback it gets an id."""
+    """A task that takes one argument, so as an errback it receives the task id."""
     return app.task(name="tell")(lambda value: heard.append(value))
 
 

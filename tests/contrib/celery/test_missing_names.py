@@ -1,4 +1,4 @@
-"""The errors for names that the package does not have, and the small helpers that it has."""
+"""The errors for Celery names that the package lacks, and the small helpers that it provides."""
 
 import copy
 import inspect

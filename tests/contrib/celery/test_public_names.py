@@ -33,7 +33,7 @@ def paths(celery):
 
 @pytest.fixture
 def modules(paths):
-    """Celery's module and ours, where there are both."""
+    """Pairs of Celery's module and ours, for the modules that exist in both."""
     both = [path for path in paths if not failure(import_module, OURS + path)]
     return [(import_module("celery" + path), import_module(OURS + path)) for path in both]
 
@@ -74,7 +74,7 @@ def is_bare(message):
 
 
 def lookup(thing, name):
-    """Like `getattr`, but it runs no property: those of results query."""
+    """Like `getattr`, but without evaluating properties, since those of results query the database."""
     missing = object()
     found = inspect.getattr_static(thing, name, missing)
     return getattr(thing, name) if found is missing else found

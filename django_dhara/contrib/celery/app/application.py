@@ -47,7 +47,7 @@ class Celery:
     ResultSet = result.ResultSet
     signature = staticmethod(canvas.signature)
     task_cls: Any = AnyTask
-    #: It was made because the project had no app.
+    #: True for the default app that is created when the project has none.
     is_implicit = False
 
     __getattr__ = missing_attribute
@@ -173,7 +173,7 @@ class Celery:
         return made
 
     def built_in_task(self, name: str) -> AnyTask:
-        """A task of this package. It has the class of the app's tasks, which may prepare each run, but no options."""
+        """A built-in task. It uses the app's task class, which may set up each run, but not that class's options."""
         made, backend = _state.declared.built_in, _lookup.backend()
         if name not in made:
             # Each call names its queue. The default only has to be one that the project has.
@@ -241,7 +241,7 @@ def _decorate(
     if not callable(function):
         raise TypeError(f"A task needs a function, not {function!r}. Give options by name, such as name=...")
     name = name or app.gen_task_name(function.__name__, function.__module__)
-    if known := app.tasks.get(name):  # as in Celery, the first one stays
+    if known := app.tasks.get(name):  # as in Celery, the first registration wins
         if (known.__module__, known.__name__) != (function.__module__, function.__name__):
             _state.declared.shadowed[f"{function.__module__}.{function.__name__}"] = name
         return known

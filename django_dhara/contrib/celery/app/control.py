@@ -1,4 +1,4 @@
-"""`app.control`. It reads and changes rows, so no worker has to answer."""
+"""`app.control`. It reads and changes database rows instead of sending messages to workers."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ from django_dhara.contrib.celery.utils.functional import maybe_list
 from django_dhara.states import EXPIRED, State
 from django_dhara.tasks import registry
 
-#: An answer by the name of each worker; None if there is no worker.
+#: The replies by worker name, or None if there are no workers.
 Answers = dict[str, Any] | None
-#: The longest list of `scheduled()` and of `revoked()`.
+#: The most entries that `scheduled()` and `revoked()` return.
 MAX_SCHEDULED = 10_000
-#: How far `revoked()` looks back. Celery's workers remember an id for as long.
+#: How far back `revoked()` looks. Celery's workers remember revoked ids for the same time.
 REVOKED_PERIOD = timedelta(hours=3)
-#: In place of a value that may be a secret.
+#: Shown instead of a value that may be secret.
 HIDDEN = "********"
-#: `conf()` shows the values of these settings only. A URL may have a password, and so may the arguments of an entry.
+#: `conf()` shows only the values of these settings. URLs and the arguments of beat entries may contain passwords.
 _SHOWN_SETTINGS = EFFECTIVE.keys() - {"beat_schedule", "broker_url", "task_routes"}
 
 
 class Inspect:
-    """Questions about the workers with a recent heartbeat.
+    """Reports on the workers that have a recent heartbeat.
 
     Args:
         destination: the names of the workers. Default: all.
-        limit: the most workers that answer.
+        limit: the maximum number of workers to include.
         callback: is called with the answer of each worker.
         pattern: only workers whose name matches. It is a glob, or with `matcher="pcre"` a regular expression.
     """
@@ -83,7 +83,7 @@ class Inspect:
         return self._ask(lambda worker: _Conf(shown, worker_concurrency=worker.concurrency))
 
     def registered(self, *taskinfoitems: str) -> Answers:
-        """The tasks that this process knows, each with those of the named attributes that it has."""
+        """The tasks that this process knows, each with the values of the requested attributes."""
         return self._ask(lambda worker: [_with_attributes(name, taskinfoitems) for name in registry.paths()])
 
     registered_tasks = registered
@@ -96,20 +96,20 @@ class Inspect:
         return self._ask(lambda worker: [_described(row, worker, safe) for row in _lookup.rows().owned_by(worker.id)])
 
     def reserved(self, safe: bool | None = None) -> Answers:
-        """No task: those that a worker has claimed are `active`, and the others are in their queue."""
+        """Always empty: claimed tasks are `active`, and all others are still in their queue."""
         return self._ask(lambda worker: [])
 
     def scheduled(self, safe: bool | None = None) -> Answers:
-        """The tasks that wait for their time. They belong to no worker, so the first one lists them all."""
+        """The tasks that are not due yet. They belong to no worker, so all are listed under the first one."""
         return self._ask(lambda worker: _scheduled(worker, safe) if worker.is_first else [])
 
     def query_task(self, *ids: Any) -> Answers:
-        """Those of these tasks that are `active` or `scheduled`, by id. The ids can also be given as one list."""
+        """Look up tasks by id, if they are `active` or `scheduled`. The ids can also be given as one list."""
         wanted = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
         return self._ask_about(lambda: _row_ids(wanted), _queried)
 
     def revoked(self) -> Answers:
-        """The ids of the tasks that were revoked or have expired lately, the newest first. Each worker lists all."""
+        """The ids of recently revoked or expired tasks, newest first. Every worker lists all of them."""
         return self._ask_about(_revoked, lambda worker, ids: ids)
 
     def _ask(self, question: Callable[[Any], Any]) -> Answers:
@@ -117,7 +117,7 @@ class Inspect:
 
     @blocking
     def _ask_about(self, read: Callable[[], Any], question: Callable[[Any, Any], Any]) -> Answers:
-        """`read` queries once what the answers of all workers need."""
+        """Call `read` once to load shared data, then call `question` with each worker and that data."""
         if not (workers := self._workers()):
             return None
         facts = read()
@@ -179,7 +179,7 @@ def _with_attributes(name: str, attributes: Iterable[str]) -> str:
 
 
 def _queues(worker: Any) -> list[dict[str, str]]:
-    """The queue "default" is also listed under Celery's name, since health checks look for those of the settings."""
+    """List a worker's queues. "default" also appears as "celery", since health checks look for the configured names."""
     conf = _state.get_current_app().conf
     configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
     known = registry.queues(worker.backend) | {"default" if name == "celery" else name for name in configured}
@@ -199,7 +199,7 @@ def _scheduled(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
 
 
 def _row_ids(ids: Iterable[str]) -> dict[str, str]:
-    """The ids of the rows that stand for these tasks, each with the id that was asked for."""
+    """Map the ids of these tasks' current rows to the Celery ids that were asked for."""
     found = {id_: result for id_ in ids if (result := _lookup.find(id_))}
     return {str(each.id): id_ for id_, result in found.items() for each in _lookup.successors(result)}
 
@@ -211,7 +211,7 @@ def _queried(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
 
 
 def _revoked() -> list[str]:
-    """A task that is still running after `revoke(terminate=True)` counts, too."""
+    """The ids of revoked tasks, including those that are still running after `revoke(terminate=True)`."""
     rows = _lookup.rows().filter(backend=_lookup.backend().alias).only("id", "metadata")
     stopping = rows.running().filter(cancel_requested_at__isnull=False)
     ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")

@@ -1,4 +1,4 @@
-"""`app.conf`. It reads its source at each use, so it can be made while settings load, and tests can override them."""
+"""`app.conf`. It reads its source on every access, so it can be created while settings load, and sees overrides."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ EFFECTIVE: dict[str, tuple[Any, str]] = {
 }
 _OLD = {name: old for name, (_, old) in EFFECTIVE.items()}
 _RENAMED = {old: name for name, old in _OLD.items()}
-#: Celery's other settings begin like this. They read as None unless they are set.
+#: The prefixes of Celery's other settings, which read as None unless they are set.
 _FAMILIES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
-#: The settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery begin like this.
+#: The prefixes of the settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
 OF_LIBRARIES = ("email_", "once", "singleton_", "task_tenant_")
 _MISSING = object()
 
@@ -53,11 +53,11 @@ class Settings(MutableMapping[str, Any]):
     def __init__(self) -> None:
         defaults = {name: default for name, (default, _) in EFFECTIVE.items()}
         defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects add to these
-        defaults |= {"task_protocol": 2}  # libraries ask whether a call has headers
+        defaults |= {"task_protocol": 2}  # libraries check it to see whether calls have headers
         vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
 
     def read_from(self, source: Any, namespace: str | None) -> None:
-        """Use a mapping, an object or its path. Names begin with the namespace there, if there is one."""
+        """Read settings from a mapping, an object or a dotted path. `namespace` is the prefix of their names there."""
         vars(self).update(_source=source, _prefix=f"{namespace.rstrip('_')}_" if namespace else self._prefix)
         _state.declared.changes += 1
 
@@ -103,14 +103,14 @@ class Settings(MutableMapping[str, Any]):
     __delattr__ = __delitem__
 
     def given(self) -> dict[str, str]:
-        """The names of the settings that the project has made, each with the project's spelling."""
+        """Map the name of each setting that the project has set to the spelling that the project used."""
         source = self._loaded()
         keys = source if isinstance(source, Mapping) else dir(source)
         found = {self._name(key): key for key in keys if key.startswith((self._prefix or "CELERY", *_FAMILIES))}
         return found | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:
-        """The old names that are read in spite of a namespace, each with its new one."""
+        """Map the pre-Celery 4 names that are still read, although there is a namespace, to their new names."""
         source, new = self._loaded(), {old: self._prefix + name.upper() for name, old in _OLD.items()}
         keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
         return {old: new[old] for old in sorted(keys & new.keys()) if new[old] not in keys}

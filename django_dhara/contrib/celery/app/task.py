@@ -49,7 +49,7 @@ class _AppProperty(property):
 
 
 class Task:
-    """A task with Celery's methods. One object serves all runs of a process. An option of None follows the app."""
+    """A task with Celery's API. All runs in a process share one instance. Options set to None use the app's setting."""
 
     MaxRetriesExceededError = MaxRetriesExceededError
     AsyncResult = result.AsyncResult
@@ -62,7 +62,7 @@ class Task:
     soft_time_limit: float | None = None
     #: Run again if the worker is lost.
     acks_late: bool | None = None
-    #: With `acks_late`: also if only the child process dies.
+    #: With `acks_late`: also run again if only the child process dies.
     reject_on_worker_lost: bool | None = None
     #: Check the arguments against the signature of the function before the enqueue.
     typing: bool | None = None
@@ -78,22 +78,22 @@ class Task:
     #: Further options for `django_dhara.task`, such as `limits`, `unique` and `aliases`.
     dhara: Kwargs = None
 
-    # Results, starts and failures are stored whatever these say.
+    # Results, starts and failures are always stored, regardless of these options.
     ignore_result = False
     track_started = False
     throws: Sequence[type[BaseException]] = ()
     #: Such as "10/m". It counts over all workers together.
     rate_limit: str | float | None = None
-    # A system check says what to use in place of this.
+    # Has no effect. A system check says what to use instead.
     serializer: str | None = None
 
-    #: It is only a name, as `send_task` takes it: another project has the function, or it is not Celery's.
+    #: True for a task that `send_task` knows only by name: it belongs to another project, or is not a Celery task.
     is_foreign = False
     _app: Celery | None = None
     #: The decorated function. A task that is written as a class has none.
     __wrapped__: Callable[..., Any]
 
-    # Class methods in Celery, which `__getattr__` would not catch.
+    # These are class methods in Celery, so `__getattr__` would not catch them.
     add_around, annotate, bind = refusing("add_around"), refusing("annotate"), refusing("bind")
     __getattr__ = missing_attribute
 
@@ -114,7 +114,7 @@ class Task:
 
     @classmethod
     def _get_app(cls) -> Celery:
-        """Task classes of libraries call it."""
+        """Third-party task classes call this private method of Celery's."""
         return cls.app
 
     @property
@@ -123,11 +123,11 @@ class Task:
         return _native.task_of(self)
 
     def run_in_worker(self, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """The function of `native`. Only workers call it."""
+        """The function that the `native` task runs. Only workers call it."""
         return _running.in_worker(self, context, args, kwargs)
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
-        """The function."""
+        """The body of the task."""
         raise NotImplementedError(f"The task {self.name or self.__name__} has no method run() in this project.")
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -170,14 +170,14 @@ class Task:
         return self.apply(*_sending.as_received(self, args or (), kwargs or {}, options), **options)
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
-        """`delay()` is enough, and cannot lose the task after the commit."""
+        """Enqueue after the commit. Prefer `delay()`, which is transactional and so cannot lose the task."""
         transaction.on_commit(partial(self.delay, *args, **kwargs))
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
         transaction.on_commit(partial(self.apply_async, *args, **options))
 
     def apply(self, args: Args = None, kwargs: Kwargs = None, **options: Any) -> result.EagerResult:
-        """Run now with hooks and signals, and retry without delay. An exception stays in the result unless `throw`."""
+        """Run now, with hooks and signals, and retry without delay. Unless `throw`, exceptions go into the result."""
         return _running.eagerly(self, args or (), kwargs or {}, options)
 
     def signature(self, args: Args = None, *more: Any, **options: Any) -> Signature:
@@ -186,15 +186,15 @@ class Task:
     subtask = signature
 
     def s(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """A call for later. In a chain it also gets the result of the step before it, as its first argument."""
+        """Return a signature. In a chain, it also gets the previous step's result as its first argument."""
         return self.signature(args, kwargs)
 
     def si(self, /, *args: Any, **kwargs: Any) -> Signature:
-        """A call for later, with exactly these arguments."""
+        """Return an immutable signature, which gets exactly these arguments."""
         return self.signature(args, kwargs, immutable=True)
 
     def map(self, it: Iterable[Any]) -> Signature:
-        """A call for later of one task that calls this function with each item."""
+        """Return the signature of a single task that calls this function with each item."""
         return xmap(self.s(), it)
 
     def starmap(self, it: Iterable[Any]) -> Signature:
@@ -209,7 +209,7 @@ class Task:
 
     @property
     def request(self) -> Context:
-        """The current run of this task in this thread. Outside of one, a lasting request that tests may write to."""
+        """The request of this task's run in this thread. Outside a run, a persistent one that tests may modify."""
         current = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
         return current if current is not None else vars(self).setdefault("_default_request", Context())
 
@@ -250,7 +250,7 @@ class Task:
         return retry
 
     def replace(self, sig: Signature) -> Any:
-        """End this run. Whoever waits for the task waits for `sig`, and gets its result."""
+        """End this run and replace the task with `sig`. Anything that waits for the task gets the result of `sig`."""
         if type(sig) is chain and not sig.tasks:
             raise ImproperlyConfigured(f"Cannot replace with an empty chain: let {self.name} return a value instead.")
         return self.on_replace(sig)
@@ -272,7 +272,7 @@ class Task:
         If the function then raises `Ignore`, the state stays.
 
         Raises:
-            NotSupported: it is a final state, or that of another task.
+            NotSupported: `state` is a final state, or `task_id` names another task.
         """
         if state in states.READY_STATES or task_id not in (None, self.request.id):
             raise NotSupported(
@@ -291,7 +291,7 @@ class Task:
         """Called when the task is registered."""
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Called before each run. What it raises counts as raised by the function."""
+        """Called before each run. An exception from it is treated like one from the function."""
 
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
         """Called when the function has returned."""

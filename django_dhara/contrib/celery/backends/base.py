@@ -1,4 +1,4 @@
-"""Lets celery-progress load."""
+"""Exists so that celery-progress can be imported."""
 
 
 class DisabledBackend:

@@ -1,4 +1,4 @@
-"""Signatures, and the flows that are made of them. All tasks of a flow are enqueued at once, and wait by `after`."""
+"""Signatures, and the flows built from them. A flow's tasks are all enqueued at once, and ordered with `after`."""
 
 from django_dhara.contrib.celery.canvas._flows import chain, chord, enqueue_whole, group
 from django_dhara.contrib.celery.canvas._maps import chunks, xmap, xstarmap

@@ -1,7 +1,7 @@
 """Groups, chains and chords.
 
-As in Celery, a step that follows a group is the body of a chord, whether `chord` is written or not. It gets the options
-of that group, and its errbacks hear of failures in that group.
+As in Celery, a step that follows a group is the body of a chord, even without an explicit `chord`. It inherits the
+group's options, and its errbacks are called for failures in the group.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from django_dhara.contrib.celery.utils import uuid
 from django_dhara.tasks.after import after_of
 
 _LINKS = ("link", "link_error")
-#: The options that only the first step of a flow gets, and the bodies of its chords do not.
+#: Options that apply only to the first step of a flow, and not to the bodies of its chords.
 _TIMES = ("countdown", "eta", "expires")
 
 
@@ -45,7 +45,7 @@ class _Flow(Signature):
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """Celery has the parts of a flow among its `kwargs`. Here they are under `tasks`."""
+        """Accept both formats: Celery stores a flow's parts in `kwargs`, and this package stores them under `tasks`."""
         kwargs = dict(d.get("kwargs") or {})
         if "tasks" in d:
             made = cls._of_parts(d["tasks"])
@@ -90,7 +90,7 @@ class _Flow(Signature):
 
 @Signature.register_type("celery.group")
 class group(_Flow):  # noqa: N801 - Celery's name
-    """Calls that run side by side. Its result is the list of theirs."""
+    """Calls that run in parallel. The group's result is the list of their results."""
 
     _kind = "group"
 
@@ -130,7 +130,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     @keywords(sig="callback")
     def link(self, callback: Signature) -> Any:
-        """As in Celery, it follows the first member and gets no result. To follow all members, use a chord."""
+        """As in Celery, the callback follows the first member and gets no result. To follow all, use a chord."""
         if not self.tasks:
             raise ValueError("An empty group has no member that a callback could follow. Use chord(header, callback).")
         return self.tasks[0].link(signature(callback).set(immutable=True))
@@ -155,7 +155,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
     def enqueue(self, place: Place) -> GroupResult:
         result = GroupResult(self.id or uuid())
-        # If a step follows, the errbacks of that step hear of earlier groups, and those of the members do not.
+        # If another step follows, failures in earlier groups trigger that step's errbacks and not those of the members.
         header = () if place.followers.get("chain") else place.header
         shared = replace(place, continues=None, followers={}, header=header)
         shared = replace(shared, inputs=()) if self.immutable else shared
@@ -168,7 +168,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
 
 @Signature.register_type("celery.chain")
 class chain(_Flow):  # noqa: N801 - Celery's name
-    """Calls that run one after another, each with the result of the one before it. Its result is that of the last."""
+    """Calls that run in sequence, each with the previous one's result. The chain's result is that of the last call."""
 
     _kind = "chain"
 
@@ -185,14 +185,14 @@ class chain(_Flow):  # noqa: N801 - Celery's name
 
     @classmethod
     def of_pair(cls, first: Signature, second: Signature) -> chain:
-        """`first | second`. An empty group stays, because Celery gives its empty list to a further step."""
+        """Build `first | second`. An empty group is kept, because Celery passes its empty list to the next step."""
         made = cls(first, second)
         if isinstance(second, group) and _is_empty(second):
             made.tasks.append(group())
         return made
 
     def steps(self) -> Iterator[Signature]:
-        """Copies of the steps, with their share of the arguments and options of the chain."""
+        """Yield copies of the steps, each with the chain's arguments and options that apply to it."""
         tasks, options = _without_empty(self["tasks"]), self._options_without()
         for index, each in enumerate(tasks):
             step = each.clone(**options) if index else each.clone(self.args, self.kwargs, **options)
@@ -312,14 +312,14 @@ class chord(chain):  # noqa: N801 - Celery's name
         self["tasks"][0].set_immutable(immutable)
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """The links of the call are added to those of the chord. For other signatures they replace them."""
+        """Add the call's links to the chord's own links. Other signatures replace theirs instead."""
         call = self.clone()
         for name in _LINKS:
             call.extend_list_option(name, options.pop(name, None))
         return chain.apply_async(call, args, kwargs, **options)
 
     def _close(self, last: Signature) -> None:
-        """Unlike a chain, a chord uses `link()` of its body, so a group as its body has each callback once."""
+        """Unlike a chain, a chord calls `link()` on its body, so a group body runs each callback only once."""
         if self.id and not last.id:
             last.id = self.id
         for each in self._links("link"):
@@ -332,7 +332,7 @@ class chord(chain):  # noqa: N801 - Celery's name
 
 @blocking
 def enqueue_whole(flow: Signature, place: Place) -> Any:
-    """Enqueue all tasks of a signature, or none."""
+    """Enqueue all tasks of a signature atomically."""
     with _lookup.backend().atomic():
         return flow.enqueue(place)
 
@@ -347,7 +347,7 @@ def _without_empty(steps: list[Signature]) -> list[Signature]:
 
 
 def _is_all_groups(step: Signature) -> bool:
-    """Whether all of it becomes the header of the next step."""
+    """Whether the whole step becomes the chord header of the next step."""
     return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_is_all_groups, step["tasks"])))
 
 
@@ -366,7 +366,7 @@ def _enqueued_in(result: GroupResult) -> Iterator[Any]:
 
 
 def _ends_chain(result: object) -> bool:
-    """An eager step was ignored, or a task class with a lock has declined the call."""
+    """Whether the chain stops here: an eager step was ignored, or a locking task class rejected the call."""
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 

@@ -1,4 +1,4 @@
-"""Calls of one task for many items: all in one task, or in a group of such tasks."""
+"""`map`, `starmap` and `chunks`: call a task for many items, in a single task or in a group of tasks."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class chunks(group):  # noqa: N801 - Celery's name
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """Only Celery writes such a dict. Here chunks are stored as their group."""
+        """Load chunks that Celery serialized. This package serializes them as a group."""
         return cls(d["kwargs"]["task"], d["kwargs"]["it"], d["kwargs"]["n"], **d.get("options") or {})
 
     @classmethod

@@ -1,4 +1,4 @@
-"""`Signature`, a call of one task for later."""
+"""`Signature`: a task with its arguments and options, to be called later."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _option(key: str) -> Any:
 
 
 class Signature(dict[str, Any]):
-    """A call for later. It is a dict, so it can be an argument of a task; `signature()` turns that back."""
+    """A deferred call. It is a dict, so it can be passed to a task; `signature()` converts the dict back."""
 
     #: The subclasses that `from_dict` can make: by `subtask_type`, or by their `task` if they are Celery's own.
     TYPES: ClassVar[dict[str, Any]] = {}
@@ -86,7 +86,7 @@ class Signature(dict[str, Any]):
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Signature:
-        """The signature that has become this dict, here or in Celery."""
+        """Rebuild a signature from its dict form, as written by this package or by Celery."""
         if "task" not in d:
             raise TypeError(f"Expected a signature such as task.s(...), not a dict with the keys {list(d)}.")
         kind = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
@@ -148,7 +148,7 @@ class Signature(dict[str, Any]):
 
     @property
     def can_be_frozen(self) -> bool:
-        """False if a task in it is unique. Such a task cannot have an id that was chosen before."""
+        """False if the signature contains a unique task, whose id cannot be chosen in advance."""
         return "unique" not in (self.type.dhara or {})
 
     # ------------------------------------------------------------------------------------------------------------ links
@@ -204,7 +204,7 @@ class Signature(dict[str, Any]):
 
 
 def signature(task: Any, *args: Any, **options: Any) -> Signature:
-    """The signature of a task or of its name, or the one that has become this dict."""
+    """Return a signature for a task, a task name, or a serialized signature."""
     if isinstance(task, Signature):
         return task.clone()
     if isinstance(task, Mapping):

@@ -8,7 +8,7 @@ _UNITS = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
 
 
 def get_exponential_backoff_interval(factor: int, retries: int, maximum: int, full_jitter: bool = False) -> int:
-    """Seconds that double with each retry, from `factor` to `maximum`. With jitter, any number up to these."""
+    """A delay in seconds that doubles with each retry, from `factor` to `maximum`. Jitter picks a random lower one."""
     longest: int = max(min(factor * 2**retries, maximum), 0)
     return randint(0, longest) if full_jitter else longest
 

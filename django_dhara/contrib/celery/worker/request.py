@@ -1,5 +1,5 @@
-"""Lets modules load that extend Celery's worker with a request class."""
+"""Exists so that modules which define a custom Celery request class can be imported."""
 
 
 class Request:
-    """Workers do not use its subclasses. A system check names the tasks that have one, and what to use instead."""
+    """Workers do not use request classes. A system check reports the tasks that have one, and says what to use."""

@@ -34,7 +34,7 @@ class Command(BaseCommand):
     def handle(self, *, orders: int, serve: bool, **_: object) -> None:
         if orders < FEWEST and not (serve and orders == 0):
             raise CommandError(f"--orders is at least {FEWEST}, so that there is a worker to kill (or 0 with --serve).")
-        # SIGTERM ends it as Ctrl-C does, with all its processes. A shell's background job starts with SIGINT ignored.
+        # Handle SIGTERM like Ctrl-C. SIGINT is set too, because a shell starts background jobs with it ignored.
         for word in (signal.SIGINT, signal.SIGTERM):
             signal.signal(word, signal.default_int_handler)
         os.environ.setdefault("PGCONNECT_TIMEOUT", "10")

@@ -1,1 +1,1 @@
-"""Tasks and cases that run on Celery and on Dhara alike. Only the processes of `test_differential` import them."""
+"""Tasks and cases that run on both Celery and Dhara. Only the subprocesses of `test_differential` import them."""

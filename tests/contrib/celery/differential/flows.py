@@ -39,7 +39,7 @@ cases("flow", {name: lambda t, build=build: build(t).delay() for name, build in 
 
 @case
 def dicts_of_either_side(t):
-    """Each side sends the dicts that Celery has written, and its own. Celery's result of chunks is then another."""
+    """Each side sends Celery's serialized signatures and its own. Chunks are omitted: Celery's result would differ."""
     own = json.loads(json.dumps([build(t) for name, build in SHAPES.items() if name != "chunks"]))
     if IS_CELERY:
         append("../dicts", own)

@@ -1,4 +1,4 @@
-"""The app, on the package that the settings name, and what lets a case see the work of the worker."""
+"""The Celery app, built on the package that the settings name, and helpers for observing the worker."""
 
 import json
 from contextlib import suppress
@@ -17,12 +17,12 @@ app.config_from_object("django.conf:settings", namespace="CELERY")
 
 
 def plain(value):
-    """What JSON lacks becomes its `repr`, which has the class and the arguments of an exception."""
+    """Convert a value to JSON types. Other objects become their `repr`, which shows an exception's class and args."""
     return json.loads(json.dumps(value, default=lambda each: name_in_celery(each) or repr(each)))
 
 
 def name_in_celery(error):
-    """Celery's own exceptions are compared by what catches them. Each side has its own messages."""
+    """The name of the Celery exception class that catches this error. Messages differ between the two sides."""
     names = ("ChordError", "SoftTimeLimitExceeded", "TaskRevokedError", "TimeLimitExceeded")
     return next((name for name in names if isinstance(error, getattr(exceptions, name))), None)
 
@@ -40,7 +40,7 @@ def read(name):
 
 
 def is_idle():
-    """Whether all that can run has run. A task of Celery sends its followers before it counts as ended."""
+    """Whether nothing is left to run. Celery sends a task's followers before the task counts as finished."""
     return sum(read("messages")) == 0 if IS_CELERY else not dhara_has_work()
 
 
@@ -66,7 +66,7 @@ def dhara_has_work():
 
 
 def watch_messages():
-    """Celery has no list of its unfinished tasks. Count the messages that are sent, and those that are done with.
+    """Count the messages that are sent and finished, because Celery has no list of its unfinished tasks.
 
     Call it after all other receivers are connected, so that a task ends after them.
     """

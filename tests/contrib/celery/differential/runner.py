@@ -1,7 +1,7 @@
-"""Runs all cases side by side, and writes what has happened in each to `report.json`.
+"""Runs all cases concurrently, and writes their outcomes to `report.json`.
 
-A case is a generator. It sends its tasks and yields; when the worker has nothing left to do, it goes on and returns
-what it has seen. Its outcome is that value, and the values that each of its tasks has recorded.
+A case is a generator. It sends its tasks and yields. Once the worker is idle, the case resumes and returns what it
+observed. Its outcome is that value, plus the values that its tasks recorded.
 """
 
 import json
@@ -64,7 +64,7 @@ class Scene:
         return [self.name, label]
 
     def label(self, result, label):
-        """Name an id that no run will name."""
+        """Assign a label to an id that no run records."""
         self.labels[result.id] = label
         return result
 
@@ -75,7 +75,7 @@ class Scene:
         until(lambda: any(each[0] == label for each in self.records()))
 
     def outcome(self, returned):
-        """Each id is replaced by the label of the first task that ran with it. Runs are sorted: their order is free."""
+        """Replace each id with the label of the first task that used it, and sort the runs, whose order varies."""
         records = self.records()
         labels = {id_: label for label, id_, _ in reversed(records)} | self.labels
 

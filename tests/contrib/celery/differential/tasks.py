@@ -30,7 +30,7 @@ def task(**options):
 
 @task()
 def step(*args, tag, **kwargs):
-    """Its result shows the way that its arguments have come."""
+    """Return a string that traces the steps that its arguments passed through."""
     record(tag, [*args, kwargs] if kwargs else args)
     return f"{tag[1]}({', '.join(map(repr, args))})".replace("'", "")
 
@@ -103,7 +103,7 @@ def throw(*args, tag, kind, arguments=()):
 
 @task(bind=True, default_retry_delay=0)
 def look(self, *args, tag, at, retry=None):
-    """Record attributes of the request, or items of them. Of times and followers, only whether there are any."""
+    """Record attributes of the request. For times and followers, record only whether they are set."""
     for name in at.split():
         value = reduce(lambda whole, part: (whole or {}).get(part), name.split("."), self.request)
         is_vague = name in ("eta", "expires", "chain", "callbacks", "errbacks")
@@ -174,7 +174,7 @@ def too_soft(*, tag):
 
 @task(bind=True, default_retry_delay=0)
 def mail(self, addresses, *, tag):
-    """Retry each address that fails on its own. Those with a question mark fail once."""
+    """Retry each failing address separately. Addresses with a question mark fail once."""
     for address in addresses:
         if "?" in address and not self.request.retries:
             self.retry([[address]], throw=False)
@@ -213,7 +213,7 @@ def automatic(self, *, tag, kind="OSError"):
 
 @task(bind=True, autoretry_for=(Exception,), max_retries=2, default_retry_delay=0)
 def give_up(self, *, tag):
-    """A task of its own, because Celery keeps this limit on the task, where it would reach other cases."""
+    """A separate task, because Celery stores this limit on the task, where it would affect other cases."""
     record(tag, self.request.retries)
     raise self.retry(exc=OSError(tag[1]), max_retries=0)
 

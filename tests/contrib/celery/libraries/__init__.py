@@ -1,1 +1,1 @@
-"""Modules of a shop with libraries for Celery. Tests copy them into its package, and only its processes import them."""
+"""Modules of a shop that uses Celery libraries. Tests copy them into the shop, and only its processes import them."""

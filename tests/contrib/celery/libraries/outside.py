@@ -1,4 +1,4 @@
-"""A mail server and Sentry. Both only print what they get."""
+"""Fakes for a mail server and Sentry, which print what they receive."""
 
 from django.core.mail.backends.base import BaseEmailBackend
 from sentry_sdk.transport import Transport
