@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 #: Size of the cache of valid tasks in `validate_task`.
-MAX_REMEMBERED = 10_000
+VALIDATION_CACHE_SIZE = 10_000
 
 
 def _cache_key(task: DjangoTask) -> tuple[Any, ...] | None:
@@ -93,7 +93,7 @@ class QueueBackend(BaseTaskBackend):
             self._last_valid = task
             return
         self._validate(task)
-        if len(self._valid) >= MAX_REMEMBERED:
+        if len(self._valid) >= VALIDATION_CACHE_SIZE:
             self._valid.clear()
         if key is not None:
             self._valid.add(key)

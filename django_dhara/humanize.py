@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 import re
+from typing import TYPE_CHECKING
 
 from django.utils.formats import get_format, number_format
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
+
+from django_dhara import _moved
 
 #: Characters that are invisible or change how the rest is displayed: control characters, line separators, zero-width
 #: characters and marks of text direction.
@@ -34,7 +37,7 @@ def _escaped(match: re.Match[str]) -> str:
 def span(seconds: float) -> str:
     """Format a duration: "0.4 s", "40 s", "5 min", "3 h 20 min", "2 d 4 h"."""
     if 0 < seconds < 1:
-        return _("%s s") % pointed(f"{max(seconds, 0.001):.3f}".rstrip("0"))
+        return _("%s s") % localize_decimal(f"{max(seconds, 0.001):.3f}".rstrip("0"))
     whole = round(seconds)
     if whole < _MINUTE:
         return _("%s s") % whole
@@ -78,7 +81,7 @@ def grouped(number: float) -> str:
     return number_format(number, use_l10n=True, force_grouping=True)
 
 
-def pointed(text: str) -> str:
+def localize_decimal(text: str) -> str:
     """Put the active language's decimal separator into a formatted number: "7.5" or "7,5"."""
     return text.replace(".", get_format("DECIMAL_SEPARATOR"))
 
@@ -103,13 +106,17 @@ def short_time(seconds: float | None) -> str:
         return "–"
     size, unit = next((size, unit) for below, size, unit in _UNITS if seconds < below)
     value = seconds / size
-    return f"{pointed(f'{value:.1f}')} {_(unit)}" if value < 9.95 else f"{grouped(round(value))} {_(unit)}"
+    return f"{localize_decimal(f'{value:.1f}')} {_(unit)}" if value < 9.95 else f"{grouped(round(value))} {_(unit)}"
 
 
 def rate(number: float) -> str:
     """Format a rate with about three significant digits. A positive rate below 0.01 becomes "<0.01"."""
     if 0 < number < 0.01:
-        return f"<{pointed('0.01')}"
+        return f"<{localize_decimal('0.01')}"
     if number >= 99.5 or number == 0:
         return grouped(round(number))
-    return pointed(f"{number:.2g}" if number < 1 else f"{number:.3g}")
+    return localize_decimal(f"{number:.2g}" if number < 1 else f"{number:.3g}")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -31,12 +31,12 @@ app_name = "dhara_probes"
 #: How long an answer is reused, and the time limit for each statement.
 FRESH_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
 #: The maximum number of cached results. Callers choose the query parameters, so the cache would otherwise be unbounded.
-MAX_QUESTIONS = 100
+MAX_CACHED_RESULTS = 100
 #: Longest name or HOST:PID in a query.
 MAX_CHARACTERS = 300
 
 
-class Recent:
+class ProbeCache:
     """Caches probe results for one second. Only one request runs a check at a time; the others wait for its result."""
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
@@ -51,7 +51,7 @@ class Recent:
             asked, findings = self._known.get(wanted, (float("-inf"), []))
             if self._clock() - asked > FRESH_SECONDS:
                 findings = look()
-                if len(self._known) >= MAX_QUESTIONS:
+                if len(self._known) >= MAX_CACHED_RESULTS:
                     self._known.clear()
                 self._known[wanted] = self._clock(), findings
             return findings
@@ -59,7 +59,7 @@ class Recent:
             self._guard.release()
 
 
-_recent = Recent()
+_recent = ProbeCache()
 
 
 @csrf_exempt

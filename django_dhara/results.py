@@ -14,6 +14,7 @@ from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 from django.utils import timezone
 
+from django_dhara import _moved
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
@@ -263,7 +264,7 @@ def from_row(
     if has_current and row.worker_id:
         worker_ids.append(str(row.worker_id))
     if row.state == State.CANCELED:
-        end_canceled(errors)
+        append_canceled_error(errors)
     return make(
         task_of(row, imports=imports),
         id=str(row.id),
@@ -292,7 +293,7 @@ def in_django_time(value: datetime | None, alias: str) -> datetime | None:
     return timezone.make_naive(value, timezone.get_default_timezone()) if zone is None else value.astimezone(zone)
 
 
-def end_canceled(errors: list[TaskError]) -> None:
+def append_canceled_error(errors: list[TaskError]) -> None:
     """Append TaskCanceled to the errors of a canceled task, unless it is already the last error."""
     path = "django_dhara.errors.TaskCanceled"
     if not errors or errors[-1].exception_class_path != path:
@@ -380,3 +381,7 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     for row in found:
         runs = [Attempt(**run) for run in row.history]
         yield row, from_row(row, runs, *payload.decode(row.text), imports=imports)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

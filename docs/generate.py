@@ -324,7 +324,7 @@ def troubles_list() -> str:
     return "\n\n".join(map(_trouble, doctor.troubles()))
 
 
-def _trouble(trouble: doctor.Trouble) -> str:
+def _trouble(trouble: doctor.ProblemType) -> str:
     remedy = trouble.remedy.replace("{{", "{").replace("}}", "}")
     parts = [
         "\n\n".join(lines) if is_text else "```text\n{}\n```".format("\n".join(lines))

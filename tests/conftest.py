@@ -99,7 +99,9 @@ def _tasks_are_known():
 @pytest.fixture(autouse=True)
 def _nothing_is_throttled(monkeypatch):
     """A test hears what it causes, whatever was said a moment ago."""
-    monkeypatch.setattr(log_lines, "_throttle", log_lines.Repeats(log_lines.PAUSE_SECONDS, log_lines.LONGEST_SECONDS))
+    monkeypatch.setattr(
+        log_lines, "_throttle", log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.LONGEST_SECONDS)
+    )
 
 
 @pytest.fixture

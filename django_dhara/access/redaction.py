@@ -34,7 +34,7 @@ def is_redacting() -> bool:
 
     Searches by argument must then be refused, because their results would reveal redacted values.
     """
-    return bool(project.usable().redact) or _is_misspelt()
+    return bool(project.usable().redact) or _is_misspelled()
 
 
 def shown(function: str, text: str) -> Shown:
@@ -94,12 +94,12 @@ def _names(function: str) -> list[str]:
 
 def _hook() -> Callable[[str, Any], Any]:
     path = project.usable().redact
-    if not path or _is_misspelt():
+    if not path or _is_misspelled():
         raise ValueError("DHARA has invalid settings; `manage.py check` lists them")
     hook: Callable[[str, Any], Any] = import_string(path)
     return hook
 
 
-def _is_misspelt() -> bool:
+def _is_misspelled() -> bool:
     """Whether `DHARA` has an unknown key, or a `REDACT` that is not a path. Either may be meant to redact arguments."""
     return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.problems())

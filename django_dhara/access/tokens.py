@@ -32,7 +32,7 @@ _FORM = re.compile(r"dht_[A-Za-z0-9_-]{43}")
 #: Number of characters that are stored and shown to identify a token. The other 238 bits remain secret.
 _HINT = len(PREFIX) + 3
 #: The shortest time between two updates of `used_at`.
-_USE_NOTED = timedelta(minutes=1)
+_USED_AT_INTERVAL = timedelta(minutes=1)
 MAX_NAME_LENGTH = 100
 
 
@@ -119,14 +119,14 @@ def find(secret: Secret) -> Token | None:
         return None
     rows = Token.objects.using(alias()).filter(digest=secret.digest(), revoked_at__isnull=True)
     row = rows.filter(Q(expires_at__isnull=True) | Q(expires_at__gt=Now())).annotate(now=Now()).first()
-    if row is not None and (row.used_at is None or row.now - row.used_at > _USE_NOTED):
-        _note_use(row)
+    if row is not None and (row.used_at is None or row.now - row.used_at > _USED_AT_INTERVAL):
+        _record_use(row)
     return row
 
 
-def _note_use(row: Token) -> None:
+def _record_use(row: Token) -> None:
     """Update `used_at`, unless another transaction has locked the row: a request never waits for this."""
-    is_due = Q(used_at__isnull=True) | Q(used_at__lt=Now() - Value(_USE_NOTED))
+    is_due = Q(used_at__isnull=True) | Q(used_at__lt=Now() - Value(_USED_AT_INTERVAL))
     rows = Token.objects.using(alias())
     with transaction.atomic(using=alias()):
         unlocked = rows.filter(is_due, pk=row.pk).select_for_update(skip_locked=True)

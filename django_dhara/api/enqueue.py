@@ -153,7 +153,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     except TaskResultDoesNotExist:
         raise Problem("invalid", _GONE, field="tasks") from None
     except IdempotencyConflict as error:
-        position = _culprit(error, calls)
+        position = _conflicting_position(error, calls)
         raise _conflict(error, calls[position], caller).under(f"tasks[{position}]") from None
 
 
@@ -193,7 +193,7 @@ def check_call(call: Call, given: dict[str, Any]) -> None:
     try:
         check(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
-        raise unfit(error, given) from None
+        raise payload_problem(error, given) from None
     except InvalidTask as error:
         raise Problem("invalid", str(error), field="after") from None
     except Exception as error:
@@ -224,7 +224,7 @@ def _check_after(item: NewTask, upstreams: set[UUID]) -> None:
             raise Problem("invalid", detail, field=f"after[{position}]")
 
 
-def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
+def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Problem:
     """Return the error for a `payload` that the function or the database does not accept."""
     kind = "too-large" if isinstance(error, PayloadTooLarge) else "invalid"
     found = _PATH.fullmatch(str(error))
@@ -235,7 +235,7 @@ def unfit(error: ArgumentsError | PayloadError, given: dict[str, Any]) -> Proble
     return Problem(kind, found[3], field=f"payload{path}")
 
 
-def _culprit(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
+def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> int:
     """Find the position of the conflicting call: its arguments differ from those first used with the same key."""
     positions = [
         position

@@ -8,7 +8,7 @@ from uuid import UUID
 from pydantic import BaseModel, Field
 
 from django_dhara.api.schedule_schemas import Duration
-from django_dhara.api.schemas import MAX_PAGE, PAGE, OfBackend, Payload, Sent, Text, Told
+from django_dhara.api.schemas import MAX_PAGE, PAGE, OfBackend, Payload, Sent, Text, Timestamp
 
 
 class NewEvent(Sent):
@@ -44,7 +44,7 @@ class Published(BaseModel):
 class Topic(BaseModel):
     name: str
     subscribers: list[str] = Field(description="The dotted paths of the functions that subscribe in this site's code.")
-    published_at: Told | None = Field(description="The last event. Null if none is stored.")
+    published_at: Timestamp | None = Field(description="The last event. Null if none is stored.")
 
 
 class Topics(BaseModel):
@@ -67,8 +67,8 @@ class Event(BaseModel):
     id: UUID
     topic: str
     backend: str
-    published_at: Told
-    kept_until: Told
+    published_at: Timestamp
+    kept_until: Timestamp
     payload: Payload | dict[str, Any] | None = Field(
         description='As returned by DHARA["REDACT"]. Null if it was not kept, is hidden, or cannot be read.'
     )

@@ -52,7 +52,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
             for result in results:
                 enqueue.check_duplicate(result, caller, "topic")
     except (ArgumentsError, PayloadError) as error:
-        raise enqueue.unfit(error, {}) from None
+        raise enqueue.payload_problem(error, {}) from None
     tasks = [event_schemas.Consequence(id=UUID(each.id), type=each.task.module_path) for each in results]
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
@@ -66,7 +66,7 @@ def _backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> Dha
 
 
 def _keep(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
-    if not 0 <= (item.keep or 0) <= topics.LONGEST.total_seconds():
+    if not 0 <= (item.keep or 0) <= topics.MAX_RETENTION.total_seconds():
         raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep")
     return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
 

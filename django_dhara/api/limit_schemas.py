@@ -6,7 +6,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field
 
-from django_dhara.api.schemas import MAX_OFFSET, MAX_PAGE, PAGE, Deadline, OfBackend, Sent, Text, Told, Type
+from django_dhara.api.schemas import MAX_OFFSET, MAX_PAGE, PAGE, Deadline, OfBackend, Sent, Text, Timestamp, Type
 from django_dhara.limits.options import MAX_NUMBER
 from django_dhara.stats.limits import Status
 
@@ -36,8 +36,8 @@ class NewPause(Sent):
 
 
 class Pause(BaseModel):
-    since: Told
-    until: Told | None
+    since: Timestamp
+    until: Timestamp | None
     reason: str
 
 
@@ -79,7 +79,7 @@ class LimitedTask(BaseModel):
     type: str
     queue: str
     key: str | None = Field(description=_KEY)
-    since: Told = Field(description="When the task's run started or, for a waiting task, its due time.")
+    since: Timestamp = Field(description="When the task's run started or, for a waiting task, its due time.")
     worker_id: UUID | None
 
 

@@ -173,7 +173,7 @@ def _changed(request: HttpRequest, subject: Subject, verb: str, change: Callable
     return LimitChanged(name=subject.name, key=subject.value or None, backend=subject.backend, changed=changed)
 
 
-def _limit(limit: seen.LimitSeen) -> dict[str, Any]:
+def _limit(limit: seen.LimitState) -> dict[str, Any]:
     return {
         **_usage(limit.whole),
         "name": limit.name,
@@ -187,7 +187,7 @@ def _limit(limit: seen.LimitSeen) -> dict[str, Any]:
     }
 
 
-def _usage(key: seen.KeySeen) -> dict[str, Any]:
+def _usage(key: seen.KeyState) -> dict[str, Any]:
     return {
         "status": key.status,
         "number": key.room.number,
@@ -201,7 +201,7 @@ def _usage(key: seen.KeySeen) -> dict[str, Any]:
     }
 
 
-def _task(task: seen.TaskSeen) -> limit_schemas.LimitedTask:
+def _task(task: seen.TaskUnderLimit) -> limit_schemas.LimitedTask:
     key = seen.shown_value(task.value)
     return limit_schemas.LimitedTask(
         id=task.id, type=task.function, queue=task.queue, key=key, since=task.since, worker_id=task.worker_id

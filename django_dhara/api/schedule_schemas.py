@@ -19,7 +19,7 @@ from django_dhara.api.schemas import (
     Sent,
     Summary,
     Text,
-    Told,
+    Timestamp,
     Type,
 )
 from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
@@ -117,8 +117,8 @@ class ScheduleSummary(BaseModel):
     cron: str | None
     every: float | None = Field(description="In seconds.")
     tz: str | None = Field(description="Null if the project's time zone applies.")
-    next_slot: Told | None
-    last_slot: Told | None
+    next_slot: Timestamp | None
+    last_slot: Timestamp | None
     skipped: int = Field(
         description="The number of consecutive slots that were skipped because the previous task had not ended."
     )
@@ -134,9 +134,9 @@ class Schedule(ScheduleSummary):
     overlap: Literal["skip", "allow"]
     missed: int = Field(description="How many of the most recent missed slots run late.")
     jitter: float = Field(description="In seconds.")
-    start: Told | None
-    end: Told | None
-    next: list[Told] = Field(description="The next five slots. Empty while it is paused.")
+    start: Timestamp | None
+    end: Timestamp | None
+    next: list[Timestamp] = Field(description="The next five slots. Empty while it is paused.")
     last_task: Summary | None = Field(
         description="Null if there is none, it was deleted, or you do not have permission to see it."
     )

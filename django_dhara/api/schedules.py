@@ -285,7 +285,7 @@ def _definition(name: str, when: Recurrence, call: Call, item: schedule_schemas.
     try:
         return definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
     except (ArgumentsError, PayloadError) as error:
-        raise enqueue.unfit(error, item.payload) from None
+        raise enqueue.payload_problem(error, item.payload) from None
     except ScheduleError as error:
         raise Problem("invalid", str(error), field="type") from None
 
@@ -337,11 +337,11 @@ def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
     make = _rule(item)
-    when = _tried("every" if item.cron is None else "cron", make)
+    when = _call_for_field("every" if item.cron is None else "cron", make)
     for field in ("missed", "overlap", "start", "end", "jitter"):
         if (value := getattr(item, field)) is not None:
             make = partial(make, **{field: value})
-            when = _tried(field, make)
+            when = _call_for_field(field, make)
     return when
 
 
@@ -353,11 +353,11 @@ def _rule(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
         if item.tz is not None:
             raise Problem("invalid", "A time zone can only be given with cron.", field="tz")
         return partial(every, seconds=item.every or 0)
-    _tried("tz", lambda: cron("@daily", tz=item.tz))
+    _call_for_field("tz", lambda: cron("@daily", tz=item.tz))
     return partial(cron, item.cron, tz=item.tz)
 
 
-def _tried(field: str, make: Callable[[], _T]) -> _T:
+def _call_for_field(field: str, make: Callable[[], _T]) -> _T:
     try:
         return make()
     except (ScheduleError, OverflowError) as error:

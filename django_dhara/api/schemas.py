@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 from uuid import UUID
 
 from django.utils import timezone
@@ -18,6 +18,7 @@ from pydantic import (
     model_validator,
 )
 
+from django_dhara import _moved
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.encoding.payload import check_text
@@ -89,7 +90,7 @@ Deadline = Annotated[
 ]
 TaskId = Annotated[UUID, BeforeValidator(_id)]
 #: A time in a response.
-Told = Annotated[datetime, PlainSerializer(_with_offset, return_type=str), WithJsonSchema(_TIME)]
+Timestamp = Annotated[datetime, PlainSerializer(_with_offset, return_type=str), WithJsonSchema(_TIME)]
 #: A name in a request.
 Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_text)]
 QueueName = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_queue)]
@@ -214,12 +215,12 @@ class Summary(BaseModel):
     cancel_requested: bool = Field(description="True if the task is running and was asked to stop.")
     idempotency_key: str | None
     error: str | None = Field(description="The class of its last error.")
-    enqueued_at: Told
-    run_at: Told
-    started_at: Told | None
-    attempted_at: Told | None = Field(description="The start of its last run.")
-    finished_at: Told | None
-    expires_at: Told | None = Field(description="The task is canceled if it has not started by then.")
+    enqueued_at: Timestamp
+    run_at: Timestamp
+    started_at: Timestamp | None
+    attempted_at: Timestamp | None = Field(description="The start of its last run.")
+    finished_at: Timestamp | None
+    expires_at: Timestamp | None = Field(description="The task is canceled if it has not started by then.")
     when: When | None = Field(
         description="The condition on the tasks that it waits for. Set until the task is released."
     )
@@ -243,8 +244,8 @@ class Run(BaseModel):
     message: str
     traceback: str
     worker_id: UUID
-    started_at: Told
-    ended_at: Told
+    started_at: Timestamp
+    ended_at: Timestamp
 
 
 class Task(Summary):
@@ -321,16 +322,16 @@ class Change(BaseModel):
     )
     more: bool = Field(description="True if the change has not finished and must be continued.")
     begun_by: str
-    begun_at: Told
-    stopped_at: Told | None
-    finished_at: Told | None
+    begun_at: Timestamp
+    stopped_at: Timestamp | None
+    finished_at: Timestamp | None
 
 
 class Queue(BaseModel):
     name: str
     backend: str
     paused: bool
-    paused_at: Told | None
+    paused_at: Timestamp | None
     ready: int = Field(description="Due tasks, even if the queue is paused.")
     scheduled: int = Field(description="Tasks whose `run_at` is in the future.")
     retrying: int = Field(description="Scheduled tasks that have failed before.")
@@ -341,7 +342,7 @@ class Queue(BaseModel):
     awaiting: int = Field(description="HELD tasks that wait for other tasks.")
     in_line: int = Field(description="HELD tasks that wait under a limit, or for a paused function.")
     at_least: bool = Field(description="True if counting stopped early, so there may be more tasks.")
-    oldest_ready_at: Told | None = Field(description="When the oldest ready task became due.")
+    oldest_ready_at: Timestamp | None = Field(description="When the oldest ready task became due.")
 
 
 class Queues(BaseModel):
@@ -369,9 +370,9 @@ class Worker(BaseModel):
     queues: list[str] = Field(description="The queues that it serves. Empty if it serves all queues.")
     exclude_queues: list[str]
     concurrency: int
-    started_at: Told
-    heartbeat_at: Told
-    stopped_at: Told | None
+    started_at: Timestamp
+    heartbeat_at: Timestamp
+    stopped_at: Timestamp | None
     memory_bytes: int | None
 
 
@@ -441,3 +442,7 @@ class ProblemDocument(BaseModel):
 
 #: All states; a test compares them with `Status`.
 STATUSES = tuple(State.values)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

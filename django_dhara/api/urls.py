@@ -66,7 +66,7 @@ def _finished(request: HttpRequest, response: HttpResponse) -> HttpResponse:
     return response if conditional is None else conditional
 
 
-def _nothing(request: HttpRequest) -> HttpResponse:
+def _not_found(request: HttpRequest) -> HttpResponse:
     raise Problem("not-found", "There is nothing at this URL.")
 
 
@@ -99,7 +99,7 @@ def _patterns() -> list[Any]:
         path("openapi.json", guarded(openapi.document_view, is_open=openapi.is_open), name="openapi"),
         path("docs", guarded(openapi.page_view, is_open=openapi.is_open), name="docs"),
     ]
-    return [*own, *patterns, re_path("", guarded(_nothing))]
+    return [*own, *patterns, re_path("", guarded(_not_found))]
 
 
 app_name = "dhara-api"

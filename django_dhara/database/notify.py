@@ -19,6 +19,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 #: A process sends at most one notification for a queue in this many seconds.
 QUIET_SECONDS = 0.010
 #: The pauses between the claims of a woken worker, in seconds.
-LOOK_AGAIN_SECONDS = (0.010, 0.020, 0.050)
+FOLLOW_UP_CLAIM_SECONDS = (0.010, 0.020, 0.050)
 #: If the test token does not arrive within this many seconds, LISTEN does not work on this connection.
 SELF_TEST_SECONDS = 2.0
 
@@ -144,3 +145,7 @@ class Listener:
         self._overdue = inf
         self.hears = self.hears or False
         return True
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
@@ -17,8 +17,9 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
+from django_dhara import _moved
 from django_dhara.database.prepared import numbered
-from django_dhara.database.sql import Frequent
+from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
 
 #: Deadlock, serialization failure, lock timeout, statement timeout: the statement did nothing and can be tried again.
@@ -31,11 +32,11 @@ READ_ONLY = "25006"
 #: The server cancels a statement after this fraction of the client's deadline. The worker then knows that a statement
 #: that was waiting for a lock did nothing. This also stops a statement from claiming tasks after the worker has given
 #: up on it.
-SERVER_SHARE = 0.8
+SERVER_TIMEOUT_FRACTION = 0.8
 
 _WHICH_SESSION = "/* dhara:pooler */ SELECT pg_backend_pid()"
 #: How many times to check whether a pooler shares sessions.
-POOLER_LOOKS = 10
+POOLER_CHECKS = 10
 
 
 #: A firewall may drop connections that stay idle for long. With these settings, the OS detects that within a minute.
@@ -169,7 +170,7 @@ class Session:
 
     def _cursor(self, statement: str) -> psycopg.RawCursor[Any]:
         cursor = self._cursors.get(statement) or psycopg.RawCursor(self.raw)
-        if isinstance(statement, Frequent):
+        if isinstance(statement, FrequentStatement):
             self._cursors[statement], cursor.format = cursor, psycopg.pq.Format.BINARY
         return cursor
 
@@ -183,7 +184,7 @@ class Session:
         if not self.is_pooled:
             return False
         ours, theirs = set(), set()
-        for _ in range(POOLER_LOOKS):
+        for _ in range(POOLER_CHECKS):
             ours |= set(self.execute(_WHICH_SESSION))
             theirs |= set(other.execute(_WHICH_SESSION))
         return len(ours) > 1 or bool(ours & theirs)
@@ -292,7 +293,7 @@ def _prepare(connection: _Connection) -> None:
         return
     if isolation != "read committed":
         connection.execute("SET default_transaction_isolation = 'read committed'")
-    limit = str(max(int(session.deadline_seconds * SERVER_SHARE * 1000), 1))
+    limit = str(max(int(session.deadline_seconds * SERVER_TIMEOUT_FRACTION * 1000), 1))
     # Use generic plans: the best plan for our statements does not depend on their parameters, and planning a claim
     # takes as long as claiming 50 tasks. Disable sequential scans, so that a plan made for a small table stays fast
     # when the table grows.
@@ -318,3 +319,7 @@ def _is_server_side(error: psycopg.Error) -> bool:
 
 def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

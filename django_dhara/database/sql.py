@@ -10,13 +10,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import UUID
 
 from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.models.expressions import Expression
 from psycopg import sql
 
+from django_dhara import _moved
 from django_dhara.database import prepared
 
 #: Runs one statement with named parameters and returns its rows.
@@ -26,7 +27,7 @@ Execute = Callable[[str, Mapping[str, Any]], Sequence[tuple[Any, ...]]]
 _LIMIT = 987_654_321
 
 
-class Frequent(str):
+class FrequentStatement(str):
     """A statement that a worker runs all the time. Its session keeps a cursor for it, and reads its rows in binary."""
 
     __slots__ = ()
@@ -212,3 +213,7 @@ CHUNK = 5000
 
 def chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

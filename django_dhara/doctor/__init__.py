@@ -1,7 +1,7 @@
 """The doctor: it examines the server, the tables, the queues and the workers, and says what to do.
 
 Each check is a function that yields `Finding`s. The problems that it can find are defined above it, each as a
-`Trouble`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding, so
+`ProblemType`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding, so
 the doctor finishes even if the server is unhealthy.
 """
 
@@ -18,10 +18,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django_dhara.backend import DharaBackend
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.doctor import fleet, held, queues, schedules, schema, server, vacuum
-from django_dhara.doctor.context import BackendCase, Case, Limits
-from django_dhara.doctor.finding import Finding, Severity, Trouble
+from django_dhara.doctor.context import BackendContext, DatabaseContext, Limits
+from django_dhara.doctor.finding import Finding, ProblemType, Severity
 
-UNREACHABLE = Trouble(
+UNREACHABLE = ProblemType(
     "dhara.D001", Severity.ERROR,
     "The database cannot be used",
     "Nothing can be enqueued, claimed or examined.",
@@ -29,7 +29,7 @@ UNREACHABLE = Trouble(
     "If it lists several hosts, OPTIONS = {{'target_session_attrs': 'read-write'}} selects the one that accepts "
     "writes.",
 )  # fmt: skip
-UNFINISHED = Trouble(
+UNFINISHED = ProblemType(
     "dhara.D002", Severity.WARNING,
     "A check could not finish",
     "The problem that it looks for may exist. Each query is canceled after two seconds.",
@@ -38,19 +38,23 @@ UNFINISHED = Trouble(
 )  # fmt: skip
 
 #: Checks of each database. OF_TABLES are for databases that have the tables of django_dhara.
-OF_SERVER: tuple[Callable[[Case], Iterator[Finding]], ...] = (
+OF_SERVER: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     server.role_sees_all, server.version, server.durability, server.autovacuum, server.isolation, server.timeouts,
     server.session_timeouts, server.idle_limit, server.connection_count, server.pooler, server.notification_queue,
     server.clock, schema.applied_migrations, vacuum.snapshots, vacuum.prepared_transactions, vacuum.replication,
 )  # fmt: skip
-OF_TABLES: tuple[Callable[[Case], Iterator[Finding]], ...] = (
+OF_TABLES: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.foreign_columns, schema.storage, schema.tables, schema.attachments, vacuum.dead_rows, vacuum.ready_index,
     vacuum.transaction_ids, vacuum.locks,
 )  # fmt: skip
 #: Checks that compare the tables with the models. They need all migrations.
-OF_MODELS: tuple[Callable[[Case], Iterator[Finding]], ...] = (schema.columns, schema.indexes, schema.constraints)
+OF_MODELS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
+    schema.columns,
+    schema.indexes,
+    schema.constraints,
+)
 #: Checks of each backend.
-OF_BACKEND: tuple[Callable[[BackendCase], Iterator[Finding]], ...] = (
+OF_BACKEND: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
     server.wake_ups, fleet.somebody_works, fleet.late_workers, fleet.hanging_children, fleet.versions,
     fleet.heartbeats_ahead, fleet.long_functions, fleet.interrupted_runs, queues.unknown_functions,
     queues.unserved_queues, queues.paused_queues, queues.backlog, queues.suspects, queues.dead_letters,
@@ -70,11 +74,11 @@ def examine(backends: Iterable[DharaBackend], limits: Limits | None = None) -> l
         by_database.setdefault(backend.settings.database, []).append(backend)
     findings: list[Finding] = []
     for database, in_it in by_database.items():
-        findings += _of_database(Case(database, in_it, limits or Limits()))
+        findings += _of_database(DatabaseContext(database, in_it, limits or Limits()))
     return sorted(findings, key=lambda finding: (-finding.severity, finding.id))
 
 
-def _of_database(case: Case) -> Iterator[Finding]:
+def _of_database(case: DatabaseContext) -> Iterator[Finding]:
     try:
         yield from (dataclasses.replace(finding, database=case.database) for finding in _all(case))
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
@@ -84,7 +88,7 @@ def _of_database(case: Case) -> Iterator[Finding]:
         case.session.close()
 
 
-def _all(case: Case) -> Iterator[Finding]:
+def _all(case: DatabaseContext) -> Iterator[Finding]:
     case.session.open()
     has_table = case.has_table
     of_models = OF_MODELS if has_table and _is_current(case) else ()
@@ -96,14 +100,16 @@ def _all(case: Case) -> Iterator[Finding]:
             yield from (dataclasses.replace(finding, backend=part.alias) for finding in found)
 
 
-def _is_current(case: Case) -> bool:
+def _is_current(case: DatabaseContext) -> bool:
     try:
         return not case.unapplied
     except psycopg.Error:  # the check of the migrations reports it
         return False
 
 
-def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | BackendCase) -> list[Finding]:
+def _run(
+    case: DatabaseContext, check: Callable[[Any], Iterator[Finding]], subject: DatabaseContext | BackendContext
+) -> list[Finding]:
     """Run a check. If the check itself fails, report the failure as a finding.
 
     Raises:
@@ -117,11 +123,11 @@ def _run(case: Case, check: Callable[[Any], Iterator[Finding]], subject: Case | 
         return [UNFINISHED.seen(f"{name}: {' '.join(str(error).split())}", examination=name)]
 
 
-def troubles() -> list[Trouble]:
+def troubles() -> list[ProblemType]:
     """Return all problems that the doctor can find, sorted by id."""
     modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum)
-    found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, Trouble)}
+    found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, ProblemType)}
     return [found[id_] for id_ in sorted(found)]
 
 
-__all__ = ["Finding", "Limits", "Severity", "Trouble", "examine", "troubles"]
+__all__ = ["Finding", "Limits", "ProblemType", "Severity", "examine", "troubles"]

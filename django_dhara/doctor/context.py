@@ -82,7 +82,7 @@ class Limits:
     end_of_life_days: int = 0
 
 
-class Case:
+class DatabaseContext:
     """A database, and the backends whose queues are in it."""
 
     def __init__(self, database: str, backends: Sequence[DharaBackend], limits: Limits) -> None:
@@ -135,19 +135,19 @@ class Case:
             applied = {row.name for row in self.rows("SELECT name FROM django_migrations WHERE app = 'dhara'")}
         return [name for name in known if name not in applied]
 
-    def of_backends(self) -> list[BackendCase]:
-        return [BackendCase(self, backend) for backend in self.backends]
+    def of_backends(self) -> list[BackendContext]:
+        return [BackendContext(self, backend) for backend in self.backends]
 
 
-class BackendCase:
+class BackendContext:
     """One backend: its waiting tasks and its workers."""
 
-    def __init__(self, case: Case, backend: DharaBackend) -> None:
+    def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
         self.case, self.alias, self.limits = case, backend.alias, case.limits
         self.options: Options = backend.settings
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
-        """Like `Case.rows`. `%(backend)s` stands for the alias."""
+        """Like `DatabaseContext.rows`. `%(backend)s` stands for the alias."""
         return self.case.rows(statement, backend=self.alias, **parameters)
 
     @property

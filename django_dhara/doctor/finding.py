@@ -1,10 +1,12 @@
-"""`Trouble` describes a kind of problem that the doctor can detect. `Finding` is an occurrence of one."""
+"""`ProblemType` describes a kind of problem that the doctor can detect. `Finding` is an occurrence of one."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from django_dhara import _moved
 
 
 class Severity(IntEnum):
@@ -19,7 +21,7 @@ class Severity(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class ProblemType:
     """A kind of problem that the doctor can detect. docs/reference/doctor.md has a section for each.
 
     Args:
@@ -95,3 +97,7 @@ def listed(names: list[str], most: int = 5) -> str:
     """The first names, and how many more there are."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django_dhara.doctor.context import BackendCase
-from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
+from django_dhara import _moved
+from django_dhara.doctor.context import BackendContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed, span
 from django_dhara.tasks import registry
 
-NOBODY = Trouble(
+NO_LIVE_WORKER = ProblemType(
     "dhara.D070", Severity.ERROR,
     "Tasks are waiting, but no worker is alive",
     "No task of this backend runs.",
@@ -18,12 +19,14 @@ NOBODY = Trouble(
 )  # fmt: skip
 
 
-def somebody_works(case: BackendCase) -> Iterator[Finding]:
+def somebody_works(case: BackendContext) -> Iterator[Finding]:
     if not case.alive and (waits := case.late_queues(are_served=False)):
-        yield NOBODY.seen(f"the oldest ready task has waited for {span(max(waits.values()))}", backend=case.alias)
+        yield NO_LIVE_WORKER.seen(
+            f"the oldest ready task has waited for {span(max(waits.values()))}", backend=case.alias
+        )
 
 
-LATE = Trouble(
+LATE = ProblemType(
     "dhara.D071", Severity.WARNING,
     "A worker is late or lost",
     "It has not reported for longer than its lease, and has not shut down. It was killed, hangs, or is cut off from "
@@ -37,7 +40,7 @@ LATE = Trouble(
 )  # fmt: skip
 
 
-def late_workers(case: BackendCase) -> Iterator[Finding]:
+def late_workers(case: BackendContext) -> Iterator[Finding]:
     late = [worker for worker in case.workers if worker.silent > worker.lease_seconds]
     if late:
         last = min(late, key=lambda worker: worker.silent)
@@ -46,7 +49,7 @@ def late_workers(case: BackendCase) -> Iterator[Finding]:
         yield LATE.seen(what, host=last.host, workers=[str(worker.id) for worker in late])
 
 
-HANGING = Trouble(
+HANGING = ProblemType(
     "dhara.D076", Severity.ERROR,
     "The child processes of a worker do not start",
     "The worker runs no plain functions. Importing the settings, an app or its tasks fails, or has been hanging for "
@@ -56,13 +59,13 @@ HANGING = Trouble(
 )  # fmt: skip
 
 
-def hanging_children(case: BackendCase) -> Iterator[Finding]:
+def hanging_children(case: BackendContext) -> Iterator[Finding]:
     hanging = [worker for worker in case.alive if not worker.concurrency]
     if hanging:
         yield HANGING.seen(listed([worker.name for worker in hanging]), host=hanging[0].host)
 
 
-VERSIONS = Trouble(
+VERSIONS = ProblemType(
     "dhara.D072", Severity.WARNING,
     "Workers of several versions run side by side",
     "During a deployment this is fine for consecutive versions. Afterwards, it means that a worker was not replaced.",
@@ -70,7 +73,7 @@ VERSIONS = Trouble(
 )  # fmt: skip
 
 
-def versions(case: BackendCase) -> Iterator[Finding]:
+def versions(case: BackendContext) -> Iterator[Finding]:
     found: dict[str, list[Any]] = {}
     for worker in case.alive:
         found.setdefault(worker.version, []).append(worker)
@@ -83,7 +86,7 @@ def versions(case: BackendCase) -> Iterator[Finding]:
         yield VERSIONS.seen(f"{counts}, for {span(youngest)}", old=listed(old))
 
 
-AHEAD = Trouble(
+AHEAD = ProblemType(
     "dhara.D073", Severity.WARNING,
     "The server's clock was set back",
     "By the server's clock, workers last reported in the future. Either the clock was corrected, or a server whose "
@@ -94,13 +97,13 @@ AHEAD = Trouble(
 )  # fmt: skip
 
 
-def heartbeats_ahead(case: BackendCase) -> Iterator[Finding]:
+def heartbeats_ahead(case: BackendContext) -> Iterator[Finding]:
     ahead = min((worker.silent for worker in case.workers), default=0.0)
     if -ahead > case.limits.skew_seconds:
         yield AHEAD.seen(f"a worker last reported {span(-ahead)} from now", seconds=-ahead)
 
 
-LONGER_THAN_DRAIN = Trouble(
+LONGER_THAN_DRAIN = ProblemType(
     "dhara.D074", Severity.INFO,
     "Functions may take longer than a worker's drain time",
     "A deployment interrupts a run that takes longer, and the task starts again on another worker. After "
@@ -108,7 +111,7 @@ LONGER_THAN_DRAIN = Trouble(
     "Raise DRAIN_SECONDS, and raise the supervisor's grace period to match.\n"
     "Or let the function save checkpoints, or check context.stopping.",
 )  # fmt: skip
-INTERRUPTED = Trouble(
+INTERRUPTED = ProblemType(
     "dhara.D075", Severity.INFO,
     "Runs were interrupted by worker shutdowns",
     "Their functions did not end within the drain time. The tasks started again on other workers.",
@@ -117,7 +120,7 @@ INTERRUPTED = Trouble(
 )  # fmt: skip
 
 
-def long_functions(case: BackendCase) -> Iterator[Finding]:
+def long_functions(case: BackendContext) -> Iterator[Finding]:
     drain = case.options.drain_seconds
     long = []
     for path in registry.paths():
@@ -128,7 +131,7 @@ def long_functions(case: BackendCase) -> Iterator[Finding]:
         yield LONGER_THAN_DRAIN.seen(f"{listed(long)}; DRAIN_SECONDS is {drain:g}", functions=long)
 
 
-def interrupted_runs(case: BackendCase) -> Iterator[Finding]:
+def interrupted_runs(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, sum(interrupted)::int AS n FROM {case.aggregates}
         WHERE start > statement_timestamp() - interval '1 day' AND backend = %(backend)s AND interrupted > 0
@@ -136,3 +139,7 @@ def interrupted_runs(case: BackendCase) -> Iterator[Finding]:
     if found:
         what = listed([f"{row.function} {row.n} times" for row in found])
         yield INTERRUPTED.seen(f"in the last day {what}", drain=case.options.drain_seconds)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

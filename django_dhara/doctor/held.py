@@ -8,43 +8,43 @@ from datetime import datetime
 
 from django_dhara.database.schema import can_hold
 from django_dhara.doctor import queues
-from django_dhara.doctor.context import BackendCase
-from django_dhara.doctor.finding import Finding, Severity, Trouble, span
+from django_dhara.doctor.context import BackendContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, span
 from django_dhara.stats import held_problems
-from django_dhara.stats.held_problems import Holdup
+from django_dhara.stats.held_problems import HeldProblem
 
-NOT_SERVED = Trouble(
+NOT_SERVED = ProblemType(
     "dhara.D100", Severity.ERROR,
     "Held tasks are waiting in a queue that no worker serves",
     "They will never start, even if their limits allow it.",
     "manage.py dhara_worker --backend {backend} --queues {queue}",
 )  # fmt: skip
-UNKNOWN_LIMIT = Trouble(
+UNKNOWN_LIMIT = ProblemType(
     "dhara.D101", Severity.WARNING,
     "Tasks are waiting under a limit that no live worker declares",
     "The workers run different code. Workers of the first release of django_dhara never start a held task.",
     "Deploy this code to the workers of the queue {queue}.",
 )  # fmt: skip
-BEHIND = Trouble(
+BEHIND = ProblemType(
     "dhara.D102", Severity.WARNING,
     "Tasks have waited under a limit for more than an hour",
     "They arrive faster than the limit lets them start, hanging tasks hold its slots, or all workers are busy.",
     "In the admin, open the limits of {function}, and see which tasks hold the slots.\n"
     "Raise the number there. If the limits are not reached, start more workers.",
 )  # fmt: skip
-FORGOTTEN = Trouble(
+FORGOTTEN = ProblemType(
     "dhara.D103", Severity.WARNING,
     "A function or a limit has been paused for more than an hour",
     "Tasks are waiting, and the pause has no end time. It survives restarts and deployments.",
     "manage.py dhara_resume --backend {backend} {subject}",
 )  # fmt: skip
-BEHIND_DEAD = Trouble(
+BEHIND_DEAD = ProblemType(
     "dhara.D104", Severity.WARNING,
     "Tasks are waiting for dead tasks",
     "Their flows cannot continue. When the retention period of the dead tasks ends, the waiting tasks are canceled.",
     "In the admin, read the errors of {function}. Retry its dead tasks, or discard them to cancel the waiting tasks.",
 )  # fmt: skip
-_TROUBLES = {
+_PROBLEM_TYPES = {
     "held_unserved": NOT_SERVED,
     "limit_unknown": UNKNOWN_LIMIT,
     "line_behind": BEHIND,
@@ -53,12 +53,12 @@ _TROUBLES = {
 }
 
 
-def held_tasks(case: BackendCase) -> Iterator[Finding]:
+def held_tasks(case: BackendContext) -> Iterator[Finding]:
     if not can_hold(case.case.execute):
         return
     found, now = held_problems.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
     yield from (
-        _finding(seen, now) for seen in held_problems.holdups(found, now, case.serves) if seen.reason in _TROUBLES
+        _finding(seen, now) for seen in held_problems.holdups(found, now, case.serves) if seen.reason in _PROBLEM_TYPES
     )
     due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
     for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
@@ -66,11 +66,11 @@ def held_tasks(case: BackendCase) -> Iterator[Finding]:
         yield queues.PAUSED.seen(what, queue=queue, backend=case.alias)
 
 
-def _finding(seen: Holdup, now: datetime) -> Finding:
+def _finding(seen: HeldProblem, now: datetime) -> Finding:
     name, depth = seen.limit or seen.function or seen.queue, seen.depth
     seconds = (now - (depth.since or now)).total_seconds()
     what = f"{name}, for {span(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
     details = {"backend": seen.backend, "queue": seen.queue, "function": seen.function, "limit": seen.limit}
     if seen.reason == "pause_forgotten":
         details["subject"] = shlex.join(["--limit" if seen.limit else "--function", name])
-    return _TROUBLES[seen.reason].seen(what + f" ({seen.note})" * bool(seen.note), number=depth.number, **details)
+    return _PROBLEM_TYPES[seen.reason].seen(what + f" ({seen.note})" * bool(seen.note), number=depth.number, **details)

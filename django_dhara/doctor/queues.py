@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.database.schema import can_hold
-from django_dhara.doctor.context import LANES, BackendCase
-from django_dhara.doctor.finding import Finding, Severity, Trouble, listed, span
+from django_dhara.doctor.context import LANES, BackendContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed, span
 from django_dhara.lifecycle.suspicion import is_cleared
 from django_dhara.limits import claimer
 from django_dhara.models import SUSPECTED, WAITING
@@ -14,7 +14,7 @@ from django_dhara.stats.rules import failure_level
 from django_dhara.tasks import registry
 from django_dhara.worker.maintenance import retention
 
-UNKNOWN_FUNCTION = Trouble(
+UNKNOWN_FUNCTION = ProblemType(
     "dhara.D080", Severity.WARNING,
     "Tasks are waiting for a function that this code does not have",
     "A worker with this code returns them to the queue each minute. They wait forever unless another worker has the "
@@ -41,7 +41,7 @@ SELECT function, count(*)::int AS n FROM (
 """
 
 
-def unknown_functions(case: BackendCase) -> Iterator[Finding]:
+def unknown_functions(case: BackendContext) -> Iterator[Finding]:
     unknown = {}
     lanes = claimer.lanes(case.case.execute, case.alias) if can_hold(case.case.execute) else {}
     for function in sorted({each.function for each in (*case.rows(_FUNCTIONS), *lanes)}):
@@ -54,7 +54,7 @@ def unknown_functions(case: BackendCase) -> Iterator[Finding]:
         yield UNKNOWN_FUNCTION.seen(f"in a sample of waiting tasks: {what}", functions=listed(list(unknown)))
 
 
-NOT_SERVED = Trouble(
+NOT_SERVED = ProblemType(
     "dhara.D081", Severity.ERROR,
     "Tasks are waiting in a queue that no worker serves",
     "They wait forever. A draining worker takes no new tasks.",
@@ -63,14 +63,14 @@ NOT_SERVED = Trouble(
 )  # fmt: skip
 
 
-def unserved_queues(case: BackendCase) -> Iterator[Finding]:
+def unserved_queues(case: BackendContext) -> Iterator[Finding]:
     waits = case.late_queues(are_served=False)
     if waits and case.alive:
         what = listed([f"{queue} (its oldest ready task has waited for {span(waits[queue])})" for queue in waits])
         yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(waits))
 
 
-PAUSED = Trouble(
+PAUSED = ProblemType(
     "dhara.D082", Severity.WARNING,
     "Tasks are waiting in a paused queue",
     "None of them runs until somebody resumes the queue. A pause survives restarts and deployments.",
@@ -78,14 +78,14 @@ PAUSED = Trouble(
 )  # fmt: skip
 
 
-def paused_queues(case: BackendCase) -> Iterator[Finding]:
+def paused_queues(case: BackendContext) -> Iterator[Finding]:
     for queue in sorted(case.paused.keys() & case.ready_queues.keys()):
         paused, waits = span(case.paused[queue]), span(case.ready_queues[queue])
         what = f"{queue} has been paused for {paused}, and its oldest ready task has waited for {waits}"
         yield PAUSED.seen(what, queue=queue, backend=case.alias)
 
 
-BACKLOG = Trouble(
+BACKLOG = ProblemType(
     "dhara.D083", Severity.ERROR,
     "Ready tasks have been waiting for a long time",
     "Tasks arrive faster than the workers of this queue finish them, or some functions take too long.",
@@ -94,13 +94,13 @@ BACKLOG = Trouble(
 )  # fmt: skip
 
 
-def backlog(case: BackendCase) -> Iterator[Finding]:
+def backlog(case: BackendContext) -> Iterator[Finding]:
     for queue, seconds in case.late_queues(are_served=True).items():
         what = f"the oldest ready task of {queue} has waited for {span(seconds)}"
         yield BACKLOG.seen(what, queue=queue, seconds=seconds)
 
 
-SUSPECTS = Trouble(
+SUSPECTS = ProblemType(
     "dhara.D084", Severity.WARNING,
     "Tasks were running when a worker died",
     "One of them may have killed it. Workers try each of them again in a child process, and one at a time after a "
@@ -111,7 +111,7 @@ SUSPECTS = Trouble(
 )  # fmt: skip
 
 
-def suspects(case: BackendCase) -> Iterator[Finding]:
+def suspects(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, count(*)::int AS n FROM (
             SELECT function FROM dhara_task
@@ -121,7 +121,7 @@ def suspects(case: BackendCase) -> Iterator[Finding]:
         yield SUSPECTS.seen(listed([f"{row.n} of {row.function}" for row in found]))
 
 
-DEAD_GROWING = Trouble(
+DEAD_GROWING = ProblemType(
     "dhara.D085", Severity.WARNING,
     "Many more tasks than usual are dying",
     "Their work is not done, and they are not retried automatically. The query shows tasks that are DEAD now; some "
@@ -135,7 +135,7 @@ DEAD_GROWING = Trouble(
 )  # fmt: skip
 
 
-def dead_letters(case: BackendCase) -> Iterator[Finding]:
+def dead_letters(case: BackendContext) -> Iterator[Finding]:
     [row] = case.rows(f"""
         SELECT coalesce(sum(dead) FILTER (WHERE start > statement_timestamp() - interval '1 hour'), 0)::int AS now,
                coalesce(sum(dead) FILTER (WHERE start <= statement_timestamp() - interval '1 hour'), 0)::int AS before
@@ -148,13 +148,13 @@ def dead_letters(case: BackendCase) -> Iterator[Finding]:
 
 
 _READ_ERRORS = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
-MAXLY_FAILING = Trouble(
+MOSTLY_FAILING = ProblemType(
     "dhara.D088", Severity.ERROR,
     "At least half of the runs of a function fail",
     "Its work is delayed, and its tasks are DEAD when they have used up their attempts.",
     _READ_ERRORS,
 )  # fmt: skip
-OFTEN_FAILING = Trouble(
+OFTEN_FAILING = ProblemType(
     "dhara.D089", Severity.WARNING,
     "At least a tenth of the runs of a function fail",
     "Its work is delayed by retries.",
@@ -162,7 +162,7 @@ OFTEN_FAILING = Trouble(
 )  # fmt: skip
 
 
-def failing_functions(case: BackendCase) -> Iterator[Finding]:
+def failing_functions(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, sum(failed)::int AS failed, sum(completed)::int AS completed FROM {case.aggregates}
         WHERE backend = %(backend)s AND start > statement_timestamp() - interval '5 minutes'
@@ -170,10 +170,10 @@ def failing_functions(case: BackendCase) -> Iterator[Finding]:
     for row in found:
         if level := failure_level(row.failed, row.completed):
             what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
-            yield (MAXLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
+            yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
 
 
-NOT_RESCUED = Trouble(
+NOT_RESCUED = ProblemType(
     "dhara.D086", Severity.ERROR,
     "Runs with an expired lease are not rescued",
     "Their workers are gone, and no other worker takes over: all have --no-reap, or none is alive.",
@@ -182,7 +182,7 @@ NOT_RESCUED = Trouble(
 )  # fmt: skip
 
 
-def abandoned_runs(case: BackendCase) -> Iterator[Finding]:
+def abandoned_runs(case: BackendContext) -> Iterator[Finding]:
     allowed = case.options.lease_seconds + 2 * case.options.sweep_seconds
     [row] = case.rows(
         """
@@ -196,7 +196,7 @@ def abandoned_runs(case: BackendCase) -> Iterator[Finding]:
         yield NOT_RESCUED.seen(f"{row.n} runs; the first lease expired {span(row.seconds)} ago", backend=case.alias)
 
 
-NOT_PRUNED = Trouble(
+NOT_PRUNED = ProblemType(
     "dhara.D087", Severity.WARNING,
     "Finished tasks are not deleted in time",
     "No worker is pruning, or tasks finish faster than they are deleted. The table, its indexes and its backups grow.",
@@ -205,7 +205,7 @@ NOT_PRUNED = Trouble(
 )  # fmt: skip
 
 
-def old_tasks(case: BackendCase) -> Iterator[Finding]:
+def old_tasks(case: BackendContext) -> Iterator[Finding]:
     """Finished tasks that should have been deleted a day ago.
 
     Tasks with an idempotency key may be kept for longer. The query does not tell them apart, so it allows all tasks the

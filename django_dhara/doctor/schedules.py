@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.doctor.context import BackendCase
-from django_dhara.doctor.finding import Finding, Severity, Trouble
+from django_dhara.doctor.context import BackendContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity
 from django_dhara.stats import schedules
-from django_dhara.stats.schedules import Troubled
+from django_dhara.stats.schedules import ScheduleProblem
 
 _SLOTS = "Its tasks do not start. Slots that were missed run late, as far as the schedule allows it."
-NO_WORKER = Trouble(
+NO_WORKER = ProblemType(
     "dhara.D090", Severity.ERROR,
     "A schedule is late, and no worker is alive",
     _SLOTS,
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
-NO_FUNCTION = Trouble(
+NO_FUNCTION = ProblemType(
     "dhara.D091", Severity.ERROR,
     "A schedule is late, and this code does not have its function",
     _SLOTS,
@@ -25,13 +25,13 @@ NO_FUNCTION = Trouble(
     "Otherwise deploy the code that has the function, or remove the schedule:\n"
     "django_dhara.schedules.remove({name!r}, backend={backend!r})",
 )  # fmt: skip
-NOT_TAKEN = Trouble(
+NOT_TAKEN = ProblemType(
     "dhara.D092", Severity.ERROR,
     "A schedule is late, though workers are alive",
     f"{_SLOTS} The workers may be running code that does not have the function.",
     "Deploy this code to the workers, and read their logs.",
 )  # fmt: skip
-FAILED = Trouble(
+FAILED = ProblemType(
     "dhara.D096", Severity.ERROR,
     "A schedule is late because a worker could not start it",
     f"{_SLOTS} The worker may lack its time zone, or its stored options may no longer fit the function.",
@@ -40,14 +40,14 @@ FAILED = Trouble(
 _LATE = {"no_worker": NO_WORKER, "failed": FAILED, "no_function": NO_FUNCTION, "workers": NOT_TAKEN}
 
 
-def late_schedules(case: BackendCase) -> Iterator[Finding]:
+def late_schedules(case: BackendContext) -> Iterator[Finding]:
     served = {case.alias} if case.claiming else set[str]()
     for found in _troubled(case, "late"):
         trouble = _LATE[schedules.cause(found, served)]
         yield trouble.seen(_named(found), function=found.function, name=found.name, backend=case.alias)
 
 
-SKIPPING = Trouble(
+SKIPPING = ProblemType(
     "dhara.D093", Severity.WARNING,
     "A schedule keeps skipping slots",
     "Its previous task has not ended: it is running, or waiting for its next attempt or for a worker.",
@@ -56,13 +56,13 @@ SKIPPING = Trouble(
 )  # fmt: skip
 
 
-def skipping_schedules(case: BackendCase) -> Iterator[Finding]:
+def skipping_schedules(case: BackendContext) -> Iterator[Finding]:
     for found in _troubled(case, "skipping"):
         what = f"{_named(found)}, {found.skipped} in a row"
         yield SKIPPING.seen(what, function=found.function, skipped=found.skipped)
 
 
-DEAD = Trouble(
+DEAD = ProblemType(
     "dhara.D094", Severity.WARNING,
     "The last tasks of a schedule are dead",
     "Their work is not done, and the next ones will probably fail, too.",
@@ -70,12 +70,12 @@ DEAD = Trouble(
 )  # fmt: skip
 
 
-def dead_schedules(case: BackendCase) -> Iterator[Finding]:
+def dead_schedules(case: BackendContext) -> Iterator[Finding]:
     for found in _troubled(case, "dead"):
         yield DEAD.seen(_named(found), function=found.function, number=found.number)
 
 
-UNHEARD = Trouble(
+UNHEARD = ProblemType(
     "dhara.D095", Severity.INFO,
     "A topic has no subscribers",
     "An event was published in the last day, but it created no task. The topic's name may be misspelled.",
@@ -83,21 +83,21 @@ UNHEARD = Trouble(
 )  # fmt: skip
 
 
-def unheard_topics(case: BackendCase) -> Iterator[Finding]:
+def unheard_topics(case: BackendContext) -> Iterator[Finding]:
     if _has_tables(case):
         for found in schedules.unheard(case.case.execute, case.alias):
             yield UNHEARD.seen(found.topic, topic=found.topic)
 
 
-def _troubled(case: BackendCase, reason: str) -> list[Troubled]:
+def _troubled(case: BackendContext, reason: str) -> list[ScheduleProblem]:
     found = schedules.troubled(case.case.execute, case.alias) if _has_tables(case) else []
     return [each for each in found if each.reason == reason]
 
 
-def _named(found: Troubled) -> str:
+def _named(found: ScheduleProblem) -> str:
     more = f" and {found.number - 1} more" if found.number > 1 else ""
     return f"{found.name}{more} ({found.function})"
 
 
-def _has_tables(case: BackendCase) -> bool:
+def _has_tables(case: BackendContext) -> bool:
     return schedules.has_tables(case.case.execute)

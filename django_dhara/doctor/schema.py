@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.db import connections, models
 
-from django_dhara.doctor.context import Case
-from django_dhara.doctor.finding import Finding, Severity, Trouble, listed
-from django_dhara.worker.registration import NEEDED
+from django_dhara import _moved
+from django_dhara.doctor.context import DatabaseContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed
+from django_dhara.worker.registration import REQUIRED_MIGRATION
 
 #: SQL for the OIDs of the models' tables. A missing table gives NULL.
 _OURS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
-WAITED_FOR = Trouble(
+REQUIRED_UNAPPLIED = ProblemType(
     "dhara.D030", Severity.ERROR,
     "Required migrations are not applied",
     "Workers of this version wait for them and run nothing.",
     "manage.py dhara_migrate --database {database}",
 )  # fmt: skip
-UNAPPLIED = Trouble(
+UNAPPLIED = ProblemType(
     "dhara.D031", Severity.WARNING,
     "Migrations are not applied",
     "Workers run without them, but this version's admin pages and commands may fail.",
@@ -29,16 +30,16 @@ UNAPPLIED = Trouble(
 )  # fmt: skip
 
 
-def applied_migrations(case: Case) -> Iterator[Finding]:
+def applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
     missing = case.unapplied
-    waited_for = [name for name in missing if name <= NEEDED]
+    waited_for = [name for name in missing if name <= REQUIRED_MIGRATION]
     if waited_for:
-        yield WAITED_FOR.seen(f"{listed(missing)} not applied", database=case.database, migrations=missing)
+        yield REQUIRED_UNAPPLIED.seen(f"{listed(missing)} not applied", database=case.database, migrations=missing)
     elif missing:
         yield UNAPPLIED.seen(f"{listed(missing)} not applied", database=case.database, migrations=missing)
 
 
-COLUMN_MISSING = Trouble(
+COLUMN_MISSING = ProblemType(
     "dhara.D032", Severity.ERROR,
     "A table or a column is missing, although its migration is applied",
     "Statements that use it fail. Somebody has changed the tables by hand, or restored only a part of them.",
@@ -54,7 +55,7 @@ WHERE attrelid IN {_OURS} AND attnum > 0 AND NOT attisdropped
 """
 
 
-def columns(case: Case) -> Iterator[Finding]:
+def columns(case: DatabaseContext) -> Iterator[Finding]:
     found = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_tables())}
     tables, editor = {table for table, _ in found}, connections[case.database].schema_editor()
     for model in _models():
@@ -76,7 +77,7 @@ def _command(editor: Any, statement: object, values: Iterable[Any] | None = None
     return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
 
-FOREIGN_COLUMN = Trouble(
+FOREIGN_COLUMN = ProblemType(
     "dhara.D036", Severity.ERROR,
     "An additional column requires a value",
     "It is NOT NULL and has no default. The inserts of django_dhara do not set it, so they fail.",
@@ -85,20 +86,20 @@ FOREIGN_COLUMN = Trouble(
 )  # fmt: skip
 
 
-def foreign_columns(case: Case) -> Iterator[Finding]:
+def foreign_columns(case: DatabaseContext) -> Iterator[Finding]:
     ours = {(model._meta.db_table, field.column) for model in _models() for field in model._meta.local_fields}  # noqa: SLF001
     for row in case.rows(_COLUMNS, tables=_tables()):
         if row.is_required and (row.table, row.name) not in ours:
             yield FOREIGN_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
-INDEX_MISSING = Trouble(
+INDEX_MISSING = ProblemType(
     "dhara.D037", Severity.ERROR,
     "An index is missing",
     "Statements that need it read the whole table. If it is a unique index, duplicate keys are no longer refused.",
     "{command}",
 )  # fmt: skip
-INDEX_INVALID = Trouble(
+INDEX_INVALID = ProblemType(
     "dhara.D038", Severity.ERROR,
     "An index is invalid",
     "CREATE INDEX CONCURRENTLY or REINDEX CONCURRENTLY did not finish. Every write updates the index, but no "
@@ -107,7 +108,7 @@ INDEX_INVALID = Trouble(
 )  # fmt: skip
 #: An alias kept for compatibility with 0.1.0, which also compared index definitions.
 INDEX_OTHER = INDEX_MISSING
-INDEX_FOREIGN = Trouble(
+INDEX_FOREIGN = ProblemType(
     "dhara.D040", Severity.INFO,
     "The task table has an additional index",
     "Each task adds at least one entry to it, and vacuum reads it. If it contains lease_until, each renewal of a "
@@ -124,7 +125,7 @@ ORDER BY index.relname
 """
 
 
-def indexes(case: Case) -> Iterator[Finding]:
+def indexes(case: DatabaseContext) -> Iterator[Finding]:
     found, editor = case.rows(_INDEXES, tables=_tables()), connections[case.database].schema_editor()
     there, ours = {row.name for row in found}, set[str]()
     for model in _existing(case):
@@ -156,14 +157,14 @@ def _wanted_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
             yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({names})"
 
 
-CONSTRAINT_MISSING = Trouble(
+CONSTRAINT_MISSING = ProblemType(
     "dhara.D041", Severity.WARNING,
     "A constraint is missing",
     "Invalid rows that somebody writes by hand are no longer refused. One such row can make every claim that reads it"
     " fail.",
     "{command}",
 )  # fmt: skip
-NOT_VALID = Trouble(
+NOT_VALID = ProblemType(
     "dhara.D042", Severity.WARNING,
     "A constraint was never validated",
     "Older rows may violate it. A claim or settle that updates such a row fails.",
@@ -172,7 +173,7 @@ NOT_VALID = Trouble(
 )  # fmt: skip
 
 
-def constraints(case: Case) -> Iterator[Finding]:
+def constraints(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         f"""
         SELECT conname AS name, relname AS table, convalidated AS is_valid
@@ -191,7 +192,7 @@ def constraints(case: Case) -> Iterator[Finding]:
             yield NOT_VALID.seen(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
 
 
-OPTIONS_LOST = Trouble(
+OPTIONS_LOST = ProblemType(
     "dhara.D043", Severity.WARNING,
     "Storage settings of a table are missing or too high",
     "With free space on each page, the new version of a row stays next to the old one. With an early vacuum, there "
@@ -199,7 +200,7 @@ OPTIONS_LOST = Trouble(
     "ALTER TABLE {table}\n"
     "SET ({wanted});",
 )  # fmt: skip
-TABLE_AUTOVACUUM = Trouble(
+TABLE_AUTOVACUUM = ProblemType(
     "dhara.D044", Severity.ERROR,
     "Autovacuum is off for a table",
     "Each task leaves at least two dead rows. Nothing removes them, so each claim has to skip more of them.",
@@ -219,7 +220,7 @@ STORAGE: dict[str, dict[str, float]] = {
 }  # fmt: skip
 
 
-def storage(case: Case) -> Iterator[Finding]:
+def storage(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         f"""
         SELECT relname AS table, option_name AS name, option_value AS value
@@ -239,27 +240,27 @@ def storage(case: Case) -> Iterator[Finding]:
             yield OPTIONS_LOST.seen(f"{table}: {what}", table=table, wanted=settings)
 
 
-UNLOGGED = Trouble(
+UNLOGGED = ProblemType(
     "dhara.D045", Severity.ERROR,
     "A table is UNLOGGED",
     "PostgreSQL empties it after a crash, and standbys do not have its rows.",
     "ALTER TABLE {table} SET LOGGED;",
 )  # fmt: skip
-ROW_SECURITY = Trouble(
+ROW_SECURITY = ProblemType(
     "dhara.D046", Severity.ERROR,
     "Row security hides rows from this role",
     "Without a policy that shows it the tasks, a worker claims nothing and logs no error.",
     "Connect as the owner of the table, or turn row security off:\n"
     "ALTER TABLE {table} DISABLE ROW LEVEL SECURITY;",
 )  # fmt: skip
-NO_RIGHTS = Trouble(
+NO_RIGHTS = ProblemType(
     "dhara.D047", Severity.ERROR,
     "This role lacks privileges on a table",
     "Statements fail with a permission error: enqueues in the site, claims in workers.",
     "GRANT SELECT, INSERT, UPDATE, DELETE\n"
     "ON {table} TO {role};",
 )  # fmt: skip
-REFERENCED = Trouble(
+REFERENCED = ProblemType(
     "dhara.D048", Severity.WARNING,
     "A foreign key refers to the task table",
     "Writing a row with this key locks its task. A finished task cannot be deleted while a row refers to it, so "
@@ -267,7 +268,7 @@ REFERENCED = Trouble(
     "ALTER TABLE {table} DROP CONSTRAINT {name};\n"
     "In Django, use a models.UUIDField instead of the ForeignKey.",
 )  # fmt: skip
-TRIGGER = Trouble(
+TRIGGER = ProblemType(
     "dhara.D049", Severity.INFO,
     "The task table has a trigger",
     "It runs for each changed task, inside the claim or settle of about 1,000 tasks.",
@@ -284,7 +285,7 @@ ORDER BY relname
 """
 
 
-def tables(case: Case) -> Iterator[Finding]:
+def tables(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_TABLES, tables=_tables()):
         if row.is_unlogged:
             yield UNLOGGED.seen(f"{row.table} is UNLOGGED", table=row.table)
@@ -296,7 +297,7 @@ def tables(case: Case) -> Iterator[Finding]:
             )
 
 
-def attachments(case: Case) -> Iterator[Finding]:
+def attachments(case: DatabaseContext) -> Iterator[Finding]:
     """Foreign keys to the table of tasks, and triggers on it."""
     keys = "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
     for row in case.rows(f"{keys} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
@@ -307,7 +308,7 @@ def attachments(case: Case) -> Iterator[Finding]:
         yield TRIGGER.seen(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 
-def _existing(case: Case) -> list[Any]:
+def _existing(case: DatabaseContext) -> list[Any]:
     """The models whose tables exist."""
     found = case.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_OURS}", tables=_tables())
     names = {row.name for row in found}
@@ -320,3 +321,7 @@ def _models() -> list[Any]:
 
 def _tables() -> list[str]:
     return [model._meta.db_table for model in _models()]  # noqa: SLF001
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

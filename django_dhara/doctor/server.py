@@ -6,22 +6,23 @@ import select
 from collections.abc import Collection, Iterator
 from datetime import date
 from time import monotonic, time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import psycopg
 from django.db import connections
 
+from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
-from django_dhara.doctor.context import BackendCase, Case
-from django_dhara.doctor.finding import Finding, Severity, Trouble, span
+from django_dhara.doctor.context import BackendContext, DatabaseContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, span
 from django_dhara.tasks import registry
 
 #: The last day of support for each version, from postgresql.org/support/versioning.
 END_OF_LIFE = {15: date(2027, 11, 11), 16: date(2028, 11, 9), 17: date(2029, 11, 8), 18: date(2030, 11, 14)}
 
-MAY_NOT_LOOK = Trouble(
+SESSIONS_HIDDEN = ProblemType(
     "dhara.D003", Severity.INFO,
     "This role cannot see the sessions of other roles",
     "The doctor may miss sessions that hold an old snapshot, a lock or the notification queue.",
@@ -29,21 +30,21 @@ MAY_NOT_LOOK = Trouble(
 )  # fmt: skip
 
 
-def role_sees_all(case: Case) -> Iterator[Finding]:
+def role_sees_all(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""
         SELECT current_user AS role, quote_ident(current_user) AS quoted,
                pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') AS may""")
     if not row.may:
-        yield MAY_NOT_LOOK.seen(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
+        yield SESSIONS_HIDDEN.seen(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
 
 
-TOO_OLD = Trouble(
+TOO_OLD = ProblemType(
     "dhara.D010", Severity.ERROR,
     "PostgreSQL is older than the supported versions",
     "django_dhara is tested on PostgreSQL 15 and later.",
     "Upgrade the server to a version from 15 to 18.",
 )  # fmt: skip
-END_OF_LIFE_PASSED = Trouble(
+END_OF_LIFE_PASSED = ProblemType(
     "dhara.D011", Severity.WARNING,
     "This version of PostgreSQL is no longer maintained",
     "Bugs that lose or leak data are no longer fixed in it.",
@@ -51,7 +52,7 @@ END_OF_LIFE_PASSED = Trouble(
 )  # fmt: skip
 
 
-def version(case: Case) -> Iterator[Finding]:
+def version(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""SELECT current_setting('server_version') AS text, current_date AS today,
                              current_setting('server_version_num')::int / 10000 AS major""")
     ends = END_OF_LIFE.get(row.major)
@@ -61,14 +62,14 @@ def version(case: Case) -> Iterator[Finding]:
         yield END_OF_LIFE_PASSED.seen(f"PostgreSQL {row.text} is maintained until {ends}", version=row.text)
 
 
-NOT_DURABLE = Trouble(
+NOT_DURABLE = ProblemType(
     "dhara.D012", Severity.ERROR,
     "A server crash can corrupt the database",
     "With fsync or full_page_writes off, a crash can leave pages on disk that are half old and half new.",
     "ALTER SYSTEM SET {name} = on;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
-ASYNCHRONOUS = Trouble(
+ASYNCHRONOUS = ProblemType(
     "dhara.D013", Severity.WARNING,
     "A server crash can lose enqueued tasks",
     "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the last half "
@@ -77,7 +78,7 @@ ASYNCHRONOUS = Trouble(
 )  # fmt: skip
 
 
-def durability(case: Case) -> Iterator[Finding]:
+def durability(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("fsync", "full_page_writes"):
         if case.settings[name] == "off":
             yield NOT_DURABLE.seen(f"{name} is off", name=name)
@@ -85,7 +86,7 @@ def durability(case: Case) -> Iterator[Finding]:
         yield ASYNCHRONOUS.seen("synchronous_commit is off", undo=undo(case, "synchronous_commit"))
 
 
-AUTOVACUUM_OFF = Trouble(
+AUTOVACUUM_OFF = ProblemType(
     "dhara.D014", Severity.ERROR,
     "Autovacuum is off on the server",
     "Each task leaves at least two dead rows. Nothing removes them, so each claim has to skip more of them.",
@@ -93,13 +94,13 @@ AUTOVACUUM_OFF = Trouble(
 )  # fmt: skip
 
 
-def autovacuum(case: Case) -> Iterator[Finding]:
+def autovacuum(case: DatabaseContext) -> Iterator[Finding]:
     for name, why in (("autovacuum", ""), ("track_counts", ", without which autovacuum never starts")):
         if case.settings[name] == "off":
             yield AUTOVACUUM_OFF.seen(f"{name} is off{why}", name=name, undo=undo(case, name))
 
 
-ISOLATION = Trouble(
+ISOLATION = ProblemType(
     "dhara.D015", Severity.WARNING,
     "The default isolation level is above READ COMMITTED",
     "Cancels, retries and enqueues with an idempotency key fail with a serialization error if they conflict with "
@@ -109,14 +110,14 @@ ISOLATION = Trouble(
 )  # fmt: skip
 
 
-def isolation(case: Case) -> Iterator[Finding]:
+def isolation(case: DatabaseContext) -> Iterator[Finding]:
     level = case.settings["default_transaction_isolation"]
     if level in ("repeatable read", "serializable"):
         undone = undo(case, "default_transaction_isolation")
         yield ISOLATION.seen(f"default_transaction_isolation is '{level}'", undo=undone)
 
 
-SHORT_TIMEOUT = Trouble(
+SHORT_TIMEOUT = ProblemType(
     "dhara.D016", Severity.WARNING,
     "A server timeout is too short",
     "An enqueue waits until its commit is on disk. A settle or a cancel waits for a row that another session has "
@@ -125,14 +126,14 @@ SHORT_TIMEOUT = Trouble(
 )  # fmt: skip
 
 
-def timeouts(case: Case) -> Iterator[Finding]:
+def timeouts(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("statement_timeout", "lock_timeout"):
         value = float(case.settings[name])
         if 0 < value < case.limits.timeout_ms:
             yield SHORT_TIMEOUT.seen(f"{name} is {value:g} ms", name=name, undo=undo(case, name))
 
 
-ENDS_SESSIONS = Trouble(
+ENDS_SESSIONS = ProblemType(
     "dhara.D017", Severity.WARNING,
     "A server timeout ends runs or listening sessions",
     "transaction_timeout and idle_in_transaction_session_timeout end the transaction of a function with atomic=True "
@@ -142,7 +143,7 @@ ENDS_SESSIONS = Trouble(
 )  # fmt: skip
 
 
-def session_timeouts(case: Case) -> Iterator[Finding]:
+def session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
     aliases = {backend.alias for backend in case.backends}
     longest = max(_atomic_seconds(aliases), default=0.0)
     for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # the first is new in PostgreSQL 17
@@ -164,7 +165,7 @@ def _atomic_seconds(aliases: Collection[str]) -> Iterator[float]:
             yield task.timeout or 0.0
 
 
-NO_IDLE_LIMIT = Trouble(
+NO_IDLE_LIMIT = ProblemType(
     "dhara.D018", Severity.INFO,
     "A forgotten transaction can stay open forever",
     "A session that is idle in a transaction keeps its locks, and keeps vacuum from removing dead rows, until it "
@@ -176,7 +177,7 @@ NO_IDLE_LIMIT = Trouble(
 _LONGEST_IDLE_MS = 86_400_000
 
 
-def idle_limit(case: Case) -> Iterator[Finding]:
+def idle_limit(case: DatabaseContext) -> Iterator[Finding]:
     value = float(case.settings["idle_in_transaction_session_timeout"])
     if value == 0 or value > _LONGEST_IDLE_MS:
         name = case.row("SELECT quote_ident(current_database()) AS name").name
@@ -184,7 +185,7 @@ def idle_limit(case: Case) -> Iterator[Finding]:
         yield NO_IDLE_LIMIT.seen(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
-FEW_CONNECTIONS = Trouble(
+FEW_CONNECTIONS = ProblemType(
     "dhara.D019", Severity.WARNING,
     "The workers may open more connections than the server allows",
     "Each worker may open a connection for each of its threads or child processes, and three of its own. Occasionally "
@@ -195,7 +196,7 @@ FEW_CONNECTIONS = Trouble(
     "Or raise the limit, and restart the server:\n"
     "ALTER SYSTEM SET max_connections = {wanted};",
 )  # fmt: skip
-CONNECTIONS_USED = Trouble(
+CONNECTIONS_USED = ProblemType(
     "dhara.D020", Severity.ERROR,
     "Almost all connections are in use",
     "Once they run out, the server refuses new connections: enqueues fail in the site, and functions fail in workers.",
@@ -229,7 +230,7 @@ WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interva
 """
 
 
-def connection_count(case: Case) -> Iterator[Finding]:
+def connection_count(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         return  # only the pooler connects to the server
     for row in case.rows(_CONNECTIONS):
@@ -243,7 +244,7 @@ def connection_count(case: Case) -> Iterator[Finding]:
                 yield FEW_CONNECTIONS.seen(what, wanted=workers.wanted + 20, most=row.most)
 
 
-POOLED = Trouble(
+POOLED = ProblemType(
     "dhara.D021", Severity.INFO,
     "Django connects through a connection pooler",
     "In transaction mode, workers use no prepared statements, cannot set timeouts on the server, and are not woken by"
@@ -253,19 +254,19 @@ POOLED = Trouble(
 )  # fmt: skip
 
 
-def pooler(case: Case) -> Iterator[Finding]:
+def pooler(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         yield POOLED.seen("the server's process id differs from the one reported when connecting")
 
 
-DEAF = Trouble(
+NO_NOTIFICATIONS = ProblemType(
     "dhara.D022", Severity.WARNING,
     "Notifications do not arrive",
     "An enqueue does not wake the workers. A new task waits until they poll, for up to POLL_SECONDS.",
     "In OPTIONS of TASKS['{backend}'], set LISTEN_DSN to a connection string that bypasses the pooler.\n"
     "Or set NOTIFY = False there, to stop sending notifications that nobody receives.",
 )  # fmt: skip
-NO_EARS = Trouble(
+CANNOT_LISTEN = ProblemType(
     "dhara.D023", Severity.WARNING,
     "The listening connection cannot be opened",
     "Workers keep trying. Until they succeed, an enqueue does not wake them, and a new task waits until they poll.",
@@ -273,7 +274,7 @@ NO_EARS = Trouble(
 )  # fmt: skip
 
 
-def wake_ups(case: BackendCase) -> Iterator[Finding]:
+def wake_ups(case: BackendContext) -> Iterator[Finding]:
     """Send a notification from another session and wait for it, as workers do."""
     options = case.options
     if not options.notify:
@@ -282,9 +283,9 @@ def wake_ups(case: BackendCase) -> Iterator[Finding]:
     try:
         listening.open()
         if listening.shares_sessions(case.case.session) or not _receives(listening, case.case.session, case.alias):
-            yield DEAF.seen("a test notification did not arrive", backend=case.alias)
+            yield NO_NOTIFICATIONS.seen("a test notification did not arrive", backend=case.alias)
     except (Disconnected, Busy, psycopg.Error) as error:
-        yield NO_EARS.seen(" ".join(str(error).split()), backend=case.alias)
+        yield CANNOT_LISTEN.seen(" ".join(str(error).split()), backend=case.alias)
     finally:
         listening.close()
 
@@ -300,7 +301,7 @@ def _receives(listening: Session, other: Session, alias: str) -> bool:
     return bool(listener.hears)
 
 
-NOTIFY_QUEUE = Trouble(
+NOTIFY_QUEUE = ProblemType(
     "dhara.D024", Severity.WARNING,
     "The notification queue is filling up",
     "The server keeps all notifications while a listening session stays in a transaction. When the queue is full, "
@@ -316,13 +317,13 @@ NOTIFY_QUEUE = Trouble(
 )  # fmt: skip
 
 
-def notification_queue(case: Case) -> Iterator[Finding]:
+def notification_queue(case: DatabaseContext) -> Iterator[Finding]:
     usage = case.row("SELECT pg_notification_queue_usage() AS usage").usage
     if usage > case.limits.notify_share:
         yield NOTIFY_QUEUE.seen(f"{usage:.0%} of the notification queue is used", usage=usage)
 
 
-SKEW = Trouble(
+SKEW = ProblemType(
     "dhara.D025", Severity.WARNING,
     "The clock of this machine differs from the server's",
     "Due times, leases and retries use only the server's clock. But if your code computes run_after from the clock of"
@@ -333,7 +334,7 @@ SKEW = Trouble(
 )  # fmt: skip
 
 
-def clock(case: Case) -> Iterator[Finding]:
+def clock(case: DatabaseContext) -> Iterator[Finding]:
     sent, since = time(), monotonic()
     server = case.row("SELECT extract(epoch FROM clock_timestamp())::float8 AS now").now
     took = monotonic() - since
@@ -343,7 +344,7 @@ def clock(case: Case) -> Iterator[Finding]:
         yield SKEW.seen(f"this machine is {span(abs(skew))} {way} the server", seconds=skew)
 
 
-def undo(case: Case, name: str) -> str:
+def undo(case: DatabaseContext, name: str) -> str:
     """Return how to reset a setting at the level where it was set: Django, a role, a database or the server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
@@ -362,3 +363,7 @@ def undo(case: Case, name: str) -> str:
         f"ALTER{row.role}{' IN' if row.role and row.database else ''}{row.database} RESET {name};" for row in made
     ]
     return "\n".join(commands) or f"ALTER SYSTEM RESET {name};\nSELECT pg_reload_conf();"
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.doctor.context import Case
-from django_dhara.doctor.finding import Finding, Severity, Trouble, size, span
+from django_dhara.doctor.context import DatabaseContext
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, size, span
 from django_dhara.models import WAITING
 
-DEAD_ROWS = Trouble(
+DEAD_ROWS = ProblemType(
     "dhara.D050", Severity.WARNING,
     "Autovacuum is not keeping up",
     "Claims have to skip dead rows, and the table grows. Either an old snapshot keeps vacuum from removing them "
@@ -43,7 +43,7 @@ WHERE pg_table_is_visible(oid) ORDER BY 1
 """
 
 
-def dead_rows(case: Case) -> Iterator[Finding]:
+def dead_rows(case: DatabaseContext) -> Iterator[Finding]:
     factor = case.limits.overdue_vacuums
     for row in case.rows(_DEAD):
         ago = "never" if row.ago is None else f"{span(row.ago)} ago"
@@ -55,7 +55,7 @@ def dead_rows(case: Case) -> Iterator[Finding]:
             yield DEAD_ROWS.seen(what, table=row.table, inserted=row.inserted)
 
 
-LARGE_INDEX = Trouble(
+LARGE_INDEX = ProblemType(
     "dhara.D051", Severity.INFO,
     "The index of ready tasks is much larger than its content",
     "A long backlog has left half-empty pages behind. They use memory, and a worker reads them when it searches the "
@@ -66,7 +66,7 @@ LARGE_INDEX = Trouble(
 _COUNTED = 100_000
 
 
-def ready_index(case: Case) -> Iterator[Finding]:
+def ready_index(case: DatabaseContext) -> Iterator[Finding]:
     bytes_ = case.row("SELECT coalesce(pg_relation_size(to_regclass('dhara_task_ready')), 0) AS bytes").bytes
     if bytes_ <= case.limits.small_index_bytes:
         return
@@ -79,7 +79,7 @@ def ready_index(case: Case) -> Iterator[Finding]:
         yield LARGE_INDEX.seen(f"{size(bytes_)} for {waiting:,} waiting tasks", bytes=bytes_, waiting=waiting)
 
 
-OLD_IDS = Trouble(
+OLD_IDS = ProblemType(
     "dhara.D052", Severity.ERROR,
     "The transaction ids of a table are about to run out",
     "Vacuum could not freeze its old rows. At 2.1 billion transactions the server refuses all writes.",
@@ -88,7 +88,7 @@ OLD_IDS = Trouble(
 )  # fmt: skip
 
 
-def transaction_ids(case: Case) -> Iterator[Finding]:
+def transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows("""
         SELECT relname AS table, greatest(age(relfrozenxid), mxid_age(relminmxid)) AS age FROM pg_class
         WHERE relkind IN ('r', 't') AND relfrozenxid <> '0' AND pg_table_is_visible(oid) AND relname LIKE 'dhara\\_%%'
@@ -102,7 +102,7 @@ def transaction_ids(case: Case) -> Iterator[Finding]:
             yield OLD_IDS.seen(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
 
 
-SNAPSHOT = Trouble(
+SNAPSHOT = ProblemType(
     "dhara.D060", Severity.WARNING,
     "A session holds an old snapshot",
     "Vacuum cannot remove rows that became dead after the snapshot was taken. Most claims avoid them, but everything "
@@ -115,7 +115,7 @@ SNAPSHOT = Trouble(
 )  # fmt: skip
 
 
-def snapshots(case: Case) -> Iterator[Finding]:
+def snapshots(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         """
         SELECT pid, coalesce(application_name, '') AS name, usename AS user, state, quote_ident(usename) AS role,
@@ -134,7 +134,7 @@ def snapshots(case: Case) -> Iterator[Finding]:
         yield SNAPSHOT.seen(what, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
-PREPARED = Trouble(
+PREPARED = ProblemType(
     "dhara.D061", Severity.WARNING,
     "A prepared transaction was forgotten",
     "It keeps its snapshot and its locks until somebody ends it, even after a restart. Vacuum cannot remove rows that "
@@ -144,7 +144,7 @@ PREPARED = Trouble(
 )  # fmt: skip
 
 
-def prepared_transactions(case: Case) -> Iterator[Finding]:
+def prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         """
         SELECT gid, quote_literal(gid) AS quoted, owner,
@@ -159,7 +159,7 @@ def prepared_transactions(case: Case) -> Iterator[Finding]:
         yield PREPARED.seen(f"{row.gid!r} of {row.owner}, prepared {span(row.seconds)} ago", name=row.quoted)
 
 
-STANDBY = Trouble(
+STANDBY = ProblemType(
     "dhara.D062", Severity.WARNING,
     "A standby holds an old snapshot",
     "With hot_standby_feedback on, a long query on the standby keeps vacuum from removing dead rows on this server.",
@@ -168,7 +168,7 @@ STANDBY = Trouble(
     "ALTER SYSTEM SET hot_standby_feedback = off;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
-SLOT = Trouble(
+SLOT = ProblemType(
     "dhara.D063", Severity.WARNING,
     "A replication slot is far behind",
     "The server keeps WAL for it until the disk is full. If the slot has an xmin, vacuum cannot remove dead rows.",
@@ -179,7 +179,7 @@ SLOT = Trouble(
 )  # fmt: skip
 
 
-def replication(case: Case) -> Iterator[Finding]:
+def replication(case: DatabaseContext) -> Iterator[Finding]:
     """Standbys and replication slots that have an old snapshot or keep WAL."""
     for row in case.rows("SELECT application_name AS name, age(backend_xmin) AS age FROM pg_stat_replication"):
         if (row.age or 0) > case.limits.xmin_age:
@@ -196,7 +196,7 @@ def replication(case: Case) -> Iterator[Finding]:
             yield SLOT.seen(what, name=row.name, quoted=row.quoted)
 
 
-LONG_WRITE = Trouble(
+LONG_WRITE = ProblemType(
     "dhara.D064", Severity.WARNING,
     "A transaction that wrote tasks is still open",
     "Nobody else sees the tasks that it enqueued. Claims skip the rows that it changed, and a cancel or a settle of "
@@ -204,7 +204,7 @@ LONG_WRITE = Trouble(
     "SELECT pg_terminate_backend({pid});\n"
     "Do this only if nobody needs the transaction: it is rolled back.",
 )  # fmt: skip
-TABLE_LOCK = Trouble(
+TABLE_LOCK = ProblemType(
     "dhara.D065", Severity.ERROR,
     "A session holds or is waiting for a lock on a whole table",
     "Every enqueue, claim and settle waits for it. Usual causes are a migration, VACUUM FULL, and CREATE INDEX "
@@ -225,7 +225,7 @@ ORDER BY pid, is_whole, granted DESC
 """
 
 
-def locks(case: Case) -> Iterator[Finding]:
+def locks(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_LOCKS, light=["RowShareLock", "RowExclusiveLock"]):
         who = f"process {row.pid} ({row.user}, {row.name or 'no application_name'})"
         has = "has held" if row.granted else "has waited for"

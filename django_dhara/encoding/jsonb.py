@@ -26,11 +26,22 @@ from enum import Enum
 from itertools import islice
 from json import JSONEncoder
 from math import copysign, isfinite
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from django_dhara import _moved
 from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 
-__all__ = ["MAX_DEPTH", "MAX_DIGITS", "UNFIT", "Walk", "compact", "fitting", "normalised", "scalar", "storable"]
+__all__ = [
+    "MAX_DEPTH",
+    "MAX_DIGITS",
+    "UNSTORABLE_CHARACTERS",
+    "Walk",
+    "compact",
+    "fitting",
+    "normalised",
+    "scalar",
+    "storable",
+]
 
 #: The deepest nesting of lists and objects, counted from the list of arguments. PostgreSQL parses about 10,000 levels
 #: on its default stack; Python 3.11's json fails near the recursion limit of 1,000, which the caller's frames count
@@ -44,7 +55,7 @@ MAX_DIGITS = sys.int_info.default_max_str_digits
 compact = JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":")).encode
 
 #: Characters that PostgreSQL cannot store in text: NUL and lone surrogates, which UTF-8 does not have.
-UNFIT = re.compile("[\0\ud800-\udfff]")
+UNSTORABLE_CHARACTERS = re.compile("[\0\ud800-\udfff]")
 
 
 def storable(text: str) -> str:
@@ -210,7 +221,7 @@ def _str(value: str, walk: Walk, depth: int) -> str:
 
 
 def _odd_str(value: str, walk: Walk) -> Any:
-    unfit = UNFIT.search(value)
+    unfit = UNSTORABLE_CHARACTERS.search(value)
     if unfit is None:
         return value
     what = "a NUL character" if unfit[0] == "\0" else f"a lone surrogate ({unfit[0]!a})"
@@ -360,3 +371,7 @@ def _key_piece(key: object) -> str:
 
 def _too_large(size: str, max_bytes: int) -> str:
     return f"{size} bytes of JSON, the limit is {max_bytes:,}; store it elsewhere and send its key"
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -38,7 +38,7 @@ from django_dhara.tasks import Call
 from django_dhara.tasks.after import After, of_ids
 from django_dhara.tasks.rows import Row, new_task
 from django_dhara.telemetry import counters, tracing
-from django_dhara.unique.deduplicate import duplicate, extend_new, new_ones
+from django_dhara.unique.deduplicate import duplicate, extend_new, rows_to_insert
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -125,7 +125,7 @@ def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: li
         _insert_rows(connection, backend, rows)
         return
     with isolation_explained(), transaction.atomic(using=connection.alias):
-        new = new_ones(connection.alias, rows)
+        new = rows_to_insert(connection.alias, rows)
         if new:
             _insert_rows(connection, backend, new)
             extend_new(sql.on(connection.alias), rows)
@@ -148,10 +148,10 @@ def _insert_rows(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: l
     try:
         _insert_many(connection, backend, rows)
     except IdempotencyConflict as error:
-        raise within_bulk(error, rows) from None
+        raise explain_bulk_conflict(error, rows) from None
 
 
-def within_bulk(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
+def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> IdempotencyConflict:
     """Return the error to raise for an idempotency conflict in a bulk enqueue.
 
     If `error` names a task from the same bulk enqueue, that task was rolled back, so the new error describes the two

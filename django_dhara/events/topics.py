@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 #: In characters. The length is limited because the name is indexed.
 MAX_TOPIC_LENGTH = 255
 #: How long an event stays visible if its topic has no `keep`.
-SHOWN = timedelta(days=1)
+MIN_RETENTION = timedelta(days=1)
 #: The maximum value of `keep`.
-LONGEST = timedelta(days=3650)
+MAX_RETENTION = timedelta(days=3650)
 
 End = Literal["succeeded", "dead", "canceled", "ended"]
 #: The final states for each value of `when`.
@@ -84,7 +84,7 @@ class Topic:
     def __post_init__(self) -> None:
         check_text(self.name, "the name of a topic", max_length=MAX_TOPIC_LENGTH)
         object.__setattr__(self, "keep", length_of(self.keep, "keep"))
-        if not timedelta() <= self.keep <= LONGEST:
+        if not timedelta() <= self.keep <= MAX_RETENTION:
             raise ValueError(f"topic {self.name!r}: keep must be a timedelta of up to ten years, not {self.keep!r}.")
         if self.keep:
             _kept[self.name] = self
@@ -193,7 +193,7 @@ def write_event(
         results = [result for calls in _by_backend(receivers, arguments) for result in enqueue_many(calls)]
         tasks = {result.task.module_path: result.id for result in results}
         given = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
-        kept = {"id": new_id(), "seconds": max(keep, SHOWN).total_seconds(), "tasks": json.dumps(tasks)}
+        kept = {"id": new_id(), "seconds": max(keep, MIN_RETENTION).total_seconds(), "tasks": json.dumps(tasks)}
         sql.on(database)(_INSERT_EVENT, {**given, **kept})
     heard = "yes" if results else "no"
     transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, heard), using=database)
@@ -215,7 +215,7 @@ VALUES (%(id)s, %(backend)s, %(topic)s, %(payload)s, %(parent)s, %(tasks)s, stat
 #: How many events a replay enqueues per transaction.
 BATCH = 500
 #: How often a replay checks whether the transactions that it waits for have ended.
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 #: Gets a new transaction id. Every transaction that has already written something has an older one.
 _NEWEST = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
 #: Whether an older transaction is still open. Each holds a lock on its own id until its changes are visible.
@@ -271,7 +271,7 @@ def _wait_for_others(execute: sql.Execute, until: float) -> None:
     while execute(_ARE_OPEN, {"newest": newest})[0][0]:
         if monotonic() > until:
             raise TimeoutError("a transaction that was open before the replay has not ended; nothing was enqueued.")
-        sleep(LOOK_SECONDS)
+        sleep(POLL_SECONDS)
 
 
 def _replay_batch(missing: QuerySet[Event], subscriber: Task) -> int:

@@ -47,7 +47,7 @@ def waits_for(database: str, id_: UUID) -> str | None:
     if task is None:
         return None
     if task["awaits"]:
-        return _of_upstreams(sql.on(database), id_)
+        return _describe_upstreams(sql.on(database), id_)
     found = obstacles(sql.on(database), task["backend"], task["function"], task["line"] or "")
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
         found.insert(0, _("the queue %(name)s is paused") % {"name": isolated(task["queue"])})
@@ -56,11 +56,11 @@ def waits_for(database: str, id_: UUID) -> str | None:
     return ", ".join(found) or _("waiting for its turn or a free worker")
 
 
-def _of_upstreams(execute: sql.Execute, id_: UUID) -> str:
-    return of_counts(*execute(_UPSTREAMS, {"id": id_})[0])
+def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:
+    return describe_progress(*execute(_UPSTREAMS, {"id": id_})[0])
 
 
-def of_counts(total: int, done: int, dead: int, function: str) -> str:
+def describe_progress(total: int, done: int, dead: int, function: str) -> str:
     """Describe the progress of a task's upstreams. `function` is the function of one dead upstream."""
     if total < MAX_COUNTED:
         text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}

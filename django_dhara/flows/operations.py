@@ -95,7 +95,7 @@ def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> Tas
 
 
 #: All tasks and sets that are connected to the given task by links, in either direction.
-_WALK = f"""/* dhara:flow */
+_CONNECTED = f"""/* dhara:flow */
 WITH RECURSIVE node(id) AS (
     SELECT %(id)s::uuid
     UNION
@@ -104,13 +104,13 @@ WITH RECURSIVE node(id) AS (
         UNION ALL
         SELECT upstream_id FROM dhara_link WHERE {ANY_STATUS} AND owner_id = node.id OFFSET 0) AS next
 )"""
-_MEMBERS = f"""{_WALK}
+_MEMBERS = f"""{_CONNECTED}
 SELECT {{}} FROM node CROSS JOIN LATERAL (SELECT state, awaits FROM dhara_task WHERE id = node.id OFFSET 0) AS task {{}}
 """
 _COUNTS = _MEMBERS.format("state, count(*)", "GROUP BY state")
 _STATES = _MEMBERS.format("id, state", "ORDER BY awaits IS NULL, id DESC")
 #: This includes sets, whose state is NULL.
-_NODES = f"{_WALK} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
+_NODES = f"{_CONNECTED} SELECT id, (SELECT state FROM dhara_task WHERE id = node.id) FROM node"
 #: A task that started waiting for a set after the flow was read is not among the nodes, so it keeps its link.
 _UNLINK = f"""/* dhara:unlink */
 DELETE FROM dhara_link WHERE ctid = ANY (ARRAY(

@@ -21,9 +21,9 @@ SLICE = 2000
 
 #: The sweep's cursor: the status, owner and upstream of the last link checked. Once the links are done, the status is
 #: COMPLETED and the owner is the last task checked.
-Place = list[Any]
-_NOBODY = str(UUID(int=0))
-START: Place = [0, _NOBODY, _NOBODY]
+SweepCursor = list[Any]
+_NIL_ID = str(UUID(int=0))
+START: SweepCursor = [0, _NIL_ID, _NIL_ID]
 
 _UNFINISHED = f"SELECT * FROM dhara_link WHERE status < {COMPLETED} {{}} ORDER BY status, owner_id, upstream_id LIMIT"
 _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
@@ -52,7 +52,7 @@ SELECT status, owner_id::text, upstream_id FROM slice
 _WAITERS = f"/* dhara:sweep_waiters */ {_AWAITING.format('AND id > %(owner)s::uuid')} %(limit)s"
 
 
-def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | None:
+def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> SweepCursor | None:
     """Check one slice and add the resulting work to `advance`. Returns the next cursor, or None at the end."""
     given = {**dict(zip(("status", "owner", "upstream"), place, strict=True)), "limit": SLICE}
     if given["status"] < COMPLETED:
@@ -60,40 +60,40 @@ def sweep_slice(execute: Execute, place: Place, advance: Advance) -> Place | Non
         advance.mark(execute, list({upstream for _, _, upstream in rows}), just_ended=False)
         if len(rows) == SLICE:
             return [*rows[-1][:2], str(rows[-1][2])]
-        given["owner"] = _NOBODY
+        given["owner"] = _NIL_ID
     waiters = [id_ for (id_,) in execute(_WAITERS, given)]
     advance.waiters.update(waiters)
     advance.break_cycles(execute, waiters)
-    return [COMPLETED, str(waiters[-1]), _NOBODY] if len(waiters) == SLICE else None
+    return [COMPLETED, str(waiters[-1]), _NIL_ID] if len(waiters) == SLICE else None
 
 
 def sweep_all(execute: Execute) -> list[Decided]:
     """Run a complete sweep, and all the releases and cancellations that result from it."""
     advance = Advance()
-    place: Place | None = START
+    place: SweepCursor | None = START
     while place:
         place = sweep_slice(execute, place, advance)
     return advance.run(execute)
 
 
 #: A `due_at` too far in the future means that the clock was set back, so it counts as due.
-_BEGIN_TURN = """/* dhara:sweep_turn */
+_RESERVE_SLICE = """/* dhara:sweep_turn */
 INSERT INTO dhara_sweep AS sweep (id, due_at) VALUES (1, statement_timestamp() + make_interval(secs => %(seconds)s))
 ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at
 WHERE sweep.due_at NOT BETWEEN statement_timestamp() AND excluded.due_at + interval '1 second'
 RETURNING place::text
 """
-_END_TURN = """/* dhara:sweep_place */
+_FINISH_SLICE = """/* dhara:sweep_place */
 UPDATE dhara_sweep SET place = %(place)s::jsonb, due_at = statement_timestamp() + make_interval(secs => %(seconds)s)
 """
 
 
-def begin_turn(execute: Execute, seconds: float) -> Place | None:
+def reserve_slice(execute: Execute, seconds: float) -> SweepCursor | None:
     """Reserve the next slice for `seconds`, and return its cursor. Returns None if no slice is due."""
-    rows = execute(_BEGIN_TURN, {"seconds": seconds})
+    rows = execute(_RESERVE_SLICE, {"seconds": seconds})
     return json.loads(rows[0][0] or "null") or START if rows else None
 
 
-def end_turn(execute: Execute, place: Place | None, seconds: float) -> None:
+def finish_slice(execute: Execute, place: SweepCursor | None, seconds: float) -> None:
     """Save the cursor, and let any worker continue from it after `seconds`."""
-    execute(_END_TURN, {"place": place and json.dumps(place), "seconds": seconds})
+    execute(_FINISH_SLICE, {"place": place and json.dumps(place), "seconds": seconds})

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 #: The first pause between two polls. It doubles up to POLL_SECONDS.
 FIRST_POLL_SECONDS = 0.05
 #: The minimum time allowed for a statement, even after the timeout. Also the longest pause during an outage.
-LEAST_SECONDS = 0.5
+MIN_STATEMENT_SECONDS = 0.5
 
 _STATE = "/* dhara:wait */ SELECT state, finished_at IS NOT NULL, queue FROM dhara_task WHERE id = %(id)s::uuid"
 
@@ -97,7 +97,7 @@ class Watch:
         return Part(*rows[0]) if rows else None
 
     def _has_ended(self) -> bool:
-        remaining = max(self._ends - monotonic(), LEAST_SECONDS)
+        remaining = max(self._ends - monotonic(), MIN_STATEMENT_SECONDS)
         self._session.deadline_seconds = min(self._options.deadline_seconds, remaining)
         try:
             if not self._session.is_open:
@@ -133,7 +133,7 @@ class Watch:
     def _listen(self, until: float) -> None:
         """Sleep until this time, or until the end of the task is announced."""
         if not self._session.is_open:
-            self._is_abandoned.wait(min(max(until - monotonic(), 0.0), LEAST_SECONDS))
+            self._is_abandoned.wait(min(max(until - monotonic(), 0.0), MIN_STATEMENT_SECONDS))
             return
         connection = self._session.raw.pgconn
         # If the session is lost, the next poll notices it.

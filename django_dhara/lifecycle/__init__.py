@@ -65,7 +65,16 @@ from django_dhara.lifecycle.claim import (
 )
 from django_dhara.lifecycle.contents import read_contents
 from django_dhara.lifecycle.insert import NewTask
-from django_dhara.lifecycle.rescue import Contact, Rescued, count_expired, has_abandoned, meet, prune, rescue, spare
+from django_dhara.lifecycle.rescue import (
+    ReaperCheckIn,
+    Rescued,
+    count_expired,
+    has_abandoned,
+    meet,
+    prune,
+    rescue,
+    spare,
+)
 from django_dhara.lifecycle.settle import (
     Ending,
     Renewal,
@@ -85,10 +94,10 @@ __all__ = [
     "Claim",
     "ClaimView",
     "Claimed",
-    "Contact",
     "Due",
     "Ending",
     "NewTask",
+    "ReaperCheckIn",
     "Renewal",
     "Report",
     "Rescued",

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara import _moved
-from django_dhara.database.sql import Execute, Frequent, array, compiled, condition, number, text
+from django_dhara.database.sql import Execute, FrequentStatement, array, compiled, condition, number, text
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
@@ -99,7 +99,7 @@ class ClaimView(NamedTuple):
         return self.since == "-infinity"
 
 
-WHOLE = ClaimView()
+FULL_SCAN = ClaimView()
 
 
 class Claimed(NamedTuple):
@@ -138,7 +138,7 @@ def claim(
     suspects: int,
     lease_seconds: float,
     unknown: Collection[str] = (),
-    view: ClaimView = WHOLE,
+    view: ClaimView = FULL_SCAN,
     with_contents: bool = True,
     max_lost: int | None = None,
     notes: ClaimNotes | None = None,
@@ -183,7 +183,7 @@ class Due(NamedTuple):
 
 def due(execute: Execute, alias: str, wanted: Wanted, *, limit: int, unknown: Collection[str] = ()) -> list[Due]:
     """Return the tasks that a claim would take if none were locked. It changes nothing and waits for no lock."""
-    parameters = _parameters(wanted, unknown, WHOLE, limit, limit)
+    parameters = _parameters(wanted, unknown, FULL_SCAN, limit, limit)
     return [Due(*row) for row in execute(_due_statement(alias, named=bool(wanted.queues)), parameters)]
 
 
@@ -213,7 +213,7 @@ def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claime
     found = json.loads(others)
     if notes:
         notes.has_lower, notes.has_links = found["has_lower"], bool(found["has_links"])
-    view = WHOLE if places is None else ClaimView(since, places)
+    view = FULL_SCAN if places is None else ClaimView(since, places)
     return Claimed(claims, [_command(*command) for command in found["commands"] or ()], found["due_in"], view)
 
 
@@ -233,7 +233,7 @@ IS_OPEN = """{queue} <> ALL (%(exclude)s::text[]) AND {queue} NOT IN (
 FLUSH = "CASE WHEN NOT %(durable)s THEN set_config('synchronous_commit', 'off', true) END"
 
 #: Whether the run must record its start. That costs a write, so it is only done if a loss would make the task DEAD.
-_TELLS_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
+_MUST_RECORD_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')})"
 
 #: A `ClaimView` starts at least this many seconds before the scan that returned it. So the next claim also finds tasks
 #: that were enqueued in that time by a transaction that had not committed yet.
@@ -326,7 +326,9 @@ _START_OF_RUN = """
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
 #: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever `_parsed` can
 #: derive them.
-_UNUSUAL_TIMES = "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
+_TIMES_UNLESS_DERIVABLE = (
+    "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
+)
 _CLAIMED = """claimed AS ({start_of_run}),
 latest AS (SELECT statement_timestamp() - make_interval(secs => {late_seconds}) AS start),
 next_place AS (
@@ -374,7 +376,7 @@ def start_of_run(*, with_contents: bool, times: str = _TIMES, **columns: str) ->
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_OF_RUN.format(tells_start=_TELLS_START, times=times, **columns)
+    return _START_OF_RUN.format(tells_start=_MUST_RECORD_START, times=times, **columns)
 
 
 @cache
@@ -387,12 +389,12 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
         empty_seconds=EMPTY_SECONDS,
         most_lanes=MAX_LANES,
         start_of_run=start_of_run(
-            with_contents=with_contents, times=_UNUSUAL_TIMES, **(MUST_NOT_START if can_hold else {})
+            with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **(MUST_NOT_START if can_hold else {})
         ),
         has_links=_HAS_LINKS if can_hold else "false",
         nulls=", ".join(["NULL"] * len(fields(Claim))),
     )
-    return Frequent(statement)
+    return FrequentStatement(statement)
 
 
 @cache

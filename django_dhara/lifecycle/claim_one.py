@@ -10,13 +10,13 @@ from collections.abc import Collection
 from typing import NamedTuple
 from uuid import UUID
 
-from django_dhara.database.sql import Execute, Frequent, array
+from django_dhara.database.sql import Execute, FrequentStatement, array
 from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, Wanted, start_of_run
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
 from django_dhara.lifecycle.suspicion import REPEATED
 
 #: `coalesce` hides the conditions from the planner, which could prefer the index of ready tasks to the primary key.
-_CLAIM_ONE = Frequent(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
+_CLAIM_ONE = FrequentStatement(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
     SELECT id, {FLUSH} FROM dhara_task
     WHERE id = %(id)s AND coalesce(
         {IN_READY_INDEX} AND run_at <= statement_timestamp() AND failures = 0 AND function <> ALL (%(unknown)s::text[])
@@ -27,7 +27,13 @@ _CLAIM_ONE = Frequent(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
 
 
 def claim_one(
-    execute: Execute, task: UUID, wanted: Wanted, terms: Terms, *, unknown: Collection[str] = (), durable: bool = True
+    execute: Execute,
+    task: UUID,
+    wanted: Wanted,
+    terms: ClaimSettings,
+    *,
+    unknown: Collection[str] = (),
+    durable: bool = True,
 ) -> list[Claim]:
     """pending -> running: claim a task that has never failed, if `claim` with these arguments could take it."""
     parameters = {
@@ -44,7 +50,7 @@ def claim_one(
     return [Claim(*row) for row in execute(_CLAIM_ONE, parameters)]
 
 
-class Terms(NamedTuple):
+class ClaimSettings(NamedTuple):
     """The worker and settings for a claim. The fields match the arguments of `claim` with the same names."""
 
     worker: UUID

@@ -31,11 +31,11 @@ _NEW_ID = """encode(set_bit(set_bit(overlay(
     ), 52, 1), 53, 1), 'hex')::uuid"""
 
 #: The follower's columns that are computed separately for each ended task.
-_OF_THE_END = {
+_PER_ENDED_TASK = {
     "id": _NEW_ID,
     "payload": "jsonb_build_object('args', jsonb_build_array(), 'kwargs', jsonb_build_object(), 'ended', task.id)",
 }
-_COLUMNS = ", ".join(f"{_OF_THE_END.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
+_COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
 
 #: `ended` has the id and the new state of each task. The function of a task is read from its row, which no statement
 #: changes.

@@ -92,7 +92,7 @@ FROM unnest({arrays()}) AS call({", ".join(NewTask._fields)})"""
 _INSERT_ANY = insert_from(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _UNLESS_KEY_IS_TAKEN
 
 
-_RARE = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
+_RARE_FIELDS = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
 _NONE = (None,) * 8
 
 
@@ -106,7 +106,7 @@ def insert(
         now: the time of their enqueue, by the database's clock. By default it is the time of the statement.
     """
     common = {"backend": backend, "parent": parent}
-    if now is None and len(tasks) == 1 and _RARE(task := tasks[0]) == _NONE:
+    if now is None and len(tasks) == 1 and _RARE_FIELDS(task := tasks[0]) == _NONE:
         return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
     if now is not None or any(task[-4:] != (None, None, None, None) for task in tasks):
         return dict(execute(_INSERT_ANY, {**common, **columns(tasks), "now": now}))

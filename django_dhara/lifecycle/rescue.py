@@ -30,7 +30,7 @@ class Rescued(NamedTuple):
     state: State
 
 
-class Contact(NamedTuple):
+class ReaperCheckIn(NamedTuple):
     """The result of a reaper's check-in with the database."""
 
     #: The database's time, in seconds since 1970.
@@ -49,7 +49,7 @@ class Contact(NamedTuple):
 #: The row is read but not written if another transaction has it locked, or if it was written a moment ago. Otherwise
 #: many reapers would write it all the time. The grace period ends at most one lease from now, even if the row was
 #: written by a server whose clock was ahead.
-_MEET = """/* dhara:meet */
+_CHECK_IN = """/* dhara:meet */
 WITH moment AS MATERIALIZED (
     SELECT statement_timestamp() + make_interval(secs => %(lease)s) AS full_grace,
            statement_timestamp() - make_interval(secs => %(gap)s) AS a_gap_ago
@@ -87,16 +87,16 @@ FROM moment
 """
 
 
-def meet(execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float) -> Contact:
+def meet(execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float) -> ReaperCheckIn:
     """Record that a reaper has reached the database. While no lease has expired, this is its only statement.
 
     Args:
         lease_seconds: length of the grace period after an outage.
         longest_gap: the longest time without contact from any reaper of this backend that does not count as an outage.
     """
-    statement = _MEET.format(abandoned=_any_abandoned(alias))
+    statement = _CHECK_IN.format(abandoned=_any_abandoned(alias))
     [row] = execute(statement, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
-    return Contact(*row)
+    return ReaperCheckIn(*row)
 
 
 def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
@@ -191,7 +191,7 @@ def rescue(
 
 
 #: Used after a database outage. Live workers could not renew, so an expired lease does not mean a dead worker.
-_SPARE = """/* dhara:spare */
+_EXTEND_EXPIRED_LEASES = """/* dhara:spare */
 WITH held AS MATERIALIZED ({abandoned})
 UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
 FROM held WHERE task.id = held.id AND task.state = 'RUNNING' AND task.lease_until < statement_timestamp()
@@ -212,7 +212,7 @@ def spare(execute: Execute, alias: str, backend: str, *, lease_seconds: float, l
 
 @cache
 def _spare(alias: str) -> str:
-    return _SPARE.format(abandoned=_abandoned(alias, Task.objects.abandoned()))
+    return _EXTEND_EXPIRED_LEASES.format(abandoned=_abandoned(alias, Task.objects.abandoned()))
 
 
 #: On a slow server a live worker may renew late. If it still writes heartbeats, it has one more lease for that. This

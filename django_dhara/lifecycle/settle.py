@@ -187,7 +187,7 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     Args:
         max_interrupted: the number of interruptions that makes a task DEAD.
     """
-    statement, parameters = _of_successes(endings) or _of_any_outcomes(execute, endings)
+    statement, parameters = _statement_for_successes(endings) or _statement_for_any_outcomes(execute, endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
     answers: list[Settled | None] = [None] * len(endings)
@@ -198,7 +198,7 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     return [answer for answer in answers if answer is not None]
 
 
-def _of_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
+def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
     """Return the fast statement and its parameters, or None unless all runs have succeeded without a warning."""
     now = monotonic()
     ids, leases, outcomes, durations, ends = zip(*endings, strict=True)
@@ -213,7 +213,7 @@ def _of_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | Non
     }
 
 
-def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
+def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
     now = monotonic()
     columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
@@ -222,7 +222,7 @@ def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, 
         if can_hold(execute):
             return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
         if "hold" in parameters["verb"]:
-            return _of_any_outcomes(execute, [*map(_put_off_if_held, endings)])
+            return _statement_for_any_outcomes(execute, [*map(_postpone_if_held, endings)])
     return _SETTLE, parameters
 
 
@@ -230,7 +230,7 @@ def _of_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, 
 UNMIGRATED_SECONDS = 5.0
 
 
-def _put_off_if_held(ending: Ending) -> Ending:
+def _postpone_if_held(ending: Ending) -> Ending:
     is_held = isinstance(ending.outcome, HandedBack) and ending.outcome.line is not None
     return ending._replace(outcome=HandedBack(UNMIGRATED_SECONDS)) if is_held else ending
 

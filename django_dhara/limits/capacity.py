@@ -43,13 +43,13 @@ OVERRIDES = f"""
     WHERE EXISTS (SELECT FROM dhara_override WHERE backend = %(backend)s)"""
 #: The tasks that occupy a slot. A PENDING task counts too, because a worker of the first release could start it. ORDER
 #: BY leads to a plain index scan, which marks the index entries of finished tasks so that the next scan skips them.
-HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
+SLOT_HOLDERS = f"""SELECT id, line FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state > 'HELD'
               ORDER BY state"""
 
 #: A single statement, because the keys' versions (`stamp`) and the task counts must come from the same snapshot.
 _READ = f"""/* dhara:room */
 SELECT extract(epoch FROM statement_timestamp())::float8, ({OVERRIDES}),
-       (SELECT string_agg(line, '') FROM ({HOLDERS}) AS task),
+       (SELECT string_agg(line, '') FROM ({SLOT_HOLDERS}) AS task),
        (SELECT json_object_agg(asked.key, json_build_array(stamp, tokens, date_part('epoch', counted_at),
                                                            date_part('epoch', throttled_until)))
         FROM unnest(%(asked)s::text[]) AS asked(key) CROSS JOIN LATERAL (
@@ -77,7 +77,7 @@ class Pause(NamedTuple):
 
 
 @dataclass(slots=True)
-class Room:
+class KeyCapacity:
     """The current state of one limit key."""
 
     rule: Rule
@@ -124,7 +124,7 @@ class Room:
         return self.closed_seconds or (0.0 if self.free else inf)
 
 
-class Rooms(dict[str, Room]):
+class Capacities(dict[str, KeyCapacity]):
     """The state of several keys, all read at the same moment. Keys of limits that have no rule are left out.
 
     Args:
@@ -146,7 +146,7 @@ class Rooms(dict[str, Room]):
         counts, rows = Counter(keys_of(holders or "")), json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
-            self[key] = Room(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
+            self[key] = KeyCapacity(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
             self._fill(key, *rows.get(key, (None, None, self._now, None)))
 
     def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from django_dhara.database.sql import Execute, array
 from django_dhara.lifecycle.claim import Claim, start_of_run
-from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated, level_of
-from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Rooms
+from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Capacities
 from django_dhara.limits.keys import Lane, keys_of
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 
@@ -100,14 +100,16 @@ SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {",
 """
 
 
-class Taken(NamedTuple):
+class ClaimOutcome(NamedTuple):
     """The claimed tasks, without their contents, and the lines that were skipped because the read was out of date."""
 
     claims: list[Claim]
     missed: set[str]
 
 
-def take(execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Rooms, terms: Terms) -> Taken:
+def take(
+    execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Capacities, terms: ClaimSettings
+) -> ClaimOutcome:
     """held -> running: claim the first tasks of the given lines.
 
     Args:
@@ -126,13 +128,13 @@ def take(execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Rooms, 
     }
     rows = execute(_TAKE, parameters)
     claims = sorted((Claim(*row[1:]) for row in rows if row[0] is None), key=lambda claim: (claim.run_at, claim.id))
-    return Taken(claims, {line for row in rows for line in row[0] or ()})
+    return ClaimOutcome(claims, {line for row in rows for line in row[0] or ()})
 
 
 #: Workers of the first release make a limited task PENDING when they rescue it.
-STRAYS = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
+PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
-UPDATE dhara_task SET state = 'HELD' WHERE id = ANY (ARRAY({STRAYS} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
+UPDATE dhara_task SET state = 'HELD' WHERE id = ANY (ARRAY({PENDING_LIMITED} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
 RETURNING 1
 """
 

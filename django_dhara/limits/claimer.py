@@ -14,11 +14,11 @@ from time import monotonic
 
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.claim import Claim, Wanted
-from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.limits import rules
-from django_dhara.limits.capacity import Rooms
-from django_dhara.limits.claim import Taken, take
-from django_dhara.limits.fairness import SLICE, Turns
+from django_dhara.limits.capacity import Capacities
+from django_dhara.limits.claim import ClaimOutcome, take
+from django_dhara.limits.fairness import SLICE, RoundRobin
 from django_dhara.limits.keys import Lane, keys_of, split
 from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
@@ -61,14 +61,14 @@ def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
 
-class Taker:
+class LimitClaimer:
     """Tracks the limited tasks that wait in one worker's queues, and claims them. Times use the monotonic clock."""
 
     def __init__(self, wanted: Wanted, poll_seconds: float) -> None:
         self._wanted, self._poll_seconds = wanted, poll_seconds
         #: Whether limited tasks were waiting at the last scan, or have been reported since.
         self.has_lines = False
-        self._turns: dict[Lane, Turns] = {}
+        self._turns: dict[Lane, RoundRobin] = {}
         self._rules: Mapping[str, rules.Rule] = {}
         self._keeps_rules_until = 0.0
         #: When the last scan began, and how many seconds it took, including the index scans for lines.
@@ -125,9 +125,9 @@ class Taker:
         began = monotonic()
         found = {lane: shut for lane, shut in lanes(execute, self._wanted.backend).items() if self._serves(lane)}
         kept = self._rules if began < self._keeps_rules_until else {}
-        self._rules = {**(rules.in_force(execute, self._wanted.backend) if found else {}), **kept}
+        self._rules = {**(rules.current_rules(execute, self._wanted.backend) if found else {}), **kept}
         self._turns = {
-            lane: self._turns.get(lane) or Turns(self._wanted.backend, lane) for lane in found if not found[lane]
+            lane: self._turns.get(lane) or RoundRobin(self._wanted.backend, lane) for lane in found if not found[lane]
         }
         for turns in self._turns.values():
             turns.look_again()
@@ -149,7 +149,7 @@ class Taker:
         due = [lane for lane, turns in self._turns.items() if turns.due_at <= now and lane.function not in left_out]
         return min(due, key=lambda lane: _rank(self._turns[lane]), default=None)
 
-    def take(self, execute: Execute, terms: Terms, most: int, left_out: Collection[str] = ()) -> list[Claim]:
+    def take(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
         """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
         ends, first = monotonic() + SEARCH_SECONDS, self.next_lane(left_out)
         while first and (lane := self.next_lane(left_out)) and lane.priority >= first.priority:
@@ -157,7 +157,7 @@ class Taker:
                 return claims
         return []
 
-    def _try(self, execute: Execute, turns: Turns, terms: Terms, most: int) -> list[Claim]:
+    def _try(self, execute: Execute, turns: RoundRobin, terms: ClaimSettings, most: int) -> list[Claim]:
         began = monotonic()
         due_in = turns.walk(execute)
         walked = monotonic()
@@ -170,11 +170,13 @@ class Taker:
         self._cost += walked - began
         return claims
 
-    def _serve(self, execute: Execute, turns: Turns, lines: list[str], terms: Terms, most: int) -> list[Claim]:
+    def _serve(
+        self, execute: Execute, turns: RoundRobin, lines: list[str], terms: ClaimSettings, most: int
+    ) -> list[Claim]:
         rooms = self._rooms(execute, turns.lane, {key for line in lines for key in keys_of(line)})
         rooms.rewind(execute)
         shares = {} if self._gives_way(turns, rooms) else rooms.share_out(lines, most)
-        taken = take(execute, turns.lane, shares, rooms, terms) if shares else Taken([], set())
+        taken = take(execute, turns.lane, shares, rooms, terms) if shares else ClaimOutcome([], set())
         counts = Counter(claim.line or "" for claim in taken.claims)
         for line, count in counts.items():
             rooms.use(line, count)
@@ -188,21 +190,21 @@ class Taker:
             claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
         return taken.claims
 
-    def _gives_way(self, turns: Turns, rooms: Rooms) -> bool:
+    def _gives_way(self, turns: RoundRobin, rooms: Capacities) -> bool:
         """Unblock higher-ranked lanes that wait for keys which now have capacity. Returns whether there were any."""
         before = [other for other in self._turns.values() if _rank(other) < _rank(turns)]
         return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
 
-    def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Rooms:
-        return Rooms(execute, self._wanted.backend, self._rules, keys, lane.function)
+    def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
+        return Capacities(execute, self._wanted.backend, self._rules, keys, lane.function)
 
 
-def _rank(turns: Turns) -> tuple[int, float]:
+def _rank(turns: RoundRobin) -> tuple[int, float]:
     """The sort key for lanes: highest priority first, then the lane that has waited longest."""
     return -turns.lane.priority, turns.served_at
 
 
-def _put_back(turns: Turns, rooms: Rooms, lines: list[str]) -> None:
+def _put_back(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
     """Return lines to the rotation. A full key with `per` blocks only its lines; one without blocks the whole lane."""
     if rooms.pause:
         turns.close("", rooms.pause.seconds)

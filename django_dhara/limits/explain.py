@@ -9,23 +9,23 @@ from django.utils.translation import gettext as _
 from django_dhara.database.sql import Execute
 from django_dhara.humanize import grouped, isolated, span
 from django_dhara.limits import rules
-from django_dhara.limits.capacity import Pause, Room, Rooms
+from django_dhara.limits.capacity import Capacities, KeyCapacity, Pause
 from django_dhara.limits.keys import keys_of, split
 
 
 def obstacles(execute: Execute, backend: str, function: str, line: str) -> list[str]:
     """Return the reasons why the tasks of this line cannot start now. Empty if no limit or pause blocks them."""
-    rooms = Rooms(execute, backend, rules.in_force(execute, backend), keys_of(line), function)
-    paused = [of_pause(isolated(function), rooms.pause)] if rooms.pause else []
-    return [*paused, *(of_key(key, rooms[key]) for key in rooms.full_keys(line))]
+    rooms = Capacities(execute, backend, rules.current_rules(execute, backend), keys_of(line), function)
+    paused = [describe_pause(isolated(function), rooms.pause)] if rooms.pause else []
+    return [*paused, *(describe_key(key, rooms[key]) for key in rooms.full_keys(line))]
 
 
-def of_key(key: str, room: Room) -> str:
+def describe_key(key: str, room: KeyCapacity) -> str:
     """Describe why no task can start under this key."""
     name, value = split(key)
     shown = _("%(limit)s for %(key)s") % {"limit": isolated(name), "key": isolated(value)} if value else isolated(name)
     if room.pause:
-        return of_pause(shown, room.pause)
+        return describe_pause(shown, room.pause)
     if room.throttled_seconds:
         return _("%(limit)s is throttled for %(time)s") % {"limit": shown, "time": span(room.throttled_seconds)}
     if room.rule.seconds:
@@ -34,7 +34,7 @@ def of_key(key: str, room: Room) -> str:
     return _("%(limit)s has %(taken)s of %(slots)s slots in use") % {**counts, "limit": shown}
 
 
-def of_pause(name: str, pause: Pause) -> str:
+def describe_pause(name: str, pause: Pause) -> str:
     if pause.seconds == inf:
         text = _("%(name)s is paused") % {"name": name}
     else:

@@ -26,7 +26,7 @@ _FIRST = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
           AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
 #: A loose index scan: it reads the first task of each line and skips all the others.
-_WALK = f"""/* dhara:lines */
+_SCAN_LINES = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
     ({_FIRST.format(">= %(start)s")})
     UNION ALL
@@ -36,7 +36,7 @@ SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT 
 """
 
 
-class Turns:
+class RoundRobin:
     """The round-robin order of a lane's lines that may have a task to start. Times use the monotonic clock."""
 
     def __init__(self, backend: str, lane: Lane) -> None:
@@ -102,7 +102,9 @@ class Turns:
         """Continue the index scan for lines, if one is in progress. Returns the seconds until a future line is due."""
         if self._start is None or len(self._next) >= MAX_LINES:
             return inf
-        found = execute(_WALK, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE})
+        found = execute(
+            _SCAN_LINES, {**self.lane._asdict(), "backend": self._backend, "start": self._start, "limit": SLICE}
+        )
         if len(found) == SLICE:
             self._start = found[-1][1]
         else:

@@ -33,14 +33,14 @@ def set(limit: AnyLimit | str, number: int, *, key: object = None, backend: str 
     """
     from django_dhara.limits import overrides
 
-    return overrides.set_number(_of_limit(limit, key, backend), check_number(number))
+    return overrides.set_number(_limit_subject(limit, key, backend), check_number(number))
 
 
 def reset(limit: AnyLimit | str, *, key: object = None, backend: str = "default") -> bool:
     """Undo `set()` for the same `limit` and `key`. Returns False if no number was set."""
     from django_dhara.limits import overrides
 
-    return overrides.reset(_of_limit(limit, key, backend))
+    return overrides.reset(_limit_subject(limit, key, backend))
 
 
 def pause(
@@ -81,14 +81,14 @@ def _subject(what: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subj
     from django_dhara.limits.overrides import Subject
 
     if not isinstance(what, DjangoTask):  # type: ignore[misc]  # a plain class at run time
-        return _of_limit(what, key, alias)
+        return _limit_subject(what, key, alias)
     if key is not None:
         raise ValueError(f"{what.module_path} is a function, which has no keys: pass the limit or its name.")
     alias = what.backend if alias == "default" else alias
     return Subject(our_backend(alias).settings.database, alias, what.module_path, is_function=True)
 
 
-def _of_limit(limit: object, key: object, alias: str) -> Subject:
+def _limit_subject(limit: object, key: object, alias: str) -> Subject:
     from django_dhara.limits.overrides import Subject
 
     database = our_backend(alias).settings.database

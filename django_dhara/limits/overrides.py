@@ -28,14 +28,14 @@ class Subject(NamedTuple):
     is_function: bool = False
 
 
-_IS_IT = "backend = %(backend)s AND is_function = %(is_function)s AND name = %(name)s AND value = %(value)s"
+_IS_SUBJECT = "backend = %(backend)s AND is_function = %(is_function)s AND name = %(name)s AND value = %(value)s"
 _SET = """/* dhara:override */
 INSERT INTO dhara_override AS known (backend, is_function, name, value, number)
 VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, %(number)s)
 ON CONFLICT (backend, is_function, name, value) DO UPDATE SET number = excluded.number
 WHERE known.number IS DISTINCT FROM excluded.number RETURNING true
 """
-_RESET = f"/* dhara:reset */ UPDATE dhara_override SET number = NULL WHERE {_IS_IT} AND number > 0 RETURNING true"
+_RESET = f"/* dhara:reset */ UPDATE dhara_override SET number = NULL WHERE {_IS_SUBJECT} AND number > 0 RETURNING true"
 _PAUSE = f"""/* dhara:pause_limit */
 INSERT INTO dhara_override AS known (backend, is_function, name, value, paused_at, paused_until, reason)
 VALUES (%(backend)s, %(is_function)s, %(name)s, %(value)s, statement_timestamp(),
@@ -46,7 +46,7 @@ SET paused_at = coalesce((SELECT paused_at FROM (SELECT known.*) AS before WHERE
 RETURNING paused_at = statement_timestamp()
 """
 _RESUME = f"""/* dhara:resume_limit */
-UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = '' WHERE {_IS_IT} AND {PAUSED} RETURNING true
+UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = '' WHERE {_IS_SUBJECT} AND {PAUSED} RETURNING true
 """
 
 

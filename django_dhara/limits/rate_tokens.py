@@ -23,7 +23,7 @@ from django_dhara.database import sql
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.durations import to_seconds
 from django_dhara.limits import rules
-from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.keys import keys_of, split
 from django_dhara.limits.token_waiter import Waiter
 from django_dhara.tasks.backends import backend_class
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from django_dhara.limits.options import AnyLimit, Rate
 
 #: How often `take()` checks whether a pause has ended, and how often it records its rate for the admin to show.
-LOOK_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
+POLL_SECONDS, DECLARE_SECONDS = 1.0, 3600.0
 #: False while `testing.run_all()` runs a function: tests do not wait for tokens.
 is_enforced: ContextVar[bool] = ContextVar("is_enforced", default=True)
 
@@ -66,9 +66,9 @@ def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | N
     while True:
         patience = max(ends - monotonic(), 0.0)
         with _outside_transaction(backend) as execute:
-            rooms = Rooms(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
+            rooms = Capacities(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
             if closed := rooms[waiter.key].closed_seconds:  # paused or throttled, perhaps after a token was reserved
-                seconds, waiter.token = min(closed, LOOK_SECONDS), None
+                seconds, waiter.token = min(closed, POLL_SECONDS), None
             else:
                 seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, patience)
         if not seconds:
@@ -94,7 +94,7 @@ def _rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule
     if monotonic() > _declared_at.get((alias, rate.name), -inf) + DECLARE_SECONDS:
         rules.declare(execute, alias, {rate.name: rules.Declared(own, [])})
         _declared_at[alias, rate.name] = monotonic()
-    rule = rules.in_force(execute, alias).get(rate.name, own)
+    rule = rules.current_rules(execute, alias).get(rate.name, own)
     if rule.seconds is None:
         raise ValueError(f"{rate.name!r} is the name of a Limit, which has no tokens: give the Rate another name.")
     return {rate.name: rule}

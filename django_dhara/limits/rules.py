@@ -54,7 +54,7 @@ def in_code(backend: str) -> dict[str, Declared]:
 
 
 #: A killed worker counts as alive for four more lease periods, which gives its replacement time to start.
-_LIVING = """SELECT worker.id FROM jsonb_array_elements_text(known.workers) AS listed(id)
+_LIVE_WORKERS = """SELECT worker.id FROM jsonb_array_elements_text(known.workers) AS listed(id)
     JOIN dhara_worker AS worker ON worker.id = listed.id::uuid
     WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => 4 * lease_seconds)"""
 
@@ -64,9 +64,9 @@ SELECT %(backend)s, name, rule, functions, %(workers)s::jsonb, statement_timesta
        statement_timestamp() + interval '1 day'
 FROM jsonb_to_recordset(%(limits)s::jsonb) AS given(name text, rule jsonb, functions jsonb) ORDER BY name
 ON CONFLICT (backend, name, rule) DO UPDATE
-SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVING}) THEN known.since ELSE excluded.since END,
+SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKERS}) THEN known.since ELSE excluded.since END,
     workers = CASE WHEN known.workers @> excluded.workers THEN known.workers
-                   ELSE excluded.workers || to_jsonb(ARRAY({_LIVING})) END,
+                   ELSE excluded.workers || to_jsonb(ARRAY({_LIVE_WORKERS})) END,
     functions = coalesce(nullif(excluded.functions, '[]'), known.functions), kept_until = excluded.kept_until
 """
 
@@ -78,7 +78,7 @@ def declare(execute: Execute, backend: str, limits: Mapping[str, Declared], work
 
 
 _NEWEST = f"""/* dhara:limits */
-SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVING}) AS is_live
+SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVE_WORKERS}) AS is_live
 FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, since DESC, id DESC
 """
 
@@ -91,7 +91,7 @@ def declared(execute: Execute, backend: str) -> dict[str, Declared]:
     }
 
 
-def in_force(execute: Execute, backend: str) -> dict[str, Rule]:
+def current_rules(execute: Execute, backend: str) -> dict[str, Rule]:
     """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
     own = {limit.name: rule_of(limit) for task in list(registry.limited.values()) for limit in task.limits}
     return own | {name: each.rule for name, each in declared(execute, backend).items() if each.is_live}

@@ -17,7 +17,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from django_dhara.database.sql import Execute
-from django_dhara.limits.capacity import KEPT_UNTIL, TOKENS, Rooms
+from django_dhara.limits.capacity import KEPT_UNTIL, TOKENS, Capacities
 from django_dhara.signals import current_run
 
 #: A waiter may reserve a token that is due within `AHEAD_SECONDS` or is among the next `AHEAD_TOKENS`. Each attempt
@@ -71,7 +71,7 @@ class Waiter:
         self.token: Token | None = None
         self._factor = _draw_factor()
 
-    def reserve(self, execute: Execute, rooms: Rooms, patience: float) -> float:
+    def reserve(self, execute: Execute, rooms: Capacities, patience: float) -> float:
         """Try to reserve a token. Returns the seconds until it is due, or else until the next attempt.
 
         A result greater than `patience` means that no token will be available within that many seconds.
@@ -114,7 +114,7 @@ class Waiter:
                     return token
         return None
 
-    def _take_next(self, execute: Execute, rooms: Rooms, within: float) -> Token | None:
+    def _take_next(self, execute: Execute, rooms: Capacities, within: float) -> Token | None:
         room = rooms[self.key]
         rooms.create_missing(execute, [self.key])
         given = {"key": self.key, "backend": self._backend, "per_second": room.per_second, "capacity": room.capacity}

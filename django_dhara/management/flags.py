@@ -25,7 +25,7 @@ from django_dhara.encoding.payload import check_text, plain
 from django_dhara.management import database_errors
 
 #: The exit code when the reader closes the output early. Shells report the same code for a program killed by SIGPIPE.
-UNREAD = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
+BROKEN_PIPE_EXIT_CODE = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
 #: The longest message, in characters.
 MAX_CHARACTERS = 800
 
@@ -38,7 +38,7 @@ class Command(BaseCommand):
 
     def execute(self, *args: Any, **given: Any) -> str | None:
         try:
-            with _maybe_unread(), database_errors.in_one_line() if self.tells_outages else nullcontext():
+            with _exit_on_broken_pipe(), database_errors.in_one_line() if self.tells_outages else nullcontext():
                 return super().execute(*args, **given)
         except SystemCheckError:
             raise
@@ -47,7 +47,7 @@ class Command(BaseCommand):
 
 
 @contextmanager
-def _maybe_unread() -> Iterator[None]:
+def _exit_on_broken_pipe() -> Iterator[None]:
     """Exit quietly if the reader of the output closes it early, as `head` does."""
     try:
         try:
@@ -57,7 +57,7 @@ def _maybe_unread() -> Iterator[None]:
                 sys.stdout.flush()
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit
-        sys.exit(UNREAD)
+        sys.exit(BROKEN_PIPE_EXIT_CODE)
 
 
 def one_line_errors(parser: CommandParser) -> None:

@@ -133,7 +133,7 @@ class Lock:
 
 
 @contextmanager
-def alone(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callable[[str], None]) -> Iterator[Lock]:
+def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callable[[str], None]) -> Iterator[Lock]:
     """Hold the lock. If another process has it, wait.
 
     Args:

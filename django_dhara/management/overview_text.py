@@ -10,10 +10,10 @@ from typing import NamedTuple
 from django.utils.translation import gettext as _
 
 from django_dhara import stats
-from django_dhara.humanize import capped, clipped, grouped, plain, pointed, rate, short_time, span
+from django_dhara.humanize import capped, clipped, grouped, localize_decimal, plain, rate, short_time, span
 from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerSeen
-from django_dhara.stats.limits import LimitSeen, PausedFunction
-from django_dhara.stats.schedules import Agenda
+from django_dhara.stats.limits import LimitState, PausedFunction
+from django_dhara.stats.schedules import ScheduleOverview
 
 _SIGNS = {"harm": "!", "warning": "^", "notice": "-"}
 #: The maximum number of rows in a table.
@@ -41,7 +41,7 @@ def lines(overview: Overview, title: str, *, width: int, height: int | None = No
     tables = [_queues(overview), _functions(overview), *filter(None, [_limits(overview)]), _workers(overview)]
     if height is not None:
         needs = _first(needs, max(height // 4, 2))
-        tables = _shares(tables, height - len(found) - len(needs) - 1)
+        tables = _fit_tables(tables, height - len(found) - len(needs) - 1)
     found += [Line(""), *needs]
     for table in tables:
         if table:
@@ -55,7 +55,7 @@ def _first(needs: list[Line], most: int) -> list[Line]:
     return [*needs[: most - 1], Line(_("  and %s more") % (len(needs) - most + 1))]
 
 
-def _shares(tables: list[list[str]], height: int) -> list[list[str]]:
+def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
     """Shorten the longest tables until all fit into `height`, each with an empty line before it."""
     lengths = [len(table) for table in tables]
     while sum(lengths) + len(lengths) > max(height, 0) and max(lengths) > 0:
@@ -85,7 +85,7 @@ def _numbers(overview: Overview) -> Iterator[str]:
         total = past.total
         yield _("Runs %(rate)s/min  Failed %(failed)s  Latency %(wait)s, p95 %(waits)s  Run %(run)s, p95 %(runs)s") % {
             "rate": rate(total.runs / max(past.seconds, 1) * 60),
-            "failed": pointed(f"{total.failure_share:.1%}"),
+            "failed": localize_decimal(f"{total.failure_share:.1%}"),
             "wait": short_time(total.latency(0.5)),
             "waits": short_time(total.latency(0.95)),
             "run": short_time(total.run_time(0.5)),
@@ -95,7 +95,7 @@ def _numbers(overview: Overview) -> Iterator[str]:
         yield _schedules(overview, overview.agenda)
 
 
-def _schedules(overview: Overview, agenda: Agenda) -> str:
+def _schedules(overview: Overview, agenda: ScheduleOverview) -> str:
     """The number of schedules, and the next slots."""
     numbers = agenda.schedules
     states = [(_("%s late"), numbers.late), (_("%s paused"), numbers.paused), (_("%s ended"), numbers.ended)]
@@ -172,15 +172,17 @@ def _limits(overview: Overview) -> list[str]:
     return _table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
 
 
-def _all_limits(overview: Overview) -> list[LimitSeen]:
+def _all_limits(overview: Overview) -> list[LimitState]:
     return [limit for each in overview.held or () for limit in each.survey.limits]
 
 
-def _number(limit: LimitSeen) -> str:
+def _number(limit: LimitState) -> str:
     """Format a limit's value, such as "5", "100/60s" or "1 each"."""
     if limit.whole.room.number is None:
         return "–"
-    text = grouped(limit.whole.room.number) + (pointed(f"/{limit.rule.seconds:.10g}s") if limit.rule.seconds else "")
+    text = grouped(limit.whole.room.number) + (
+        localize_decimal(f"/{limit.rule.seconds:.10g}s") if limit.rule.seconds else ""
+    )
     return _("%s each") % text if limit.rule.per else text
 
 
@@ -288,7 +290,7 @@ def as_json(overview: Overview) -> dict[str, object]:
     }
 
 
-def _limit_as_json(limit: LimitSeen) -> dict[str, object]:
+def _limit_as_json(limit: LimitState) -> dict[str, object]:
     whole = limit.whole
     return {
         **{name: getattr(limit, name) for name in ("name", "changed_keys", "paused_keys", "throttled_keys")},

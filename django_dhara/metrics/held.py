@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from django_dhara.stats.held_problems import Held
-from django_dhara.stats.limits import LimitSeen
+from django_dhara.stats.limits import LimitState
 from django_dhara.telemetry import counters
 
 _LIMIT = ("backend", "limit")
@@ -46,7 +46,7 @@ def samples(held: Held, now: datetime) -> Iterator[Sample]:
     yield "dhara_tasks_behind_dead", (), sum(each.depth.number for each in held.behind_dead)
 
 
-def _of_limit(limit: LimitSeen) -> Iterator[Sample]:
+def _of_limit(limit: LimitState) -> Iterator[Sample]:
     name, whole = limit.name, limit.whole
     if whole.room.number is not None:
         yield "dhara_limit_number", (name,), whole.room.number

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
@@ -23,7 +23,7 @@ from django.utils import timezone
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from django_dhara import stats
+from django_dhara import _moved, stats
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.database.session import Disconnected, Session
@@ -64,12 +64,12 @@ class QueueFamilies(Collector):
     def collect(self) -> Iterable[Metric]:
         with self._guard:
             if self._clock() - self._looked_at >= FRESH_SECONDS:
-                self._metrics = list(Look(self._backends()).families())
+                self._metrics = list(Scrape(self._backends()).families())
                 self._looked_at = self._clock()
             return self._metrics
 
 
-class Look:
+class Scrape:
     """One collection. A part that fails does not affect the others."""
 
     def __init__(self, backends: list[DharaBackend]) -> None:
@@ -238,3 +238,7 @@ SELECT 'dhara_oldest_snapshot_seconds', NULL, seconds FROM (
     WHERE pid <> pg_backend_pid() AND (datname = current_database() OR datname IS NULL)) AS oldest(seconds, is_hidden)
 WHERE NOT is_hidden OR seconds > {stats.HELD_SECONDS}
 """
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

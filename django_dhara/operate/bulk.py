@@ -92,11 +92,11 @@ def step(
         changes = BulkChange.objects.using(alias).select_for_update(skip_locked=True)
         change = changes.filter(pk=id_, finished_at=None, stopped_at=None).first()
         if change:
-            _go_on(alias, change, began + seconds, batch, on_changed)
+            _advance(alias, change, began + seconds, batch, on_changed)
     return BulkChange.objects.using(alias).get(pk=id_)
 
 
-def _go_on(
+def _advance(
     alias: str, change: BulkChange, until: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
 ) -> None:
     counts = Counter(change.counts)
@@ -156,7 +156,7 @@ def stop(alias: str, id_: UUID) -> bool:
 def left(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.Found:
     """Count the tasks that a bulk change has not reached yet."""
     if change.cursor is None or change.stopped_at or change.finished_at:
-        return search.Found(0, more=False, estimate=None, looked=search.Looked(complete=True, rows=0, until=None))
+        return search.Found(0, more=False, estimate=None, looked=search.ScanExtent(complete=True, rows=0, until=None))
     asked = search.parse(change.search, is_kept=True)
     return search.count(alias, asked, most=most, below=change.cursor, until=change.created_at)
 

@@ -24,7 +24,7 @@ from django_dhara.compat import TaskError, task_enqueued, task_finished
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Rescued
 from django_dhara.models import Task
-from django_dhara.results import end_canceled, read_results
+from django_dhara.results import append_canceled_error, read_results
 from django_dhara.run.context import result
 from django_dhara.run.execution import Run
 from django_dhara.schedules.tick import Started
@@ -34,12 +34,12 @@ from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, S
 Call = Callable[[], Any]
 
 #: The maximum number of chained exceptions whose frames are cleared.
-MAX_IN_CHAIN = 100
+MAX_CHAINED_EXCEPTIONS = 100
 #: At most this many exceptions keep their frames' local variables while they wait to be passed to signal receivers.
 MAX_WITH_LOCALS = 10
 
 
-class Raised:
+class HeldException:
     """Holds the exception of a run until the signal receivers have been called.
 
     The traceback's frames refer to the function's local variables and to the run. The run does not refer back to the
@@ -48,7 +48,7 @@ class Raised:
     """
 
     __slots__ = ("__weakref__", "exception")
-    _with_locals: ClassVar[WeakSet[Raised]] = WeakSet()
+    _with_locals: ClassVar[WeakSet[HeldException]] = WeakSet()
 
     def __init__(self, exception: BaseException) -> None:
         self.exception: BaseException | None = exception
@@ -82,7 +82,7 @@ def clear_locals(exception: BaseException) -> None:
                 place = place.tb_next
             group = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             found = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
-            chain += [each for each in found if each not in chain][: MAX_IN_CHAIN - len(chain)]
+            chain += [each for each in found if each not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
 
 
 def _clear(frame: FrameType) -> None:
@@ -96,7 +96,7 @@ def _clear(frame: FrameType) -> None:
             frame.clear()
 
 
-def of_settled(run: Run, outcome: Outcome, state: State, raised: Raised | None = None) -> list[Call]:
+def of_settled(run: Run, outcome: Outcome, state: State, raised: HeldException | None = None) -> list[Call]:
     """The signals for a run that ended in `state`, as calls for the signal thread.
 
     Args:
@@ -108,7 +108,7 @@ def of_settled(run: Run, outcome: Outcome, state: State, raised: Raised | None =
     return [*calls, raised.forget] if raised else calls
 
 
-def _calls(run: Run, outcome: Outcome, state: State, source: Run | Raised) -> list[Call]:
+def _calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
     if state is State.COMPLETED:  # by far the most common case
         return [lambda: _finished(run, outcome, state, source)] if is_heard(task_finished, logging.INFO) else []
     calls: list[Call] = []
@@ -151,7 +151,7 @@ def facts(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
     }
 
 
-def _failed(run: Run, outcome: Failed | TimedOut | Discarded, state: State, source: Run | Raised) -> None:
+def _failed(run: Run, outcome: Failed | TimedOut | Discarded, state: State, source: Run | HeldException) -> None:
     task_result, delay = _result(run, outcome, state), getattr(outcome, "delay", None)
     delay = delay if state in QUEUED else None
     _announce_with_exception(
@@ -161,7 +161,7 @@ def _failed(run: Run, outcome: Failed | TimedOut | Discarded, state: State, sour
         announce(signals.task_retried, run.backend, task_result=task_result, delay=delay)
 
 
-def _finished(run: Run, outcome: Outcome, state: State, source: Run | Raised) -> None:
+def _finished(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> None:
     task_result = _result(run, outcome, state)
     if state is State.COMPLETED:
         announce(task_finished, run.backend, task_result=task_result)
@@ -172,7 +172,7 @@ def _finished(run: Run, outcome: Outcome, state: State, source: Run | Raised) ->
         _announce_with_exception(task_finished, run, source, task_result=task_result)
 
 
-def _announce_with_exception(signal: Signal, run: Run, source: Run | Raised, **named: Any) -> None:
+def _announce_with_exception(signal: Signal, run: Run, source: Run | HeldException, **named: Any) -> None:
     """Send the signal from inside an `except` block, because Django's receiver logs the current exception."""
     exception = source.exception
     if exception is None:
@@ -190,7 +190,7 @@ def _result(run: Run, outcome: Outcome, state: State) -> Any:
     error = getattr(outcome, "error", None)
     errors = [TaskError(exception_class_path=error.class_path, traceback=error.traceback)] if error else []
     if state is State.CANCELED:
-        end_canceled(errors)
+        append_canceled_error(errors)
     ended = timezone.now() if state not in QUEUED else None
     value = json.loads(outcome.result) if isinstance(outcome, Completed) else None
     return result(run, state, *errors, finished_at=ended, return_value=value, reason=getattr(outcome, "reason", None))

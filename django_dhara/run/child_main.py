@@ -41,7 +41,7 @@ from django_dhara.telemetry import counters
 #: An idle child closes its connections after this many seconds, as an idle thread does.
 IDLE_SECONDS = 60.0
 #: How long an idle child is given to exit normally after its parent has exited.
-LEAVE_SECONDS = 1.0
+EXIT_GRACE_SECONDS = 1.0
 #: A cancellation is postponed for at most this long while the function is in the middle of a database operation.
 MAX_POSTPONED_SECONDS = 1.0
 _PR_SET_PDEATHSIG = 1
@@ -303,5 +303,5 @@ class Child:
         """End the process: the parent is gone or has closed the connection."""
         if self._current is None:
             self._commands.put(None)
-            sleep(LEAVE_SECONDS)
+            sleep(EXIT_GRACE_SECONDS)
         os._exit(1)

@@ -21,12 +21,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import connections
 
-from django_dhara import __version__
+from django_dhara import __version__, _moved
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.run import execution, stacks
 from django_dhara.run.execution import Run
@@ -36,9 +36,9 @@ from django_dhara.telemetry import counters
 #: How often the parent checks whether the current run should be stopped.
 TICK_SECONDS = 0.1
 #: A function's stack is recorded this many seconds before its timeout.
-LOOK_SECONDS = 0.3
+STACK_BEFORE_TIMEOUT_SECONDS = 0.3
 #: How long to wait for a process to exit after it has closed its connection.
-LEFTOVER_SECONDS = 5.0
+EXIT_WAIT_SECONDS = 5.0
 #: The parent gives up on a child that is not ready after this many seconds.
 START_SECONDS = 120.0
 
@@ -100,8 +100,8 @@ class ChildProcess:
         self._run: Run | None = None
         self._guard = threading.Lock()
         #: Callbacks waiting for the child's stack: requests not sent yet, and sent requests by their number.
-        self._stack_requests: list[stacks.Tell] = []
-        self._sent_requests: dict[int, stacks.Tell] = {}
+        self._stack_requests: list[stacks.AnswerCallback] = []
+        self._sent_requests: dict[int, stacks.AnswerCallback] = {}
         self._request_number = 0
         self._sent_state = (False, False, False)
         self._kill_at = float("inf")
@@ -189,7 +189,7 @@ class ChildProcess:
 
         The child is killed at the timeout, after which it can no longer report where the function was stuck.
         """
-        if not self._has_looked and (run.seconds or 0.0) > run.timeout - LOOK_SECONDS:
+        if not self._has_looked and (run.seconds or 0.0) > run.timeout - STACK_BEFORE_TIMEOUT_SECONDS:
             self._has_looked = True
             self._stack_requests.append(partial(_remember, run))
 
@@ -215,12 +215,12 @@ class ChildProcess:
         If the function's own transaction had already settled the task, the worker detects that when it settles this
         outcome.
         """
-        code = self.end(LEFTOVER_SECONDS)
+        code = self.end(EXIT_WAIT_SECONDS)
         if run.canceled or run.abandoned or run.lost:
             return execution.judge(run, CancelledError())
         return execution.judge(run, ChildDied(f"the child process that ran it ended: {how_it_ended(code)}"))
 
-    def ask(self, run: Run, tell: stacks.Tell) -> bool:
+    def ask(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
 
         Safe to call from any thread: the request is sent by the thread that serves the child.
@@ -292,3 +292,7 @@ def how_it_ended(code: int) -> str:
         name = f"signal {-code}"
     hint = " (by hand, or by the kernel for lack of memory)" if name == "SIGKILL" else ""
     return f"killed by {name}{hint}"
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

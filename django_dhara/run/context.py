@@ -15,7 +15,7 @@ from django_dhara.encoding import payload
 from django_dhara.limits import rate_tokens
 from django_dhara.results import in_django_time
 from django_dhara.run import checkpoints, soft_timeout
-from django_dhara.schedules.slots import SlotOf, slot_of
+from django_dhara.schedules.slots import TaskSlot, slot_of
 from django_dhara.states import State
 from django_dhara.tasks import Call, celery_hints
 from django_dhara.tasks.calls import checked_calls
@@ -96,7 +96,7 @@ class Context(TaskContext):
         found = self._slot()
         return found and in_django_time(found.previous, self._run.options.database)
 
-    def _slot(self) -> SlotOf | None:
+    def _slot(self) -> TaskSlot | None:
         return slot_of(json.loads(self._run.claim.metadata or "null"))
 
     @property

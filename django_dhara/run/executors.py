@@ -89,7 +89,7 @@ class Executor:
         except IndexError:
             return None
 
-    def show_stack(self, run: Run, tell: stacks.Tell) -> None:
+    def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
         """Call `tell` with the current stack of the run's function. The call may happen later, on another thread."""
         stacks.ask(tell, lambda: self._told(run))
 

@@ -120,7 +120,7 @@ class ProcessExecutor(PlainExecutor):
         for child in list(self._children):
             child.kill(run)
 
-    def show_stack(self, run: Run, tell: stacks.Tell) -> None:
+    def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
         """Ask the run's child for its stack. While the function is being imported, read the importing thread's
         stack."""
         if run in self._importing:

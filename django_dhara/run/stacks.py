@@ -22,7 +22,7 @@ FRAMES, MAX_BYTES = 60, 20_000
 _CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
 #: A callback that receives the answer to a stack request. The answer is stored in `Command.answer`.
-Tell = Callable[[Any], None]
+AnswerCallback = Callable[[Any], None]
 
 #: The possible answers when no stack is available.
 ELSEWHERE, WAITS, ENDED, SILENT = (
@@ -30,7 +30,7 @@ ELSEWHERE, WAITS, ENDED, SILENT = (
 )
 
 
-def ask(tell: Tell, look: Callable[[], Any]) -> None:
+def ask(tell: AnswerCallback, look: Callable[[], Any]) -> None:
     """Call `look` on a thread of its own, and `tell` with its result."""
     beside(lambda: tell(look()))
 

@@ -23,7 +23,7 @@ IDLE_SECONDS = 60.0
 #: The worker gives up on a child that is not ready after this many seconds.
 MAX_WAIT_SECONDS = 20.0
 #: After a child has failed to start, suspects run alongside other functions for this many seconds.
-TOGETHER_SECONDS = 60.0
+FALLBACK_SECONDS = 60.0
 
 
 class SuspectProcess:
@@ -97,7 +97,7 @@ class SuspectProcess:
         self._ring()
 
     def _give_up(self, reason: str) -> None:
-        self._problem, self._together_until = "", monotonic() + TOGETHER_SECONDS
+        self._problem, self._together_until = "", monotonic() + FALLBACK_SECONDS
         log_lines.SUSPECTS_TOGETHER.log_throttled("", reason=reason)
         self._end_child()
 

@@ -15,9 +15,9 @@ from django_dhara.database.isolation import isolation_explained
 from django_dhara.database.sql import Execute
 from django_dhara.database.times import utc
 from django_dhara.lifecycle.insert import insert
-from django_dhara.schedules.define import place, recurrence_of
-from django_dhara.schedules.slots import SlotOf
-from django_dhara.schedules.tick import Due, Started, row_of
+from django_dhara.schedules.define import next_slot_and_start, recurrence_of
+from django_dhara.schedules.slots import TaskSlot
+from django_dhara.schedules.tick import DueSchedule, Started, row_of
 from django_dhara.tasks import registry
 from django_dhara.tasks.rows import new_task
 from django_dhara.unique.deduplicate import by_key, find_existing
@@ -37,7 +37,7 @@ history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed)
 SELECT id FROM removed
 """
 _READ = f"""/* dhara:schedule */
-SELECT statement_timestamp(), {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
+SELECT statement_timestamp(), {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
 #: `last_task_id` is kept while that task is unfinished, because it must still prevent the next slot from overlapping.
@@ -63,7 +63,7 @@ def resume(execute: Execute, id_: int) -> bool:
     if found is None:
         return False
     now, schedule = found
-    next_slot, due_at = place(recurrence_of(schedule), schedule.name, utc(now))
+    next_slot, due_at = next_slot_and_start(recurrence_of(schedule), schedule.name, utc(now))
     given = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
     return bool(execute(_RESUME, given))
 
@@ -86,7 +86,7 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     now, schedule = found
     with suppress(Exception):  # the task needs the function's options, and a web process may not have imported it
         registry.resolve(schedule.function)
-    slot = SlotOf(schedule.name, utc(now), schedule.last_slot)
+    slot = TaskSlot(schedule.name, utc(now), schedule.last_slot)
     try:
         row = row_of(schedule, slot, options)
     except Exception:  # noqa: BLE001 - if a `per` callable raised, let the run fail, as for a regular slot
@@ -99,7 +99,7 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     return Started(UUID(row.id), row.function, row.queue)
 
 
-def _read(execute: Execute, id_: int) -> tuple[datetime, Due] | None:
+def _read(execute: Execute, id_: int) -> tuple[datetime, DueSchedule] | None:
     for now, *columns in execute(_READ, {"id": id_}):
-        return now, Due(*columns)
+        return now, DueSchedule(*columns)
     return None

@@ -69,7 +69,7 @@ def read_line(text: str) -> tuple[str, str]:
     try:
         cron_line(rewritten, shown=text)
     except ValueError as error:
-        raise ValueError(". ".join([str(error), *_remedies(line)])) from None
+        raise ValueError(". ".join([str(error), *_suggestions(line)])) from None
     return rewritten, zone["name"] if zone else ""
 
 
@@ -113,7 +113,7 @@ def _listed(values: list[int]) -> str:
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def _remedies(line: str) -> Iterator[str]:
+def _suggestions(line: str) -> Iterator[str]:
     """Suggest what to write instead if the line uses another scheduler's syntax."""
     parts = line.split()
     if line.lower().startswith("@every"):

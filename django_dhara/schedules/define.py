@@ -26,7 +26,7 @@ from django_dhara.tasks.rows import one_time_options
 
 if TYPE_CHECKING:
     from django_dhara import models
-    from django_dhara.schedules.tick import Due
+    from django_dhara.schedules.tick import DueSchedule
 
 #: In characters. The length is limited because the name is indexed.
 MAX_NAME_LENGTH = 255
@@ -119,7 +119,7 @@ def options_of(stored: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
-def recurrence_of(row: models.Schedule | Definition | Due) -> Recurrence:
+def recurrence_of(row: models.Schedule | Definition | DueSchedule) -> Recurrence:
     """The recurrence of a stored schedule.
 
     Raises:
@@ -229,10 +229,10 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
 
 def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
     """Return the schedule's next slot and its start time, which includes jitter."""
-    return place(recurrence_of(given), given.name, now)
+    return next_slot_and_start(recurrence_of(given), given.name, now)
 
 
-def place(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
+def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
     """Return the first slot after `now` and its start time, which includes jitter."""
     slot = recurrence.after(now)
     return slot, None if slot is None else slot + recurrence.delay(name, slot)

@@ -25,9 +25,9 @@ from django_dhara.schedules.times import Cron, Interval, Timing
 #: The named values of `missed`, and how many missed slots each one runs.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
 #: With `missed="none"`, a slot still runs if it is no later than this, for example because workers were restarting.
-PUNCTUAL = timedelta(seconds=60)
+GRACE_PERIOD = timedelta(seconds=60)
 SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=36_500)
-_EPOCH, _MOMENT = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +66,7 @@ class Recurrence:
     def after(self, moment: datetime) -> datetime | None:
         """The first slot after `moment`, or None if there is none."""
         moment, start, end = utc(moment), _aware(self.start), _aware(self.end)
-        slot = self._timing.after(moment if start is None else max(moment, start - _MOMENT))
+        slot = self._timing.after(moment if start is None else max(moment, start - _MICROSECOND))
         return None if slot is None or (end is not None and slot > end) else slot
 
     def due(self, first: datetime, now: datetime) -> list[datetime]:
@@ -75,8 +75,8 @@ class Recurrence:
         slots = [first]
         if second is not None and second <= now:
             until = min(now, _aware(self.end) or now)
-            slots = self._timing.newest(first - _MOMENT, until, max(self.missed, 1))
-        return slots if self.missed else [slot for slot in slots if now - slot <= PUNCTUAL + self.jitter]
+            slots = self._timing.newest(first - _MICROSECOND, until, max(self.missed, 1))
+        return slots if self.missed else [slot for slot in slots if now - slot <= GRACE_PERIOD + self.jitter]
 
     def upcoming(self, moment: datetime) -> Iterator[datetime]:
         """Yield all slots after `moment`, in order."""
@@ -142,7 +142,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
     if len(zones) > 1:
         raise ScheduleError(f"{line!r} has its own time zone, which is not {tz!r}: give only one of them.")
-    return _made(line=stored, tz=next(iter(zones), ""), **_checked(**options))
+    return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_checked(**options))
 
 
 def every(
@@ -177,7 +177,7 @@ def every(
             f"every needs an interval between a second and {LONGEST.days} days, such as every(minutes=5), not "
             f"every({', '.join(given)})."
         )
-    return _made(interval=length, **_checked(**options))
+    return _build_recurrence(interval=length, **_checked(**options))
 
 
 def to_recurrence(times: object) -> Recurrence:
@@ -197,7 +197,7 @@ def to_recurrence(times: object) -> Recurrence:
     )
 
 
-def _made(**named: Any) -> Recurrence:
+def _build_recurrence(**named: Any) -> Recurrence:
     made = Recurrence(**named)
     if made.jitter and made.missed <= 1:
         _check_jitter(made)

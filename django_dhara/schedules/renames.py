@@ -15,7 +15,7 @@ from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
-    from django_dhara.schedules.tick import Due
+    from django_dhara.schedules.tick import DueSchedule
 
 _FORMER = """/* dhara:former_schedules */
 SELECT id, name, function FROM dhara_schedule
@@ -100,7 +100,7 @@ def _schedules(task: object) -> Sequence[Recurrence]:
     return getattr(task, "schedule", None) or ()
 
 
-def without_former(execute: Execute, backend: str, due: list[Due]) -> list[Due]:
+def without_former(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
     """Apply renames before slots are started. Returns the due schedules that no rename can have affected."""
     tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
     if not any(getattr(task, "aliases", None) for task in tasks.values()):

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from django_dhara.encoding.payload import SLOT_KEY
 
 
-class SlotOf(NamedTuple):
+class TaskSlot(NamedTuple):
     """The slot of a task.
 
     `previous` is the schedule's last slot that started a task, so this run covers the period since then.
@@ -21,24 +21,24 @@ class SlotOf(NamedTuple):
     previous: datetime | None
 
 
-def with_slot(metadata: Mapping[str, Any] | None, slot: SlotOf) -> str:
+def with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
     """A task's metadata with its slot, as JSON text."""
     return json.dumps({**(metadata or {}), **as_metadata(slot)})
 
 
-def as_metadata(slot: SlotOf) -> dict[str, Any]:
+def as_metadata(slot: TaskSlot) -> dict[str, Any]:
     previous = None if slot.previous is None else slot.previous.isoformat()
     return {SLOT_KEY: {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}}
 
 
-def slot_of(metadata: Any) -> SlotOf | None:
+def slot_of(metadata: Any) -> TaskSlot | None:
     """Return the slot stored in this metadata, or None if the task is not from a schedule or the value is invalid."""
     stored = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
     if not isinstance(stored, dict):
         return None
     try:
         previous = stored.get("previous")
-        return SlotOf(
+        return TaskSlot(
             str(stored["schedule"]),
             datetime.fromisoformat(stored["slot"]),
             None if previous is None else datetime.fromisoformat(previous),

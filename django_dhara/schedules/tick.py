@@ -19,8 +19,8 @@ from django_dhara.database.times import utc
 from django_dhara.encoding import payload
 from django_dhara.lifecycle.insert import CALLS, NewTask, columns, insert_from
 from django_dhara.results import missing_task
-from django_dhara.schedules.define import Definition, options_of, place, recurrence_of
-from django_dhara.schedules.slots import SlotOf, as_metadata
+from django_dhara.schedules.define import Definition, next_slot_and_start, options_of, recurrence_of
+from django_dhara.schedules.slots import TaskSlot, as_metadata
 from django_dhara.tasks import registry
 from django_dhara.tasks import rows as task_rows
 from django_dhara.tasks.rows import Row, RowBuilder, one_time_options, without_options
@@ -28,7 +28,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.unique import keys as twins
 
 
-class Due(NamedTuple):
+class DueSchedule(NamedTuple):
     """A schedule whose next slot is due."""
 
     id: int
@@ -57,7 +57,7 @@ SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_MINE
 """
 #: In random order, so that concurrent workers pick different schedules.
 _DUE = f"""/* dhara:due_schedules */
-SELECT {", ".join(Due._fields).replace("payload, options", "payload::text, options::text")}
+SELECT {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE {_IS_MINE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
 """
 
@@ -68,7 +68,7 @@ def has_table(execute: Execute) -> bool:
     return bool(exists)
 
 
-def look(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple[datetime, datetime | None]:
+def next_due_time(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple[datetime, datetime | None]:
     """Return the time of the database, and when the next schedule is due.
 
     Args:
@@ -78,15 +78,17 @@ def look(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple
     return now, due_at
 
 
-def due(execute: Execute, backend: str, now: datetime, *, limit: int, unknown: Collection[str] = ()) -> list[Due]:
+def due(
+    execute: Execute, backend: str, now: datetime, *, limit: int, unknown: Collection[str] = ()
+) -> list[DueSchedule]:
     """Return schedules that are due at `now`."""
     given = {"backend": backend, "unknown": list(unknown), "now": now, "limit": limit}
-    return [Due(*row) for row in execute(_DUE, given)]
+    return [DueSchedule(*row) for row in execute(_DUE, given)]
 
 
 #: The longest delay before a schedule that failed to start is retried. The delay starts short, because another worker
 #: may be able to start the schedule, and doubles with each attempt.
-BROKEN = timedelta(hours=1)
+MAX_RETRY_DELAY = timedelta(hours=1)
 
 
 class Started(NamedTuple):
@@ -176,7 +178,7 @@ UNION ALL SELECT NULL, NULL, NULL FROM (SELECT FROM held LIMIT 1) AS moved
 MAX_SINGLE_TRIES = 10
 
 
-class Ticked(NamedTuple):
+class TickResult(NamedTuple):
     """The tasks that were started, and whether any schedule advanced. A locked schedule does not advance."""
 
     started: list[Started]
@@ -186,7 +188,7 @@ class Ticked(NamedTuple):
 class _Move(NamedTuple):
     """The planned update of one schedule: its due slots with their tasks, and its next slot."""
 
-    schedule: Due
+    schedule: DueSchedule
     rows: dict[datetime, Row]
     next_slot: datetime | None
     due_at: datetime | None
@@ -197,14 +199,16 @@ class _Move(NamedTuple):
         return any(row.unique for row in self.rows.values())
 
 
-def tick(execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[Due]) -> list[Started]:
+def tick(
+    execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[DueSchedule]
+) -> list[Started]:
     """Take the slots of these schedules that are due at `now`. Returns the tasks that were started."""
     return take_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
 
 
 def take_slots(
-    execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[Due, str | None]
-) -> Ticked:
+    execute: Execute, backend: str, options: Options, now: datetime, schedules: Mapping[DueSchedule, str | None]
+) -> TickResult:
     """Like `tick`. A schedule stays due while an open transaction has changed it, or is enqueueing its unique task.
 
     Args:
@@ -216,37 +220,37 @@ def take_slots(
     unique = [[move] for move in moves if move.is_unique][:MAX_SINGLE_TRIES] if len(moves) > 1 else []
     groups = [[move for move in moves if not move.is_unique], *unique]
     done = [ticked for group in groups if (ticked := _try_to_write(execute, backend, group))]
-    return Ticked([task for each in done for task in each.started], any(each.has_moved for each in done))
+    return TickResult([task for each in done for task in each.started], any(each.has_moved for each in done))
 
 
-def _move(schedule: Due, line: str | None, options: Options, now: datetime) -> _Move:
+def _move(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _Move:
     try:
         recurrence, previous, rows = recurrence_of(schedule), schedule.last_slot, {}
         for slot in recurrence.due(utc(schedule.next_slot), now):
-            rows[slot] = row_of(schedule, SlotOf(schedule.name, slot, previous), options, line=line)
+            rows[slot] = row_of(schedule, TaskSlot(schedule.name, slot, previous), options, line=line)
             previous = slot
-        return _Move(schedule, rows, *place(recurrence, schedule.name, now), now)
+        return _Move(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
         # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
         overdue = (now - utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
-        pause = min(max(1.0, overdue), BROKEN.total_seconds())
+        pause = min(max(1.0, overdue), MAX_RETRY_DELAY.total_seconds())
         return _Move(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
 
 
-def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> Ticked | None:
+def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> TickResult | None:
     """Write the slots. Returns None, and writes nothing, if an open transaction holds one of the unique keys."""
     keys = {twins.key_of(row) for move in moves for row in move.rows.values() if row.unique}
     known = twins.find(execute, None, list(keys), lock=False) if keys else {}
     try:
-        return _write(execute, backend, [move for move in moves if _extend_twin(execute, move, known)], known)
+        return _write(execute, backend, [move for move in moves if _extend_existing(execute, move, known)], known)
     except Exception as error:
         if keys and getattr(error.__cause__ or error, "sqlstate", None) == _LOCK_TIMEOUT:
             return None
         raise
 
 
-def _extend_twin(execute: Execute, move: _Move, known: dict[bytes, twins.Twin]) -> bool:
+def _extend_existing(execute: Execute, move: _Move, known: dict[bytes, twins.ExistingTask]) -> bool:
     """If a slot duplicates a waiting task, extend that task's expiry to the slot's. Returns False to retry later."""
     for row in move.rows.values():
         twin = known.get(row.twin_key or b"")
@@ -255,11 +259,11 @@ def _extend_twin(execute: Execute, move: _Move, known: dict[bytes, twins.Twin]) 
     return True
 
 
-def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes, twins.Twin]) -> Ticked:
+def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes, twins.ExistingTask]) -> TickResult:
     if not moves:
-        return Ticked([], has_moved=False)
+        return TickResult([], has_moved=False)
     rows = [row for move in moves for row in move.rows.values()]
-    takings = [twins.Taking(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
+    takings = [twins.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
     given: dict[str, list[Any]] = {
         "schedule": [move.schedule.id for move in moves],
         "revision": [move.schedule.revision for move in moves],
@@ -276,19 +280,19 @@ def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes
         ],
     }
     parameters: dict[str, Any] = {name: array(values) for name, values in given.items()}
-    parameters |= columns([*map(task_rows.new_task, rows)]) | twins.taking_parameters(takings, known)
+    parameters |= columns([*map(task_rows.new_task, rows)]) | twins.assignment_parameters(takings, known)
     answer = execute(_TICK, {**parameters, "backend": backend, "parent": None})
-    return Ticked([Started(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
+    return TickResult([Started(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
 
 
-def _is_covered(slot: datetime, twin: twins.Twin | None, now: datetime) -> bool:
+def _is_covered(slot: datetime, twin: twins.ExistingTask | None, now: datetime) -> bool:
     """Whether an equal task is waiting, or has started since the slot was due (as happens if the slot was delayed)."""
     if twin is None:
         return False
     return twin.is_alive or (twin.started_at is not None and slot <= utc(twin.started_at) <= now)
 
 
-def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: str | None = None) -> Row:
+def row_of(schedule: DueSchedule | Definition, slot: TaskSlot, options: Options, *, line: str | None = None) -> Row:
     """Build the row for a slot's task. Options that the schedule does not set come from the function.
 
     Raises:
@@ -299,12 +303,12 @@ def row_of(schedule: Due | Definition, slot: SlotOf, options: Options, *, line: 
     return builder.build(encoded, line=line)
 
 
-def new_task(schedule: Due, slot: SlotOf, options: Options) -> NewTask:
+def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask:
     """Return the column values of the row that `row_of` builds."""
     return task_rows.new_task(row_of(schedule, slot, options))
 
 
-def _task_of(schedule: Due | Definition) -> DjangoTask:
+def _task_of(schedule: DueSchedule | Definition) -> DjangoTask:
     task: Any = registry.known(schedule.function) or missing_task(schedule.function)
     if given := options_of(json.loads(schedule.options)):
         task = task.using(**given)

@@ -225,12 +225,12 @@ def cron_line(text: str, *, shown: str = "") -> str:
         raise ValueError(f"{shown or text!r} is not a cron line. The nicknames are {', '.join(NICKNAMES)}")
     fields = line.split()
     # cronsim accepts six fields and reads the first as seconds, but other schedulers read the sixth as a year.
-    if fault := _fault(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
+    if fault := _syntax_error(line) if len(fields) == 5 else f"{len(fields)} field{'' if len(fields) == 1 else 's'}":
         raise ValueError(f"{shown or text!r} is not a cron line: {fault}. A line has five fields: {FIELDS}")
     return " ".join(fields)
 
 
-def _fault(line: str) -> str:
+def _syntax_error(line: str) -> str:
     try:
         return "" if next(CronSim(line, NEVER.replace(year=2000)), None) else "it matches no date"
     except CronSimError as error:

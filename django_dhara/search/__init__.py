@@ -10,7 +10,7 @@ The admin and the API use it. It never imports task functions.
 """
 
 from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, meant, parse
-from django_dhara.search.results import MAX_COUNTED, CursorError, Found, Looked, Page, count, page, walk
+from django_dhara.search.results import MAX_COUNTED, CursorError, Found, Page, ScanExtent, count, page, walk
 from django_dhara.search.times import duration, readable
 
 __all__ = [
@@ -20,9 +20,9 @@ __all__ = [
     "CursorError",
     "Field",
     "Found",
-    "Looked",
     "Page",
     "Problem",
+    "ScanExtent",
     "Search",
     "SearchError",
     "Term",

@@ -43,7 +43,7 @@ class CursorError(ValueError):
     """The cursor does not belong to this search."""
 
 
-class Looked(NamedTuple):
+class ScanExtent(NamedTuple):
     """How much of the table a search has read."""
 
     #: Whether every row that could match was read.
@@ -62,7 +62,7 @@ class Page:
     #: Cursors of the next and the previous page; empty if there is none.
     older: str
     newer: str
-    looked: Looked
+    looked: ScanExtent
 
 
 class Found(NamedTuple):
@@ -73,7 +73,7 @@ class Found(NamedTuple):
     more: bool
     #: The planner's estimate of the total, if it is useful.
     estimate: int | None
-    looked: Looked
+    looked: ScanExtent
 
 
 class _Cursor(NamedTuple):
@@ -150,7 +150,7 @@ def _newer_page(found: Sequence[_Key], at: _Cursor, end: _Key | None, window: in
         ids=[key[-1] for key in found],
         older=str(_Cursor(found[-1] if found else _next_to(at.place, 1))),
         newer=str(_Cursor(first, is_newer=True)),
-        looked=Looked(complete=False, rows=window, until=None),
+        looked=ScanExtent(complete=False, rows=window, until=None),
     )
 
 
@@ -159,10 +159,10 @@ def _next_to(place: _Key, step: int) -> _Key:
     return (*place[:-1], UUID(int=min(max(place[-1].int + step, 0), 2**128 - 1))) if place else ()
 
 
-def _looked(where: Source, end: _Key | None, window: int, *, is_full: bool) -> Looked:
+def _looked(where: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
     if where.gathered:
-        return Looked(complete=not is_full, rows=GATHER, until=None)
-    return Looked(complete=end is None and not is_full, rows=window, until=_time(end))
+        return ScanExtent(complete=not is_full, rows=GATHER, until=None)
+    return ScanExtent(complete=end is None and not is_full, rows=window, until=_time(end))
 
 
 def _time(key: _Key | None) -> datetime | None:
@@ -223,7 +223,7 @@ def _estimate(alias: str, search: Search, now: datetime) -> int | None:
     return int(plan["Plan"]["Plan Rows"])
 
 
-class Walked(NamedTuple):
+class ScanBatch(NamedTuple):
     """One batch of a scan through all matching tasks."""
 
     ids: Sequence[UUID]
@@ -231,7 +231,7 @@ class Walked(NamedTuple):
     last: UUID | None
 
 
-def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime | None = None) -> Walked:
+def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime | None = None) -> ScanBatch:
     """Return the next matching tasks with ids below `below`, in descending order. There may be none in a window.
 
     Successive calls return no task twice, even if tasks change in the meantime.
@@ -247,12 +247,12 @@ def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime 
     matching = conditions(uncovered(search, where), alias, now) & _enqueued(until)
     at = _Cursor((below,))
 
-    def ask(window: int) -> Walked:
+    def ask(window: int) -> ScanBatch:
         found = _keys(alias, where, matching, at, size, window)
         if len(found) == size:
-            return Walked([id_ for [id_] in found], found[-1][0])
+            return ScanBatch([id_ for [id_] in found], found[-1][0])
         end = _end(where, at, window)
-        return Walked([id_ for [id_] in found], end[0] if end else None)
+        return ScanBatch([id_ for [id_] in found], end[0] if end else None)
 
     return _within_time(alias, search, ask)
 

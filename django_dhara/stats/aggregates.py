@@ -19,7 +19,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.database.times import utc
 from django_dhara.stats.histogram import percentile
 from django_dhara.stats.record import COUNTED
-from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_STAY
+from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
 
 #: No statement that reads statistics runs longer than this.
 LIMIT_SECONDS = 0.9
@@ -274,7 +274,7 @@ _MINUTES = f"""
     WHERE minute >= %(since)s AND {_FILTER} AND (%(worker)s::uuid IS NULL OR worker_id = %(worker)s)"""
 _QUARTERS = f"""
     SELECT date_bin(%(step)s, start, {ORIGIN}) AS point,
-           start + CASE WHEN start < statement_timestamp() - interval '{QUARTERS_STAY}' THEN interval '{HOURS}'
+           start + CASE WHEN start < statement_timestamp() - interval '{QUARTERS_RETENTION}' THEN interval '{HOURS}'
                         ELSE interval '15 minutes' END AS known, NULL AS worker_id, {_COLUMNS} FROM dhara_quarter
     WHERE start >= %(since)s AND {_FILTER}"""
 

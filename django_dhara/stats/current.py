@@ -29,13 +29,13 @@ KNOWN_LANES = 10_000
 #: The maximum number of workers to read (running ones first), and the seconds for which a lost worker is shown.
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The maximum number of dead tasks to read, across all backends.
-DEATHS = 50_000
+MAX_DEAD_TASKS = 50_000
 #: The maximum number of tasks to read that wait for other tasks, the oldest first. It applies across all backends and
 #: queues, because their index has neither column.
-AWAITERS = 20_000
+MAX_AWAITING = 20_000
 
 
-class Standing(NamedTuple):
+class StatusCounts(NamedTuple):
     """The tasks of a backend by status. Each count stops at `COUNT_LIMIT`."""
 
     ready: int
@@ -48,7 +48,7 @@ class Standing(NamedTuple):
     in_line: int = 0
 
 
-def standing(alias: str, backend: str | None) -> Standing:
+def standing(alias: str, backend: str | None) -> StatusCounts:
     """Count the tasks by status.
 
     Args:
@@ -62,7 +62,7 @@ def standing(alias: str, backend: str | None) -> Standing:
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS):
         has_held = can_hold(sql.on(alias))
-        return Standing(
+        return StatusCounts(
             ready=_capped(tasks.ready().trusted()),
             scheduled=_capped(tasks.scheduled().trusted()),
             running=_capped(tasks.running()),
@@ -95,7 +95,7 @@ class Waiting(NamedTuple):
     #: When the next retry is due.
     next_retry: datetime | None
     paused_at: datetime | None
-    #: HELD tasks, as in `Standing`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `AWAITERS` for all queues together.
+    #: HELD tasks, as in `StatusCounts`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `MAX_AWAITING` for all queues together.
     awaiting: int = 0
     in_line: int = 0
     is_held_capped: bool = False
@@ -212,7 +212,7 @@ WHERE %(backend)s::text IS NULL OR backend = %(backend)s
 
 
 def _awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
-    return sql.on(alias)(_AWAITING, {"backend": backend, "most": AWAITERS})
+    return sql.on(alias)(_AWAITING, {"backend": backend, "most": MAX_AWAITING})
 
 
 class WorkerSeen(NamedTuple):
@@ -284,7 +284,7 @@ def workers(alias: str, backend: str | None) -> list[WorkerSeen]:
     return sorted(seen, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
 
 
-class Died(NamedTuple):
+class DeadTasks(NamedTuple):
     """Tasks of one function that recently became DEAD."""
 
     function: str
@@ -298,23 +298,23 @@ SELECT function, count(*), min(finished_at), max(finished_at) FROM (
     SELECT function, finished_at FROM (
         SELECT function, finished_at, backend FROM dhara_task
         WHERE state = 'DEAD' AND finished_at > statement_timestamp() - make_interval(secs => %(seconds)s)
-        ORDER BY finished_at DESC LIMIT {DEATHS}) AS any_backend
+        ORDER BY finished_at DESC LIMIT {MAX_DEAD_TASKS}) AS any_backend
     WHERE %(backend)s::text IS NULL OR backend = %(backend)s
     ORDER BY finished_at DESC LIMIT {DEPTH_LIMIT}) AS dead
 GROUP BY function ORDER BY count(*) DESC, function
 """
 
 
-def died(alias: str, backend: str | None, seconds: float) -> list[Died]:
+def died(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
     """Count the tasks that became DEAD in the last `seconds`, by function. At most the last `DEPTH_LIMIT` are counted.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    return [Died(*row) for row in _bounded(alias, _DIED, {"backend": backend, "seconds": seconds})]
+    return [DeadTasks(*row) for row in _bounded(alias, _DIED, {"backend": backend, "seconds": seconds})]
 
 
-class Holder(NamedTuple):
+class SnapshotHolder(NamedTuple):
     """A session, prepared transaction or replication slot with an old snapshot, which keeps vacuum from removing
     rows."""
 
@@ -353,13 +353,13 @@ ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 """
 
 
-def holders(alias: str) -> list[Holder]:
+def holders(alias: str) -> list[SnapshotHolder]:
     """Find what keeps vacuum from removing rows in this database, the oldest first.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    return [Holder(*row) for row in _bounded(alias, _HOLDERS, {})]
+    return [SnapshotHolder(*row) for row in _bounded(alias, _HOLDERS, {})]
 
 
 _HIDES = f"""/* dhara:stats_hidden */

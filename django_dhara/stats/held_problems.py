@@ -18,10 +18,10 @@ from django_dhara.limits.keys import key_of, keys_of
 from django_dhara.models import PAUSED
 from django_dhara.stats import limits
 from django_dhara.stats.limit_backlog import Backlog, Depth, total
-from django_dhara.stats.limits import Paused, Survey
+from django_dhara.stats.limits import LimitsSummary, Paused
 
 #: Seconds after which due tasks that no worker can take are reported.
-UNTAKEN_SECONDS = 60
+UNCLAIMED_SECONDS = 60
 #: Tasks under a limit are expected to wait. So a line counts as behind, and an open-ended pause as forgotten, only
 #: after this many seconds.
 LONG_SECONDS = 3600
@@ -33,7 +33,7 @@ Reason = Literal[
 ]
 
 
-class Holdup(NamedTuple):
+class HeldProblem(NamedTuple):
     """Held tasks that need attention for one reason; see `sentence`."""
 
     reason: Reason
@@ -51,10 +51,10 @@ class Held(NamedTuple):
     """The limits of a backend, and what its held tasks wait for."""
 
     backend: str
-    survey: Survey
+    survey: LimitsSummary
     #: The lanes that have a line that is due and not paused. `depth.since` is when the oldest such line became due.
     due: list[Backlog]
-    behind_dead: list[Holdup]
+    behind_dead: list[HeldProblem]
 
 
 _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SELECT backend FROM dhara_override"
@@ -87,7 +87,7 @@ LIMIT {limits.MAX_KEYS}
 """
 
 
-def _due(execute: Execute, backend: str, survey: Survey) -> Iterator[Backlog]:
+def _due(execute: Execute, backend: str, survey: LimitsSummary) -> Iterator[Backlog]:
     names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
     rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
     keys, functions = {key_of(*row) for row in rows}, {each.function for each in survey.paused_functions}
@@ -136,33 +136,33 @@ GROUP BY function ORDER BY function
 """
 
 
-def _behind_dead(execute: Execute, backend: str) -> list[Holdup]:
+def _behind_dead(execute: Execute, backend: str) -> list[HeldProblem]:
     """Count the tasks that wait directly for a dead task, by the dead task's function.
 
     Tasks further down the flow are not counted.
     """
     rows = execute(_BEHIND_DEAD, {"backend": backend})
-    return [Holdup("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
+    return [HeldProblem("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
 
 
-def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iterator[Holdup]:
+def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iterator[HeldProblem]:
     """Yield the groups of held tasks that need attention.
 
     Args:
         is_served: whether a worker takes tasks from this queue.
     """
-    late = [each for each in held.due if _has_lasted(each.depth.since, now, UNTAKEN_SECONDS)]
+    late = [each for each in held.due if _has_lasted(each.depth.since, now, UNCLAIMED_SECONDS)]
     for queue in sorted({each.lane.queue for each in late}):
         lanes = [each for each in late if each.lane.queue == queue]
         if is_served(queue):
             yield from _of_served(held, now, queue, lanes)
         else:
-            yield Holdup("held_unserved", held.backend, _total(lanes), queue)
+            yield HeldProblem("held_unserved", held.backend, _total(lanes), queue)
     yield from _pauses(held, now)
     yield from held.behind_dead
 
 
-def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[Holdup]:
+def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
     """Yield the problems of a queue that has a worker.
 
     Workers declare the limits in their code. Workers of the first release declare none, and claim no held tasks.
@@ -171,16 +171,16 @@ def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> I
     for function in sorted({each.lane.function for each in lanes}):
         own = [each for each in lanes if each.lane.function == function]
         if names := {name for each in own for name in each.names & unknown}:
-            yield Holdup("limit_unknown", held.backend, _total(own), queue, function, min(names))
+            yield HeldProblem("limit_unknown", held.backend, _total(own), queue, function, min(names))
         elif _has_lasted(_total(own).since, now, LONG_SECONDS):
-            yield Holdup("line_behind", held.backend, _total(own), queue, function)
+            yield HeldProblem("line_behind", held.backend, _total(own), queue, function)
 
 
-def _pauses(held: Held, now: datetime) -> Iterator[Holdup]:
-    def of(pause: Paused, waiting: Depth, **what: str) -> Holdup:
+def _pauses(held: Held, now: datetime) -> Iterator[HeldProblem]:
+    def of(pause: Paused, waiting: Depth, **what: str) -> HeldProblem:
         is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_SECONDS)
         reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
-        return Holdup(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **what)
+        return HeldProblem(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **what)
 
     for each in held.survey.paused_functions:
         yield of(each.pause, each.waiting, function=each.function)
@@ -188,7 +188,7 @@ def _pauses(held: Held, now: datetime) -> Iterator[Holdup]:
         if limit.whole.change.pause:
             yield of(limit.whole.change.pause, limit.whole.waiting, limit=limit.name)
         elif limit.paused_keys:
-            yield Holdup("keys_paused", held.backend, Depth(limit.paused_keys), limit=limit.name)
+            yield HeldProblem("keys_paused", held.backend, Depth(limit.paused_keys), limit=limit.name)
 
 
 def _total(lanes: Iterable[Backlog]) -> Depth:
@@ -199,7 +199,7 @@ def _has_lasted(since: datetime | None, now: datetime, seconds: float) -> bool:
     return since is not None and (now - since).total_seconds() >= seconds
 
 
-def sentence(seen: Holdup) -> str:
+def sentence(seen: HeldProblem) -> str:
     """Describe the problem in the active language."""
     name, number = isolated(seen.limit or seen.function or seen.queue), seen.depth.number
     if seen.reason == "keys_paused":

@@ -108,7 +108,7 @@ def _read(execute: Execute, backend: str, paused: Mapping[Lane, bool], most_line
         return []
     most = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
     counts = [count for (count,) in execute(_COUNT_LANES, {**_given(backend, lanes), "most": most})]
-    shares = _share_out(most_lines, [most_lines if count == most else count + 1 for count in counts])
+    shares = _divide_budget(most_lines, [most_lines if count == most else count + 1 for count in counts])
     heads: list[list[Line]] = [[] for _ in lanes]
     for place, *line in execute(_HEADS, _given(backend, lanes, shares)):
         heads[place - 1].append(Line(lanes[place - 1], *line))
@@ -128,7 +128,7 @@ def _due_since(line: Line) -> datetime | None:
     return line.run_at if line.is_due else None
 
 
-def _share_out(budget: int, wanted: Sequence[int]) -> list[int]:
+def _divide_budget(budget: int, wanted: Sequence[int]) -> list[int]:
     """Divide a budget fairly: small requests are met in full, and the others share the rest equally."""
     shares = list(wanted)
     for served, place in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):

@@ -22,7 +22,7 @@ from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
 from django_dhara.limits import rules
-from django_dhara.limits.capacity import HOLDERS, Room, Rooms
+from django_dhara.limits.capacity import SLOT_HOLDERS, Capacities, KeyCapacity
 from django_dhara.limits.keys import key_of, keys_of, split
 from django_dhara.limits.rules import Declared, Rule
 from django_dhara.models import PAUSED
@@ -76,12 +76,12 @@ class Change(NamedTuple):
     pause: Paused | None = None
 
 
-class KeySeen(NamedTuple):
+class KeyState(NamedTuple):
     """The state of one key or, if `value` is empty, of the limit as a whole."""
 
     value: str
     #: `room.number` is the number in force, and `room.pause` may be that of the whole limit.
-    room: Room
+    room: KeyCapacity
     change: Change
     running: int
     waiting: Depth
@@ -105,7 +105,7 @@ class KeySeen(NamedTuple):
         return max((1 - self.room.tokens) / self.room.per_second, 0.0)
 
 
-class LimitSeen(NamedTuple):
+class LimitState(NamedTuple):
     """A limit or a rate."""
 
     backend: str
@@ -117,7 +117,7 @@ class LimitSeen(NamedTuple):
     #: Whether a live worker has declared the limit.
     is_live: bool
     #: The limit as a whole. With `per`, the counts are totals over all keys, and the status is either open or paused.
-    whole: KeySeen
+    whole: KeyState
     #: The numbers of keys that have an overridden value, that are paused, and that are throttled.
     changed_keys: int
     paused_keys: int
@@ -133,19 +133,19 @@ class PausedFunction(NamedTuple):
     waiting: Depth
 
 
-class Survey(NamedTuple):
+class LimitsSummary(NamedTuple):
     """All limits and paused functions of a backend, by name, and the lanes in which tasks wait."""
 
-    limits: list[LimitSeen]
+    limits: list[LimitState]
     paused_functions: list[PausedFunction]
     backlogs: list[Backlog]
 
 
-def survey(execute: Execute, backend: str) -> Survey:
+def survey(execute: Execute, backend: str) -> LimitsSummary:
     """Read all limits, without their keys."""
     lanes = limit_backlog.backlogs(execute, backend)
     limits = _limits(execute, backend, known(execute, backend), lanes)
-    return Survey(limits, _paused_functions(execute, backend, lanes), lanes)
+    return LimitsSummary(limits, _paused_functions(execute, backend, lanes), lanes)
 
 
 def known(execute: Execute, backend: str) -> dict[str, Declared]:
@@ -172,25 +172,25 @@ _MARKED = f"""
     WHERE strpos(key, E'\\t') > 0
     UNION ALL
     SELECT split_part(key, E'\\t', 1), split_part(key, E'\\t', 2), 2
-    FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use"""
+    FROM (SELECT unnest(string_to_array(line, E'\\n')) AS key FROM ({SLOT_HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use"""
 _PAUSED, _THROTTLED, _RUNNING, _CHANGED, _USED = range(5)
 _COUNTS = f"""/* dhara:stats_limits */
 SELECT name, rank, count(*) FROM ({_MARKED}) AS marked WHERE rank < {_USED} GROUP BY name, rank
 """
 
 
-def _limits(execute: Execute, backend: str, limits: dict[str, Declared], lanes: Sequence[Backlog]) -> list[LimitSeen]:
+def _limits(execute: Execute, backend: str, limits: dict[str, Declared], lanes: Sequence[Backlog]) -> list[LimitState]:
     if not (names := sorted(limits)):
         return []
-    rooms = Rooms(execute, backend, {name: each.rule for name, each in limits.items()}, names)
+    rooms = Capacities(execute, backend, {name: each.rule for name, each in limits.items()}, names)
     changes = _changes(execute, backend, names)
     rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
     counts = Counter({(name, rank): count for name, rank, count in rows})
 
-    def seen(name: str) -> LimitSeen:
+    def seen(name: str) -> LimitState:
         waiting = total(lane.depth for lane in lanes if name in lane.names)
-        whole = KeySeen("", rooms[name], changes[name], counts[name, _RUNNING], waiting)
-        return LimitSeen(
+        whole = KeyState("", rooms[name], changes[name], counts[name, _RUNNING], waiting)
+        return LimitState(
             backend, name, *limits[name], whole, counts[name, _CHANGED], counts[name, _PAUSED], counts[name, _THROTTLED]
         )
 
@@ -223,7 +223,7 @@ def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) 
     ]
 
 
-class TaskSeen(NamedTuple):
+class TaskUnderLimit(NamedTuple):
     """A task that has a slot, or waits for one."""
 
     id: UUID
@@ -239,16 +239,16 @@ class TaskSeen(NamedTuple):
 class Detail(NamedTuple):
     """One limit with its keys and tasks."""
 
-    limit: LimitSeen
+    limit: LimitState
     #: Paused and throttled keys, then those with waiting tasks, the oldest first, then the others that are known.
-    keys: list[KeySeen]
+    keys: list[KeyState]
     #: How many keys there are to page through, and whether there may be others.
     key_count: int
     has_more_keys: bool
     #: Both lists are sorted oldest first. Waiting tasks may start in another order, because keys are served
     #: round-robin.
-    holders: list[TaskSeen]
-    waiters: list[TaskSeen]
+    holders: list[TaskUnderLimit]
+    waiters: list[TaskUnderLimit]
     #: The other pauses that block this limit's tasks.
     paused_functions: list[PausedFunction]
     paused_queues: list[str]
@@ -298,7 +298,7 @@ GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MAX_KEYS}
 """
 
 
-def _values(execute: Execute, limit: LimitSeen, waiting: list[str]) -> list[str]:
+def _values(execute: Execute, limit: LimitState, waiting: list[str]) -> list[str]:
     if not limit.rule.per:
         return []
     rows: Any = execute(_VALUES, {"backend": limit.backend, "names": array([limit.name])})
@@ -306,34 +306,38 @@ def _values(execute: Execute, limit: LimitSeen, waiting: list[str]) -> list[str]
     return [value for value in dict.fromkeys([*closed, *waiting, *dict(rows)]) if value]
 
 
-def _keys(execute: Execute, limit: LimitSeen, lines: dict[str, list[Line]], *, is_partial: bool) -> list[KeySeen]:
+def _keys(execute: Execute, limit: LimitState, lines: dict[str, list[Line]], *, is_partial: bool) -> list[KeyState]:
     if not (keys := {key_of(limit.name, value): value for value in lines}):
         return []
-    rooms = Rooms(execute, limit.backend, {limit.name: limit.rule}, keys)
+    rooms = Capacities(execute, limit.backend, {limit.name: limit.rule}, keys)
     changes = _changes(execute, limit.backend, list(keys))
     depths = limit_backlog.depths(execute, limit.backend, [line for own in lines.values() for line in own])
     waiting = {value: total([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
-    return [KeySeen(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()]
+    return [
+        KeyState(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()
+    ]
 
 
 _HOLDING = f"""/* dhara:stats_slots */
 SELECT id, function, queue, split_part(key, E'\\t', 2) AS value, coalesce(attempted_at, run_at) AS since, worker_id
-FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use
+FROM (SELECT id, unnest(string_to_array(line, E'\\n')) AS key FROM ({SLOT_HOLDERS} LIMIT {MAX_ROWS}) AS task) AS use
 CROSS JOIN LATERAL (
     SELECT function, queue, attempted_at, run_at, worker_id FROM dhara_task WHERE id = use.id OFFSET 0) AS task
 WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(most)s
 """
 
 
-def _holders(execute: Execute, limit: LimitSeen, value: str, most: int) -> list[TaskSeen]:
+def _holders(execute: Execute, limit: LimitState, value: str, most: int) -> list[TaskUnderLimit]:
     given = {"backend": limit.backend, "key": key_of(limit.name, value), "most": most}
-    return [TaskSeen(*row) for row in execute(_HOLDING, given)]
+    return [TaskUnderLimit(*row) for row in execute(_HOLDING, given)]
 
 
-def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most: int) -> list[TaskSeen]:
+def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most: int) -> list[TaskUnderLimit]:
     values = {line: value for value, own in lines.items() for line in own}
     found = limit_backlog.oldest(execute, backend, values, most)
-    return [TaskSeen(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found]
+    return [
+        TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found
+    ]
 
 
 if not TYPE_CHECKING:

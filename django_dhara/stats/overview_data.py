@@ -11,10 +11,10 @@ from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import aggregates, current, problems
 from django_dhara.stats.aggregates import RANGES, History, Range
-from django_dhara.stats.current import Standing, Waiting, WorkerSeen
+from django_dhara.stats.current import StatusCounts, Waiting, WorkerSeen
 from django_dhara.stats.held_problems import Held, of_database
 from django_dhara.stats.problems import Facts, Item
-from django_dhara.stats.schedules import Agenda, agenda
+from django_dhara.stats.schedules import ScheduleOverview, agenda
 
 _Part = TypeVar("_Part")
 
@@ -26,10 +26,10 @@ class Overview:
     now: datetime
     range: Range
     past: History | None = None
-    standing: Standing | None = None
+    standing: StatusCounts | None = None
     waiting: list[Waiting] | None = None
     workers: list[WorkerSeen] | None = None
-    agenda: Agenda | None = None
+    agenda: ScheduleOverview | None = None
     attention: list[Item] = field(default_factory=list)
     #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
     hides_sessions: bool = False

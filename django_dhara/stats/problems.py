@@ -17,7 +17,15 @@ from django.utils.translation import ngettext
 from django_dhara.humanize import capped, grouped, isolated, span
 from django_dhara.stats import held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
-from django_dhara.stats.current import COUNT_LIMIT, DEPTH_LIMIT, Died, Holder, Standing, Waiting, WorkerSeen
+from django_dhara.stats.current import (
+    COUNT_LIMIT,
+    DEPTH_LIMIT,
+    DeadTasks,
+    SnapshotHolder,
+    StatusCounts,
+    Waiting,
+    WorkerSeen,
+)
 from django_dhara.stats.rules import (  # noqa: F401 - the released path of the thresholds
     BEHIND_SECONDS,
     BROKEN_SHARE,
@@ -61,14 +69,14 @@ class Facts:
     now: datetime
     range: Range
     past: History | None
-    standing: Standing | None
+    standing: StatusCounts | None
     waiting: Sequence[Waiting] | None
     workers: Sequence[WorkerSeen] | None
-    died: Sequence[Died] | None
-    holders: Sequence[Holder] | None
+    died: Sequence[DeadTasks] | None
+    holders: Sequence[SnapshotHolder] | None
     #: The last 5 minutes, which show whether a problem continues.
     lately: History | None
-    agenda: schedules.Agenda | None = None
+    agenda: schedules.ScheduleOverview | None = None
     held_tasks: Sequence[held_problems.Held] | None = None
 
 
@@ -268,7 +276,7 @@ def _gone(facts: Facts) -> Iterator[Item]:
         if not gone:
             continue
         gone.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
-        named = _listed([_called(worker, facts) for worker in gone])
+        named = _listed([_worker_label(worker, facts) for worker in gone])
         told = words(len(gone)) % {"number": len(gone), "named": named}
         yield Item(kind, "warning", told, min(worker.heartbeat_at for worker in gone), number=len(gone))
 
@@ -279,7 +287,7 @@ def _listed(names: Sequence[str]) -> str:
     return _("%s and others") % named if len(names) > 3 else named
 
 
-def _called(worker: WorkerSeen, facts: Facts) -> str:
+def _worker_label(worker: WorkerSeen, facts: Facts) -> str:
     """The name of a worker, with host and pid if another one has the same name."""
     namesakes = sum(other.name == worker.name for other in facts.workers or ())
     return isolated(worker.name) if namesakes < 2 else f"{isolated(worker.name)} ({isolated(worker.host)}:{worker.pid})"
@@ -341,7 +349,7 @@ def _schedules(facts: Facts) -> Iterator[Item]:
             yield of_schedules(seen, served)
 
 
-def of_schedules(seen: schedules.Troubled, served: Collection[str]) -> Item:
+def of_schedules(seen: schedules.ScheduleProblem, served: Collection[str]) -> Item:
     """The item for schedules that need attention.
 
     Args:

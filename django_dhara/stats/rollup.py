@@ -6,12 +6,15 @@ so nothing is lost or counted twice, even if several workers do it at once or on
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from django_dhara import _moved
 from django_dhara.database.sql import Execute
 from django_dhara.stats.record import COUNTED, added, merged
 
 #: How long rows for one minute, 15 minutes and two hours are kept. Charts show up to an hour by the minute, and up to a
 #: day by 15 minutes; the rows are kept a little longer.
-MINUTES_STAY, QUARTERS_STAY, HOURS_STAY = "75 minutes", "25 hours", "35 days"
+MINUTES_RETENTION, QUARTERS_RETENTION, HOURS_RETENTION = "75 minutes", "25 hours", "35 days"
 #: The step for the longest period: a chart of a week has 84 steps.
 HOURS = "2 hours"
 #: Workers write only to the current minute, so rows older than this do not change any more.
@@ -21,7 +24,7 @@ BATCH = 1000
 #: The origin of the steps. It is a full hour in every time zone whose offset is a whole number of hours.
 ORIGIN = "timestamptz '2000-01-01 00:00:00+00'"
 
-_IS_THERE = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
+_HAS_QUARTERS = "/* dhara:has_quarters */ SELECT to_regclass('dhara_quarter') IS NOT NULL"
 
 # Histograms make an hour of statistics slow to read. So the histograms of all workers for one minute and function are
 # merged into one worker's row. The counts stay in each worker's own row.
@@ -82,18 +85,18 @@ def _before(step: str, stay: str) -> str:
     return f"date_bin('{step}', statement_timestamp() - interval '{stay}', {ORIGIN})"
 
 
-_MINUTES = _move("dhara_minute", "minute", "15 minutes", f"minute < {_before('15 minutes', MINUTES_STAY)}")
+_MINUTES = _move("dhara_minute", "minute", "15 minutes", f"minute < {_before('15 minutes', MINUTES_RETENTION)}")
 _QUARTERS = _move(
     "dhara_quarter",
     "start",
     HOURS,
     # The row for the first 15 minutes of each two hours receives the other rows, so it is not deleted.
-    f"start < {_before(HOURS, QUARTERS_STAY)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
+    f"start < {_before(HOURS, QUARTERS_RETENTION)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
 )
 _PRUNE = f"""/* dhara:prune_quarters */
 WITH gone AS (
     DELETE FROM dhara_quarter WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_quarter WHERE start < statement_timestamp() - interval '{HOURS_STAY}'
+        SELECT id FROM dhara_quarter WHERE start < statement_timestamp() - interval '{HOURS_RETENTION}'
         ORDER BY start LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
     RETURNING 1
 )
@@ -106,9 +109,13 @@ def roll_up(execute: Execute) -> int:
 
     It does nothing until migration 0003 is applied. Until then rows for one minute are kept for eight days.
     """
-    [[is_there]] = execute(_IS_THERE, {})
+    [[is_there]] = execute(_HAS_QUARTERS, {})
     if not is_there:
         return 0
     limit = {"limit": BATCH}
     execute(_FOLD, {"limit": 5 * BATCH})
     return max(int(execute(statement, limit)[0][0]) for statement in (_MINUTES, _QUARTERS, _PRUNE))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

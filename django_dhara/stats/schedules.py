@@ -96,7 +96,7 @@ def next_slots(execute: Execute, backend: str | None) -> list[Next]:
     return [Next(*row) for row in execute(_NEXT, {"backend": backend})]
 
 
-class Troubled(NamedTuple):
+class ScheduleProblem(NamedTuple):
     """Schedules of one function that need attention for the same reason.
 
     The reason is "late" if no worker has started their slot, "skipping" if they keep skipping slots because their last
@@ -125,7 +125,7 @@ _DIED = """(
         ORDER BY slot.slot DESC LIMIT 1), 'DEAD') = 'DEAD')
 """
 #: Paused schedules need no attention.
-_TROUBLED = f"""/* dhara:stats_troubled_schedules */
+_SCHEDULE_PROBLEMS = f"""/* dhara:stats_troubled_schedules */
 SELECT reason, backend, function, count(*) AS number, min(name) AS name, min(since) AS since, max(skipped) AS skipped,
        bool_or(has_failed) IS TRUE AS has_failed
 FROM (
@@ -139,16 +139,16 @@ WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIM
 """
 
 
-def troubled(execute: Execute, backend: str | None, name: str | None = None) -> list[Troubled]:
+def troubled(execute: Execute, backend: str | None, name: str | None = None) -> list[ScheduleProblem]:
     """Return the schedules that need attention. With `name`, check only that schedule."""
-    return [Troubled(*row) for row in execute(_TROUBLED, {"backend": backend, "name": name})]
+    return [ScheduleProblem(*row) for row in execute(_SCHEDULE_PROBLEMS, {"backend": backend, "name": name})]
 
 
 #: Why a schedule is late.
 Cause = Literal["no_worker", "failed", "no_function", "workers"]
 
 
-def cause(late: Troubled, served: Collection[str]) -> Cause:
+def cause(late: ScheduleProblem, served: Collection[str]) -> Cause:
     """Why no worker takes the slots of these schedules, as far as this process can tell.
 
     Args:
@@ -221,16 +221,16 @@ def _subscribed() -> Collection[str]:
         return ()
 
 
-class Agenda(NamedTuple):
+class ScheduleOverview(NamedTuple):
     """What the overview shows of schedules and topics."""
 
     schedules: Schedules
     next_slots: list[Next]
-    troubled: list[Troubled]
+    troubled: list[ScheduleProblem]
     unheard: list[Published]
 
 
-def agenda(alias: str, backend: str | None) -> Agenda | None:
+def agenda(alias: str, backend: str | None) -> ScheduleOverview | None:
     """Read the overview's data on schedules and topics. Returns None if the tables do not exist yet.
 
     Raises:
@@ -240,7 +240,7 @@ def agenda(alias: str, backend: str | None) -> Agenda | None:
     with sql.time_limit(alias, LIMIT_SECONDS):
         if not has_tables(execute):
             return None
-        return Agenda(
+        return ScheduleOverview(
             schedules(execute, backend),
             next_slots(execute, backend),
             troubled(execute, backend),

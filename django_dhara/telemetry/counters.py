@@ -9,7 +9,9 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+from django_dhara import _moved
 
 #: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. Queues can
 #: be created at run time, and each new name would add a permanent series. Set by `DHARA["METRICS_MAX_SERIES"]`.
@@ -63,7 +65,7 @@ def fold(values: tuple[str, ...]) -> tuple[str, ...]:
     return (*values[:1], *[OTHER] * (len(values) - 1))
 
 
-class Sum(NamedTuple):
+class HistogramSnapshot(NamedTuple):
     """A snapshot of a histogram: the count in each bucket, and the sum of all values.
 
     The last count is for values above the highest bound.
@@ -89,9 +91,9 @@ class Histogram:
             self._counts[bucket] += 1
             self._total += value
 
-    def sum(self) -> Sum:
+    def sum(self) -> HistogramSnapshot:
         with self._lock:
-            return Sum(self._bounds, list(self._counts), self._total)
+            return HistogramSnapshot(self._bounds, list(self._counts), self._total)
 
 
 _SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
@@ -114,3 +116,7 @@ CONNECTS = Counts("session")
 CLAIM_TASKS, CLAIM_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
 #: The number of runs settled by each statement, and the statement's duration.
 SETTLE_RUNS, SETTLE_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

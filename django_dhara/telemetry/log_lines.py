@@ -27,10 +27,10 @@ MAX_CHARACTERS = 500
 #: the message is logged, and is reset when the message has not occurred for twice its current pause.
 PAUSE_SECONDS, LONGEST_SECONDS = 10.0, 600.0
 #: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is forgotten.
-MAX_REASONS = 1000
+MAX_THROTTLED_MESSAGES = 1000
 
 
-class Repeats:
+class LogThrottle:
     """Limits how often a repeated message is logged.
 
     Args:
@@ -42,7 +42,7 @@ class Repeats:
     def __init__(self, pause: float, longest: float, clock: Callable[[], float] = monotonic) -> None:
         self._pause, self._longest, self._clock = pause, longest, clock
         self._lock = threading.Lock()
-        self._known: dict[Hashable, _Reason] = {}
+        self._known: dict[Hashable, _ThrottleState] = {}
 
     def due(self, reason: Hashable) -> int | None:
         """Return None if the message should be suppressed, or else the number suppressed since it was last logged."""
@@ -50,7 +50,7 @@ class Repeats:
         with self._lock:
             known = self._known.get(reason)
             if known is None or now > known.newest + 2 * known.pause:
-                self._remember(reason, _Reason(now + self._pause, self._pause, now))
+                self._remember(reason, _ThrottleState(now + self._pause, self._pause, now))
                 return 0
             known.newest = now
             if now < known.silent_until:
@@ -61,9 +61,9 @@ class Repeats:
             left_out, known.left_out = known.left_out, 0
             return left_out
 
-    def _remember(self, key: Hashable, reason: _Reason) -> None:
+    def _remember(self, key: Hashable, reason: _ThrottleState) -> None:
         self._known.pop(key, None)
-        if len(self._known) >= MAX_REASONS:
+        if len(self._known) >= MAX_THROTTLED_MESSAGES:
             del self._known[next(iter(self._known))]
         self._known[key] = reason
 
@@ -76,14 +76,14 @@ class Repeats:
 
 
 @dataclass(slots=True)
-class _Reason:
+class _ThrottleState:
     silent_until: float
     pause: float
     newest: float
     left_out: int = 0
 
 
-_throttle = Repeats(PAUSE_SECONDS, LONGEST_SECONDS)
+_throttle = LogThrottle(PAUSE_SECONDS, LONGEST_SECONDS)
 
 
 @dataclass(frozen=True, slots=True)

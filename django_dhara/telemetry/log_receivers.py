@@ -13,18 +13,18 @@ traceback.
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.dispatch import receiver
 
-from django_dhara import signals
+from django_dhara import _moved, signals
 from django_dhara.telemetry import log_lines
-from django_dhara.telemetry.log_lines import Event, Repeats
+from django_dhara.telemetry.log_lines import Event, LogThrottle
 
 #: Identical failures of a function are logged in full only once in this many seconds.
-ALIKE_SECONDS = 60.0
-_failures = Repeats(ALIKE_SECONDS, ALIKE_SECONDS)
-_deaths = Repeats(ALIKE_SECONDS, ALIKE_SECONDS)
+SAME_FAILURE_SECONDS = 60.0
+_failures = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
+_deaths = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 
 
 @receiver(signals.attempt_failed)
@@ -49,7 +49,7 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
     log_lines.RUN_FAILED.log(**{**signals.facts.get(), **fields})
 
 
-def _due(repeats: Repeats, *alike: str) -> int | None:
+def _due(repeats: LogThrottle, *alike: str) -> int | None:
     return repeats.due(alike) if signals.sums_up.is_set() else 0
 
 
@@ -88,7 +88,7 @@ _EVENTS = {
 }
 
 
-class Named(logging.Filter):
+class EventFieldsFilter(logging.Filter):
     """Adds an event name and fields to the records of Django's own receivers, for tasks of any backend."""
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -108,10 +108,14 @@ class Named(logging.Filter):
             record.msg = f"{record.msg} (same traceback as in an earlier record with fingerprint {fingerprint})"
 
 
-_named = Named()
+_named = EventFieldsFilter()
 
 
 def install() -> None:
     """Add the filter to Django's logger and to that of the backport. Further calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
         logging.getLogger(name).addFilter(_named)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -28,7 +28,7 @@ from django.utils.translation import gettext as _
 from django_dhara.backend import QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding import payload
-from django_dhara.enqueue.general import as_duplicate, within_bulk
+from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
 from django_dhara.enqueue.rows import check
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
 from django_dhara.humanize import span
@@ -130,7 +130,7 @@ class MemoryBackend(QueueBackend):
             try:
                 kept = [self._keep(row, block) for row in rows]
             except IdempotencyConflict as error:
-                raise within_bulk(error, rows) from None
+                raise explain_bulk_conflict(error, rows) from None
             block.results = [entry.result if is_new else _duplicate(row, entry) for row, entry, is_new in kept]
         return block.results
 
@@ -184,7 +184,7 @@ class MemoryBackend(QueueBackend):
         return graph.count_flow(_everything().find(member), _everything().entries)
 
     def waits_for(self, task: UUID) -> str | None:
-        from django_dhara.flows.explain import of_counts
+        from django_dhara.flows.explain import describe_progress
 
         entry = self.memory.find(task)
         if entry.state is not State.HELD:
@@ -193,7 +193,7 @@ class MemoryBackend(QueueBackend):
             upstreams = graph.upstreams(entry)
             dead = [each.claim.function for each in upstreams if each.state is State.DEAD]
             done = sum(each.state is State.COMPLETED for each in upstreams)
-            return of_counts(len(upstreams), done, len(dead), min(dead, default=""))
+            return describe_progress(len(upstreams), done, len(dead), min(dead, default=""))
         seconds = (entry.run_at - timezone.now()).total_seconds()
         return (
             _("due in %(time)s") % {"time": span(seconds)}

@@ -15,6 +15,8 @@ from inspect import currentframe
 from typing import TYPE_CHECKING, Any
 from unittest import TestResult, mock
 
+from django_dhara import _moved
+
 if TYPE_CHECKING:
     from django.test import SimpleTestCase
 
@@ -23,16 +25,16 @@ SHOWN = 5
 
 #: For the current test: the number of failed runs by function and traceback.
 _causes: Counter[tuple[str, str]] = Counter()
-_noted: list[SimpleTestCase] = []
+_patched_cases: list[SimpleTestCase] = []
 
 
 def keep(function: str, traceback: str) -> None:
     """Record the traceback of a failed run until the end of the test."""
     case, result = _running_case()
-    if case is not None and case not in _noted:
+    if case is not None and case not in _patched_cases:
         _causes.clear()
-        _noted.append(case)
-        case.addCleanup(_noted.remove, case)
+        _patched_cases.append(case)
+        case.addCleanup(_patched_cases.remove, case)
         for name in ("addError", "addFailure", "addSubTest"):
             patch = mock.patch.object(result, name, _with_note(getattr(result, name)))
             patch.start()
@@ -45,7 +47,7 @@ def forget() -> None:
     _causes.clear()
 
 
-def told() -> str:
+def format_failures() -> str:
     """The recorded tracebacks, one paragraph each; empty if no task has failed."""
     shown = [
         f"{function} failed{f' {runs} times' if runs > 1 else ''}:\n{traceback}"
@@ -78,7 +80,11 @@ def _with_note(add: Callable[..., None]) -> Callable[..., None]:
 
     def add_with_note(*arguments: Any) -> None:
         if arguments[-1] is not None:
-            arguments[-1][1].add_note(f"\nTasks that failed in this test:\n\n{told()}")
+            arguments[-1][1].add_note(f"\nTasks that failed in this test:\n\n{format_failures()}")
         add(*arguments)
 
     return add_with_note
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

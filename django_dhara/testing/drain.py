@@ -217,7 +217,7 @@ class Drain:
                 contextvars.copy_context().run(call)
                 shield.call_hooks()
         self._store.follow(run)
-        if run.exception is not None and _is_for_the_test(run.exception):
+        if run.exception is not None and _should_reraise(run.exception):
             raise run.exception
 
     def end(self) -> None:
@@ -346,5 +346,5 @@ def _call_hooks(run: Run, shield: Shield) -> None:
             logger.exception("An on_commit() callback of %s raised", run.claim.function)
 
 
-def _is_for_the_test(error: BaseException) -> bool:
+def _should_reraise(error: BaseException) -> bool:
     return not isinstance(error, (Exception, SystemExit, GeneratorExit, asyncio.CancelledError))

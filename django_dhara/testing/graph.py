@@ -50,12 +50,12 @@ def _verdict(entry: Entry) -> tuple[bool, str]:
 
 def upstreams(entry: Entry) -> list[Entry]:
     """The tasks that this entry waits for, including their parts."""
-    return _reached(entry.after, _needed_parts)
+    return _reachable(entry.after, _needed_parts)
 
 
 def undone_part(step: Entry) -> Entry | None:
     """A part that has failed, or else one that has not ended."""
-    undone = [part for part in _reached(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
+    undone = [part for part in _reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
     return min(undone, key=lambda part: part.state not in FINAL, default=None)
 
 
@@ -65,7 +65,7 @@ def _needed_parts(step: Entry) -> list[Entry]:
 
 def wait_for(parts: list[Entry], step: Entry) -> bool:
     """Does one of the parts wait for the step, directly or through others?"""
-    return step in _reached(parts, lambda each: [*each.after, *each.parts])
+    return step in _reachable(parts, lambda each: [*each.after, *each.parts])
 
 
 def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
@@ -74,11 +74,11 @@ def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
     for entry in entries:
         for upstream in (*entry.after, *entry.parts):
             owners[upstream].append(entry)
-    members = _reached([member], lambda each: [*each.after, *each.parts, *owners[each]])
+    members = _reachable([member], lambda each: [*each.after, *each.parts, *owners[each]])
     return Counter(each.state.value for each in members)
 
 
-def _reached(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
+def _reachable(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
     found: dict[Entry, None] = {}
     while first:
         found |= dict.fromkeys(first)

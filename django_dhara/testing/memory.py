@@ -82,7 +82,7 @@ class Entry:
         value = json.loads(self.outcome.result) if isinstance(self.outcome, Completed) else None
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
         if self.state is State.CANCELED:
-            results.end_canceled(errors)
+            results.append_canceled_error(errors)
         return results.make(
             results.enqueued_task(self.task, run_after=self.run_at),
             id=str(claim.id),

@@ -34,7 +34,7 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
     """Add the exceptions of tasks to the report of a failing test."""
     made = yield
     report = made.get_result()
-    if report.failed and (text := causes.told()):
+    if report.failed and (text := causes.format_failures()):
         report.sections.append(("Tasks that failed in this test", text))
 
 

@@ -17,11 +17,11 @@ from django_dhara.flows.advance import Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.lifecycle import Claim, Ending, Report, Wanted
-from django_dhara.lifecycle.claim_one import Terms
+from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.capacity import Rooms
-from django_dhara.limits.claimer import Taker
+from django_dhara.limits.capacity import Capacities
+from django_dhara.limits.claimer import LimitClaimer
 from django_dhara.limits.keys import Lane
 from django_dhara.models import MAX_COUNT, Queue, Task, TaskQuerySet
 from django_dhara.results import TaskResult
@@ -33,10 +33,10 @@ from django_dhara.states import QUEUED, Outcome, State
 LEASE_SECONDS = 86_400.0
 
 
-class _TakerWithoutRates(Taker):
+class _TakerWithoutRates(LimitClaimer):
     """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
 
-    def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Rooms:
+    def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
         rooms = super()._rooms(execute, lane, keys)
         for room in rooms.values():
             room.number, room.throttled_seconds = None if room.rule.seconds else room.number, 0.0
@@ -71,7 +71,7 @@ class Rows:
         while lane := self._taker.next_lane(unknown):
             if claim := self._claim_pending(worker, unknown, ClaimNotes(lane.priority)):
                 return claim
-            for claim in self._taker.take(self._execute, Terms(worker, LEASE_SECONDS), 1, unknown):
+            for claim in self._taker.take(self._execute, ClaimSettings(worker, LEASE_SECONDS), 1, unknown):
                 lifecycle.read_contents(self._execute, claim)
                 return claim
         return self._claim_pending(worker, unknown, ClaimNotes())

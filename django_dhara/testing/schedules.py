@@ -19,7 +19,7 @@ from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
 from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.times import cron_line
-from django_dhara.testing.slots import Fired, Standing, standing
+from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
 #: The maximum number of slots that `fire_all` fires for one schedule.
 MAX_SLOTS = 10_000
@@ -41,7 +41,7 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     Raises:
         ScheduleError: there is no such schedule or several, or it is paused or has ended.
     """
-    everything = standing(_alias(schedule, backend))
+    everything = fireable_schedules(_alias(schedule, backend))
     found = _matching(everything, schedule)
     if len(found) != 1:
         names = ", ".join(repr(each.name) for each in found or everything) or "none"
@@ -77,7 +77,7 @@ def fire_all(
     Raises:
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
-    found = _matching(standing(_alias(schedule, backend)), schedule)
+    found = _matching(fireable_schedules(_alias(schedule, backend)), schedule)
     end = utc(until) if isinstance(until, datetime) else utc(since or timezone.now()) + length_of(until, "until")
     if since is not None:
         for each in found:
@@ -99,18 +99,18 @@ def assert_scheduled(
         AssertionError: the message lists the function's schedules.
     """
     __tracebackhide__ = True
-    found = [each for each in standing(_alias(task, backend)) if each.function == _path(task)]
+    found = [each for each in fireable_schedules(_alias(task, backend)) if each.function == _path(task)]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
     encoded = payload.encode(args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
-    if not any(_is_such(each, when, arguments) for each in found):
+    if not any(_schedule_matches(each, when, arguments) for each in found):
         wanted = _text(when, arguments) if when else f"a schedule with {arguments}" if arguments else "a schedule"
         shown = "".join(f"\n  {each.name}: {_text(each.recurrence, each.arguments)}" for each in found)
         raise AssertionError(f"{_path(task)} should have {wanted}. It has {f'these:{shown}' if found else 'none.'}")
 
 
-def _is_such(schedule: Standing, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
+def _schedule_matches(schedule: FireableSchedule, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
     has_times = when is None or _plain(schedule.recurrence) == _plain(when)
     return has_times and arguments in (None, schedule.arguments)
 
@@ -123,7 +123,7 @@ def _alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
     return backend or (schedule.backend if isinstance(schedule, DjangoTask) else "default")  # type: ignore[misc]
 
 
-def _matching(schedules: Sequence[Standing], wanted: DjangoTask | str | None) -> list[Standing]:
+def _matching(schedules: Sequence[FireableSchedule], wanted: DjangoTask | str | None) -> list[FireableSchedule]:
     """The schedules of a function, or the schedule with a given name, or all of them if `wanted` is None."""
     if wanted is None:
         return list(schedules)
@@ -132,7 +132,7 @@ def _matching(schedules: Sequence[Standing], wanted: DjangoTask | str | None) ->
     return [each for each in schedules if each.function == wanted.module_path]
 
 
-def _slots(schedule: Standing, end: datetime) -> list[datetime]:
+def _slots(schedule: FireableSchedule, end: datetime) -> list[datetime]:
     """The schedule's slots from the next one up to and including `end`."""
     first = schedule.next_slot()
     if first is None:

@@ -43,12 +43,12 @@ class Shield:
 
     def __init__(self, function: str) -> None:
         self._function = function
-        self._kept: list[_Kept] = []
+        self._kept: list[_SavedTransaction] = []
 
     def __enter__(self) -> Self:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block and not connection.needs_rollback and not connection.closed_in_transaction:
-                self._kept.append(_Kept.of(connection))
+                self._kept.append(_SavedTransaction.of(connection))
         return self
 
     @property
@@ -74,7 +74,7 @@ class Shield:
 
 
 @dataclass(slots=True)
-class _Kept:
+class _SavedTransaction:
     """A connection with an open transaction, and its state at the start of the call."""
 
     connection: BaseDatabaseWrapper
@@ -86,7 +86,7 @@ class _Kept:
     methods: dict[str, Any]
 
     @classmethod
-    def of(cls, connection: BaseDatabaseWrapper) -> _Kept:
+    def of(cls, connection: BaseDatabaseWrapper) -> _SavedTransaction:
         kept = cls(
             connection,
             connection.savepoint(),  # not an atomic() block, in which atomic(durable=True) would fail

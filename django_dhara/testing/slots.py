@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from django.utils import timezone
 
+from django_dhara import _moved
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
@@ -17,7 +18,7 @@ from django_dhara.results import TaskResult, in_django_time, read_results
 from django_dhara.run import announcements
 from django_dhara.schedules import define, tick
 from django_dhara.schedules.options import Recurrence
-from django_dhara.schedules.slots import SlotOf, slot_of
+from django_dhara.schedules.slots import TaskSlot, slot_of
 from django_dhara.tasks import registry
 from django_dhara.testing.backends import MemoryBackend
 
@@ -27,7 +28,7 @@ Fired = tuple[datetime, TaskResult]
 MAX_SCHEDULES = 1_000_000
 
 
-class Standing(Protocol):
+class FireableSchedule(Protocol):
     """A schedule and its current position in time."""
 
     name: str
@@ -46,26 +47,26 @@ class Standing(Protocol):
         """Enqueue the tasks of these slots, which must be consecutive and start with the next one."""
 
 
-def standing(alias: str) -> Sequence[Standing]:
+def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
     """The schedules of the backend with this alias, sorted by name."""
     backend = task_backends[alias]
     registry.discover()
     if isinstance(backend, MemoryBackend):
-        return [InMemory(backend, each) for _, each in sorted(define.declared(alias).items())]
+        return [MemorySchedule(backend, each) for _, each in sorted(define.declared(alias).items())]
     if isinstance(backend, DharaBackend):
         return _rows(backend)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
-def _rows(backend: DharaBackend) -> list[InTable]:
+def _rows(backend: DharaBackend) -> list[DatabaseSchedule]:
     from django_dhara.models import Schedule
 
     define.write_declared(sql.on(backend.settings.database), backend.alias)
     rows = Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
-    return [InTable(backend, row) for row in rows.order_by("name")]
+    return [DatabaseSchedule(backend, row) for row in rows.order_by("name")]
 
 
-class InTable:
+class DatabaseSchedule:
     """A schedule in the database. Its slots are fired with the same statements that a worker uses."""
 
     def __init__(self, backend: DharaBackend, row: Any) -> None:
@@ -117,7 +118,7 @@ class InTable:
         return in_django_time(slot, self._database)
 
 
-class InMemory:
+class MemorySchedule:
     """A schedule declared in code, on an in-memory backend. Its position is derived from the tasks it has enqueued."""
 
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
@@ -139,7 +140,7 @@ class InMemory:
 
     def _enqueue(self, slot: datetime) -> TaskResult:
         registry.resolve(self.function)
-        row = tick.row_of(self._definition, SlotOf(self.name, slot, self._last(before=slot)), self._backend.settings)
+        row = tick.row_of(self._definition, TaskSlot(self.name, slot, self._last(before=slot)), self._backend.settings)
         return self._backend.keep([row])[0]
 
     def _last(self, before: datetime | None = None) -> datetime | None:
@@ -147,3 +148,7 @@ class InMemory:
         found = (slot_of(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [each.slot for each in found if each is not None and each.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-def new_ones(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
+def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row], NewTask] = new_task) -> list[Row]:
     """Return the rows to insert. Each row that duplicates an existing task is given that task's result instead.
 
     Call this in a transaction, which keeps the keys and the existing tasks locked.
@@ -59,13 +59,15 @@ def find_existing(
             if twin.is_alive and _covers(execute, twin, calls[key], new_task):
                 existing[key] = twin.task
                 del undecided[key]
-        takings = [keys.Taking(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
+        takings = [keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
         for key in keys.take(execute, takings, found) if takings else ():
             del undecided[key]
     return existing
 
 
-def _covers(execute: sql.Execute, twin: keys.Twin, equal: list[Row], new_task: Callable[[Row], NewTask]) -> bool:
+def _covers(
+    execute: sql.Execute, twin: keys.ExistingTask, equal: list[Row], new_task: Callable[[Row], NewTask]
+) -> bool:
     """Update a waiting task from its duplicate calls. Returns False if it stopped waiting in the meantime.
 
     A task that had already started is left unchanged.

@@ -26,7 +26,7 @@ from django_dhara.tasks.rows import NewTask, Row
 MAX_WAIT_SECONDS = 10.0
 
 
-class Twin(NamedTuple):
+class ExistingTask(NamedTuple):
     """The newest task with a given key.
 
     Attributes:
@@ -83,7 +83,7 @@ def key_of(row: Row) -> tuple[bytes, bool]:
 
 def find(
     execute: Execute, parent: UUID | None, keys: Sequence[tuple[bytes, bool]], *, lock: bool = True
-) -> dict[bytes, Twin]:
+) -> dict[bytes, ExistingTask]:
     """Return the newest task of each key that has one.
 
     Args:
@@ -93,11 +93,13 @@ def find(
     """
     statement = _FIND.format(lock="FOR KEY SHARE OF task" if lock else "")
     given = {"key": array([key for key, _ in keys]), "until_ended": array([until for _, until in keys])}
-    return {bytes(row[0]): Twin(bytes(row[0]), *row[1:]) for row in execute(statement, {"parent": parent, **given})}
+    return {
+        bytes(row[0]): ExistingTask(bytes(row[0]), *row[1:]) for row in execute(statement, {"parent": parent, **given})
+    }
 
 
 #: Keys are written in sorted order, so that two bulk enqueues with common keys do not deadlock. If several tasks with
-#: the same key meet the condition, the first one gets the key. `taking_parameters` returns the parameters.
+#: the same key meet the condition, the first one gets the key. `assignment_parameters` returns the parameters.
 TAKE_KEYS = """
 INSERT INTO dhara_unique AS known (key, task_id, patience, expires_at)
 SELECT DISTINCT ON (key) key, task_id, patience, statement_timestamp() + make_interval(secs => delay) + interval '1 day'
@@ -112,7 +114,7 @@ RETURNING key, task_id
 _TAKE = "/* dhara:take_keys */" + TAKE_KEYS.format(condition="true")
 
 
-class Taking(NamedTuple):
+class KeyAssignment(NamedTuple):
     """A request to assign a key to a new task. `delay` is the number of seconds until the task is due."""
 
     key: bytes
@@ -120,26 +122,26 @@ class Taking(NamedTuple):
     delay: float
 
 
-def take(execute: Execute, takings: Sequence[Taking], seen: dict[bytes, Twin]) -> set[bytes]:
+def take(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> set[bytes]:
     """Assign keys to new tasks. Returns the keys that were assigned; another transaction got the others first.
 
     Args:
         seen: the result of `find`.
     """
-    return {bytes(key) for key, _ in execute(_TAKE, taking_parameters(takings, seen))}
+    return {bytes(key) for key, _ in execute(_TAKE, assignment_parameters(takings, seen))}
 
 
-def taking_parameters(takings: Sequence[Taking], seen: dict[bytes, Twin]) -> dict[str, Any]:
+def assignment_parameters(takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> dict[str, Any]:
     return {
         "unique_key": array([each.key for each in takings]),
         "unique_task": array([each.task for each in takings]),
         "unique_delay": array([each.delay for each in takings]),
-        "patience": array([_patience(seen.get(each.key)) for each in takings]),
+        "patience": array([_allowed_delay(seen.get(each.key)) for each in takings]),
         "seen": array([twin.task for twin in seen.values()]),
     }
 
 
-def _patience(before: Twin | None) -> float:
+def _allowed_delay(before: ExistingTask | None) -> float:
     return 2 * before.patience if before and before.is_waiting else MAX_WAIT_SECONDS
 
 

@@ -13,14 +13,14 @@ from django_dhara.lifecycle import Due, Wanted
 
 if TYPE_CHECKING:
     from django_dhara.run.executors import Fail
-    from django_dhara.worker.claim_timing import Intake
+    from django_dhara.worker.claim_timing import ClaimCoordinator
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: How long a burst worker waits for an unavailable or unmigrated database, or for locked tasks, before it fails. It
 #: also waits at most this long for a rate limit token. Burst workers run unattended, so they must not wait forever.
 MAX_WAIT_SECONDS = 10.0
 #: The pause between two checks for locked tasks.
-LOOK_SECONDS = 0.05
+LOCK_POLL_SECONDS = 0.05
 #: The maximum number of locked tasks that the error message lists.
 MAX_NAMED = 5
 
@@ -33,7 +33,9 @@ class Burst:
         fail: called with a reason when tasks stay locked.
     """
 
-    def __init__(self, options: Options, wanted: Wanted, claimed: ClaimedRuns, intake: Intake, fail: Fail) -> None:
+    def __init__(
+        self, options: Options, wanted: Wanted, claimed: ClaimedRuns, intake: ClaimCoordinator, fail: Fail
+    ) -> None:
         self._alias, self._wanted, self._fail = options.database, wanted, fail
         self._claimed, self._claim_scope, self._intake = claimed, intake.scope, intake
         self.is_over = False

@@ -26,11 +26,11 @@ from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Sess
 from django_dhara.database.sql import NOT_MIGRATED, Execute
 from django_dhara.lifecycle import Claim, Wanted
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.claimer import SEARCH_SECONDS, Taker
+from django_dhara.limits.claimer import SEARCH_SECONDS, LimitClaimer
 from django_dhara.models import MIN_PRIORITY
 from django_dhara.telemetry import counters
 from django_dhara.worker.claim_scope import ClaimScope
-from django_dhara.worker.safe_claim import Claiming
+from django_dhara.worker.safe_claim import SafeClaimer
 
 if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
@@ -46,7 +46,7 @@ COMMAND_SECONDS = 0.8
 START_SECONDS = 0.001
 
 
-class Intake:
+class ClaimCoordinator:
     """Decides when a worker claims, and makes the claims. All times use the monotonic clock."""
 
     def __init__(
@@ -60,8 +60,8 @@ class Intake:
     ) -> None:
         self.wanted, self._options = wanted, options
         self._runs, self._listening, self._commands = runs, listening, commands
-        self.scope, self.taker = ClaimScope(), Taker(wanted, options.poll_seconds)
-        self._claiming = Claiming(worker, wanted, options)
+        self.scope, self.taker = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
+        self._claiming = SafeClaimer(worker, wanted, options)
         #: How many more tasks the worker may claim; None: any number.
         self.tasks_left: int | None = None
         self.is_draining = False
@@ -157,7 +157,7 @@ class Intake:
                 only_task = self._listening.only_task
             self.wake()
             self._unannounced_until = monotonic() + notify.QUIET_SECONDS
-            self.rechecks_left = len(notify.LOOK_AGAIN_SECONDS) + 1
+            self.rechecks_left = len(notify.FOLLOW_UP_CLAIM_SECONDS) + 1
         if self.rechecks_left and monotonic() >= self._claim_at:
             self.taker.wake()
         return only_task
@@ -228,7 +228,7 @@ class Intake:
             pause = min(pause, due_in + 0.001)
         self.rechecks_left = max(self.rechecks_left - 1, 0)
         if self.rechecks_left:
-            pause = min(pause, notify.LOOK_AGAIN_SECONDS[-self.rechecks_left])
+            pause = min(pause, notify.FOLLOW_UP_CLAIM_SECONDS[-self.rechecks_left])
         return monotonic() + pause
 
     # ------------------------------------------------------------------------------------------------------- held tasks

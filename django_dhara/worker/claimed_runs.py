@@ -40,7 +40,7 @@ STALE_SECONDS = 0.25
 MAX_ENDINGS = 3000
 
 
-def most_runs(options: Options) -> int:
+def max_held_runs(options: Options) -> int:
     """Return the maximum number of runs that a worker can hold: slots, prefetched tasks and unwritten outcomes."""
     return options.slots + options.async_concurrency + 2 * options.max_prefetch + MAX_ENDINGS
 
@@ -79,14 +79,14 @@ class ClaimedRuns:
         self._reported_full = False
         #: An overdue function blocks the event loop, so that no other `async def` function can run here.
         self.is_stuck = False
-        self._outbox: deque[tuple[Run, Outcome | None, announcements.Raised | None, bool]] = deque()
+        self._outbox: deque[tuple[Run, Outcome | None, announcements.HeldException | None, bool]] = deque()
         #: The exceptions of runs that have ended and are not settled yet.
-        self._raised: dict[Run, announcements.Raised] = {}
+        self._raised: dict[Run, announcements.HeldException] = {}
 
         self._prefetch = Prefetch(options.slots, options.max_prefetch)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
         self._kind_share = KindShare()
-        self._lease_backup = LeaseBackup(options, alarm, most_runs(options))
+        self._lease_backup = LeaseBackup(options, alarm, max_held_runs(options))
         self._signal_thread = SignalThread(fail)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
         self._plain = self._plain_executor(fail)
@@ -236,7 +236,7 @@ class ClaimedRuns:
     # ------------------------------------------------------------------------------------------------ ending
 
     def _on_ended(self, run: Run) -> None:
-        raised = None if run.exception is None else announcements.Raised(run.exception)
+        raised = None if run.exception is None else announcements.HeldException(run.exception)
         run.exception = None
         self._outbox.append((run, run.outcome, raised, False))
         if self._waker.is_asleep and self.is_urgent:
@@ -288,7 +288,7 @@ class ClaimedRuns:
         self._suspects.drop(run)
         self._lease_backup.drop(run)
 
-    def take_raised(self, run: Run) -> announcements.Raised | None:
+    def take_raised(self, run: Run) -> announcements.HeldException | None:
         """Remove and return what this run raised. The caller must have the signal thread call `forget` on it."""
         return self._raised.pop(run, None)
 
@@ -313,7 +313,7 @@ class ClaimedRuns:
 
     # ------------------------------------------------------------------------------------------------------- checks
 
-    def show_stack(self, run: Run, tell: stacks.Tell) -> None:
+    def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
         """Call `tell` with the current stack of this run's function, without waiting for it here."""
         if run in self.endings or run.outcome is not None:
             tell(stacks.ENDED)
@@ -363,7 +363,7 @@ class ClaimedRuns:
     def _judge_overdue(self, run: Run, place: TracebackType | None) -> None:
         outcome, error = execution.time_out(run, place)
         overdue.stop_if_retried(run, outcome)
-        self._outbox.append((run, outcome, announcements.Raised(error), True))
+        self._outbox.append((run, outcome, announcements.HeldException(error), True))
         self._ring()
 
     def _check_receivers(self) -> None:

@@ -116,7 +116,7 @@ class Commands:
             self._ask(command, lambda tell: stacks.ask(tell, stacks.of_all))
         return None
 
-    def _ask(self, command: WorkerCommand, ask: Callable[[stacks.Tell], None]) -> None:
+    def _ask(self, command: WorkerCommand, ask: Callable[[stacks.AnswerCallback], None]) -> None:
         self._awaited[command.id] = monotonic() + ANSWER_SECONDS
         try:
             ask(partial(self._on_answer, command.id))

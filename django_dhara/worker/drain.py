@@ -5,6 +5,7 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from django_dhara import _moved
 from django_dhara.database.sql import Execute
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.registration import Registration
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: The time allowed for writing the remaining outcomes after the drain.
-FAREWELL_SECONDS = 4.0
+FINAL_WRITE_SECONDS = 4.0
 
 
 class Drain:
@@ -61,4 +62,8 @@ class Drain:
 
     def may_leave(self, held: ClaimedRuns) -> bool:
         """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
-        return self._ends is not None and (not held.endings or monotonic() > self._ends + FAREWELL_SECONDS)
+        return self._ends is not None and (not held.endings or monotonic() > self._ends + FINAL_WRITE_SECONDS)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

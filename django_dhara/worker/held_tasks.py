@@ -24,25 +24,25 @@ from django_dhara.flows.follow_up import announce_decided
 from django_dhara.lifecycle import Claim
 from django_dhara.lifecycle.expire import OVERDUE, Decided, expire
 from django_dhara.limits import rules
-from django_dhara.limits.claim import STRAYS, hold_again
+from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claimer import FIRST_LANE
 from django_dhara.states import State
 from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
-    from django_dhara.worker.claim_timing import Intake
+    from django_dhara.worker.claim_timing import ClaimCoordinator
 
 #: The time limits for one round of releasing tasks, on the control loop and on the settle thread. They keep the
 #: worker's other duties from being delayed.
-STEP_SECONDS, ASIDE_SECONDS = 0.02, 0.2
+STEP_SECONDS, THREAD_STEP_SECONDS = 0.02, 0.2
 #: The pause after a slice of the sweep, as a multiple of its duration.
 PAUSE_RATIO = 20.0
 #: How often a worker declares its limits again, so that their rows are kept.
 DECLARE_SECONDS = 60.0
 
 #: The only statement that a project without limits and flows pays for. It runs once every SWEEP_SECONDS.
-_SURVEY = f"""/* dhara:has_held */
-SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({STRAYS}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
+_HAS_SWEEP_WORK = f"""/* dhara:has_held */
+SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
 """
 
 
@@ -54,7 +54,12 @@ class Releaser:
     """
 
     def __init__(
-        self, worker: UUID, options: Options, intake: Intake, recorder: stats.Recorder, run_aside: Callable[..., None]
+        self,
+        worker: UUID,
+        options: Options,
+        intake: ClaimCoordinator,
+        recorder: stats.Recorder,
+        run_aside: Callable[..., None],
     ) -> None:
         self._worker, self._options, self._intake = worker, options, intake
         self._backend, self._recorder, self._run_aside = intake.wanted.backend, recorder, run_aside
@@ -127,13 +132,13 @@ class Releaser:
         if (notes := self._intake.notes) and notes.has_links:
             advance = Advance(ended)
             try:
-                advance.decided = advance.run(execute, ASIDE_SECONDS)
+                advance.decided = advance.run(execute, THREAD_STEP_SECONDS)
             finally:
                 self._done_aside.append((ended, advance))
 
     def _sweep(self, execute: Execute) -> None:
         is_starting, self._is_starting = self._is_starting, False
-        [[has_lines, has_strays, has_overdue, has_waiting]] = execute(_SURVEY, {"backend": self._backend})
+        [[has_lines, has_strays, has_overdue, has_waiting]] = execute(_HAS_SWEEP_WORK, {"backend": self._backend})
         strays = hold_again(execute, self._backend, limit=BATCH) if has_strays else 0
         if strays or (has_lines and not self._intake.taker.has_lines):
             self._intake.expect_lines()
@@ -148,13 +153,13 @@ class Releaser:
     def _sweep_links(self, execute: Execute) -> bool:
         """Sweep one slice, if it is this worker's turn. Returns whether another one follows."""
         began, longest = monotonic(), self._options.sweep_seconds
-        place = sweep.begin_turn(execute, longest)
+        place = sweep.reserve_slice(execute, longest)
         if place is None:
             return False
         place = sweep.sweep_slice(execute, place, self._advance)
         self.follow_up(execute)
         pause = min((monotonic() - began) * PAUSE_RATIO, longest) if place else longest
-        sweep.end_turn(execute, place, pause)
+        sweep.finish_slice(execute, place, pause)
         self._sweep_at = monotonic() + pause
         return place is not None
 

@@ -30,7 +30,7 @@ from django_dhara.lifecycle.settle import RENEW
 from django_dhara.run.execution import Run
 from django_dhara.telemetry import log_lines
 from django_dhara.worker import lease_backup_process
-from django_dhara.worker.lease_backup_process import ROW, TURN
+from django_dhara.worker.lease_backup_process import LOOP_TIMESTAMP, ROW
 from django_dhara.worker.waker import Waker
 
 #: The delay before the backup process is started again after it has died or failed to start.
@@ -138,14 +138,14 @@ class SharedRuns:
 
     def __init__(self, size: int) -> None:
         self.file = _new_file()
-        os.ftruncate(self.file, TURN.size + size * ROW.size)
+        os.ftruncate(self.file, LOOP_TIMESTAMP.size + size * ROW.size)
         self._memory = mmap(self.file, 0)
-        self._free = deque(range(TURN.size, TURN.size + size * ROW.size, ROW.size))
+        self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
         self._offsets: dict[Run, int] = {}
         self.turn(monotonic())
 
     def turn(self, now: float) -> None:
-        TURN.pack_into(self._memory, 0, now)
+        LOOP_TIMESTAMP.pack_into(self._memory, 0, now)
 
     def show(self, run: Run) -> None:
         try:

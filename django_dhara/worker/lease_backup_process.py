@@ -16,12 +16,14 @@ import sys
 import termios
 from mmap import mmap
 from time import monotonic, sleep
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django_dhara import _moved
+
 #: When the control loop last ran, by the monotonic clock, which all processes share.
-TURN = struct.Struct("d")
-#: A run: its task's id, its lease, and when its timeout ends. The rows follow `TURN`.
+LOOP_TIMESTAMP = struct.Struct("d")
+#: A run: its task's id, its lease, and when its timeout ends. The rows follow `LOOP_TIMESTAMP`.
 ROW = struct.Struct("16sqd")
 #: Sent to the worker, which answers with a byte. A process without a handler ignores this signal.
 SIGNAL = signal.SIGURG
@@ -47,7 +49,7 @@ class Renewer:
     def look(self) -> float:
         """Renew leases if necessary; returns the seconds until the next check."""
         pause = float(self._given["silence"])
-        [turned_at] = TURN.unpack_from(self._memory)
+        [turned_at] = LOOP_TIMESTAMP.unpack_from(self._memory)
         if monotonic() - turned_at < pause:
             self._close()
             return pause
@@ -59,7 +61,7 @@ class Renewer:
     def _runs(self) -> list[tuple[UUID, int]]:
         """The runs whose timeout has not passed."""
         now = monotonic()
-        rows = ROW.iter_unpack(self._memory[TURN.size :])
+        rows = ROW.iter_unpack(self._memory[LOOP_TIMESTAMP.size :])
         return [(UUID(bytes=id_), lease) for id_, lease, ends in rows if ends > now]
 
     def _is_worker_alive(self) -> bool:
@@ -137,3 +139,7 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -11,7 +11,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from django_dhara import _moved
 
 logger = logging.getLogger("django_dhara.worker")
 
@@ -32,7 +34,7 @@ class _Redirect(logging.Filter):
 
 
 @contextmanager
-def handed_on(tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], bool]) -> Iterator[None]:
+def redirect_records(tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], bool]) -> Iterator[None]:
     """Within this context, pass the current thread's log records to another thread, which writes them.
 
     Args:
@@ -45,3 +47,7 @@ def handed_on(tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], 
         yield
     finally:
         logger.removeFilter(redirect)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

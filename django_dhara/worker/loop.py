@@ -25,12 +25,12 @@ from django_dhara.run import announcements, isolation
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
-from django_dhara.worker.burst import LOOK_SECONDS, Burst
+from django_dhara.worker.burst import LOCK_POLL_SECONDS, Burst
 from django_dhara.worker.burst import MAX_WAIT_SECONDS as BURST_PATIENCE_SECONDS  # a name of the first release
-from django_dhara.worker.claim_timing import BROKEN_SECONDS, COMMAND_SECONDS, Intake  # noqa: F401 - names of the first release
+from django_dhara.worker.claim_timing import BROKEN_SECONDS, COMMAND_SECONDS, ClaimCoordinator  # noqa: F401 - names of the first release
 from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.commands import Commands
-from django_dhara.worker.drain import FAREWELL_SECONDS, Drain
+from django_dhara.worker.drain import FINAL_WRITE_SECONDS, Drain
 from django_dhara.worker.heartbeat_file import HeartbeatFile
 from django_dhara.worker.held_tasks import Releaser
 from django_dhara.worker.leases import Leases
@@ -102,7 +102,7 @@ class Worker:
         self._summary = Summary(type(backend), self.presence.name, self._recorder, self._settler.count, self._claimed)
         self._connector = Connector(self._session, self.presence, options, self._on_reconnected)
 
-        self._intake = Intake(self.id, wanted, options, self._claimed, self._listening, self._commands)
+        self._intake = ClaimCoordinator(self.id, wanted, options, self._claimed, self._listening, self._commands)
         self._intake.tasks_left = max_tasks
         self._releaser = Releaser(self.id, options, self._intake, self._recorder, self.run_aside)
         self._settler.on_settled = self._releaser.settled
@@ -140,7 +140,7 @@ class Worker:
             self.run_aside(lambda: self._announce(signals.worker_stopping))
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
-        return log_queue.handed_on(self._claimed.tell, self._claimed.is_heard)
+        return log_queue.redirect_records(self._claimed.tell, self._claimed.is_heard)
 
     def _serve(self) -> None:
         try:
@@ -369,7 +369,7 @@ class Worker:
         if any(service.is_waiting for service in self.services):
             return
         if self._burst.goes_on(self._session.execute):
-            self._intake.rest(LOOK_SECONDS)
+            self._intake.rest(LOCK_POLL_SECONDS)
 
     def _shut_down(self) -> None:
         """Release the remaining runs, write their outcomes if the database answers, and close everything."""
@@ -395,7 +395,7 @@ class Worker:
         self._session.open()
         self._leases.reclaim(self._session.execute)
         self._claimed.gather()
-        ends = monotonic() + FAREWELL_SECONDS
+        ends = monotonic() + FINAL_WRITE_SECONDS
         while self._claimed.endings and monotonic() < ends:
             with suppress(Busy):
                 self._settle()

@@ -18,7 +18,7 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Contact, Rescued
+from django_dhara.lifecycle import ReaperCheckIn, Rescued
 from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
@@ -112,13 +112,13 @@ class Reaper:
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
 
-    def _meet(self, execute: Execute) -> Contact:
+    def _meet(self, execute: Execute) -> ReaperCheckIn:
         """Check in with the database. Before migration 0005 no grace period is stored, but `rescue` still checks when
         the server started."""
         if not self._has_table:
             [[now, has_table]] = execute(_CONTACT, {})
             if not has_table:
-                return Contact(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
+                return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
         lease, gap = self._options.lease_seconds, self._longest_gap
         self._has_table = False  # look again after an error: the migration may have been reversed
         contact = lifecycle.meet(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
@@ -387,10 +387,10 @@ def prune_keys(execute: Execute) -> int:
 
 
 #: The time since which an override has had no effect, or NULL while it sets a number or pauses indefinitely.
-_VOID_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
+_OBSOLETE_SINCE = "CASE WHEN number IS NOT NULL THEN NULL WHEN paused_at IS NULL THEN '-infinity' ELSE paused_until END"
 
 
 def prune_limits(execute: Execute) -> int:
     """Delete one batch each of unused keys, undeclared rules, and obsolete overrides; returns the largest count."""
-    tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _VOID_SINCE}
+    tables = {"dhara_limit_key": "kept_until", "dhara_limit": "kept_until", "dhara_override": _OBSOLETE_SINCE}
     return max(_prune_by_time(execute, table, "ctid", time) for table, time in tables.items())

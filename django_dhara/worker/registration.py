@@ -13,11 +13,12 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from time import monotonic
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 import psycopg
 
-from django_dhara import __version__, migrations
+from django_dhara import __version__, _moved, migrations
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
@@ -31,7 +32,7 @@ from django_dhara.worker import memory
 #: The newest migration that workers of this version need. It is always the newest one of the previous release, because
 #: during a deploy the new code may run before the new migrations, or the other way round. See Release in
 #: CONTRIBUTING.md.
-NEEDED = "0011_limits_and_links"
+REQUIRED_MIGRATION = "0011_limits_and_links"
 
 _REGISTER = """/* dhara:register */
 INSERT INTO dhara_worker (id, backend, name, host, pid, version, queues, exclude_queues, concurrency, lease_seconds,
@@ -54,7 +55,7 @@ WHERE id = (SELECT id FROM dhara_worker WHERE id = %(id)s FOR NO KEY UPDATE SKIP
 RETURNING 1
 """
 #: How often to look for the column `memory_bytes`, which tables of the first release lack.
-LOOK_AGAIN_SECONDS = 60.0
+COLUMN_CHECK_SECONDS = 60.0
 #: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
 
@@ -127,7 +128,7 @@ class Registration:
             return
         self._memory_at = now + self._options.renew_seconds
         if not self._has_memory and now >= self._look_at:
-            self._look_at = now + LOOK_AGAIN_SECONDS
+            self._look_at = now + COLUMN_CHECK_SECONDS
             self._has_memory = bool(execute(_HAS_MEMORY, {}))
         resident = memory.resident(children) if self._has_memory else None
         if resident is not None and abs(resident - self._memory) > resident * MEMORY_STEP:
@@ -149,9 +150,13 @@ class Registration:
 
 def missing_migrations(execute: Execute) -> list[str]:
     """The missing migrations that a worker has to wait for, in order. Unknown newer ones are ignored."""
-    known = [module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= NEEDED]
+    known = [module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION]
     try:
         applied = {name for (name,) in execute(_APPLIED, {})}
     except psycopg.errors.UndefinedTable:
         applied = set()
     return sorted(set(known) - applied)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

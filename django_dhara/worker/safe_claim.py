@@ -18,9 +18,9 @@ from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Claim, Claimed, ClaimView, Ending, Wanted
-from django_dhara.lifecycle.claim_one import Terms, claim_one
+from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.limits.claimer import Taker
+from django_dhara.limits.claimer import LimitClaimer
 from django_dhara.states import HandedBack
 from django_dhara.telemetry import log_lines
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 #: Errors raised when the server cannot return a row, such as one with more than 1 GB of text.
 UNREADABLE = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
 #: A task that could not be read in time is available again after this many seconds: the server may have been slow.
-PUT_OFF_SECONDS = 300.0
+POSTPONE_SECONDS = 300.0
 
 
-class Claiming:
+class SafeClaimer:
     """Runs a worker's claim statements, and isolates rows that cannot be read."""
 
     def __init__(self, worker: UUID, wanted: Wanted, options: Options) -> None:
@@ -82,11 +82,11 @@ class Claiming:
             return claim_one(execute, task, self._wanted, terms, unknown=demand.left_out, durable=self.is_durable)
         return []
 
-    def _terms(self, demand: Demand) -> Terms:
+    def _terms(self, demand: Demand) -> ClaimSettings:
         options = self._options
-        return Terms(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
+        return ClaimSettings(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
 
-    def take(self, execute: Execute, taker: Taker, demand: Demand) -> list[Claim]:
+    def take(self, execute: Execute, taker: LimitClaimer, demand: Demand) -> list[Claim]:
         """Claim tasks that wait under limits, handling unreadable rows as `claim` does."""
         claims = taker.take(execute, self._terms(demand), 1 if self._one_by_one else demand.limit, demand.left_out)
         if len(claims) > 1:
@@ -113,7 +113,7 @@ class Claiming:
                 pass
         if not is_read:
             self._report_unreadable(claimed, "reading it takes too long")
-            ending = Ending(claimed.id, claimed.lease, HandedBack(PUT_OFF_SECONDS), None)
+            ending = Ending(claimed.id, claimed.lease, HandedBack(POSTPONE_SECONDS), None)
             lifecycle.settle(execute, self._worker, [ending], max_interrupted=1)
         self._reading = None
         return is_read

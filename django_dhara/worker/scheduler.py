@@ -9,6 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from django_dhara import _moved
 from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.sql import Execute
@@ -17,7 +18,7 @@ from django_dhara.errors import DharaError
 from django_dhara.limits.keys import line_of
 from django_dhara.run import announcements
 from django_dhara.schedules import define, renames, tick
-from django_dhara.schedules.tick import Due, Started
+from django_dhara.schedules.tick import DueSchedule, Started
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import counters, log_lines
 
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 BATCH = 500
 #: How often to poll for changed schedules. This does not delay known slots, because a worker knows when the next one is
 #: due.
-LOOK_SECONDS = 10.0
+SCHEDULE_POLL_SECONDS = 10.0
 #: The pause when no due schedule could be advanced, for example because a user's transaction has locked it.
 LOCKED_SECONDS = 0.5
 #: The pause while the limit keys of a schedule are being computed.
@@ -54,22 +55,22 @@ class Scheduler:
         #: Paths of functions that this process does not have. It leaves their slots to others.
         self._unknown: set[str] = set()
         #: The limit keys of due schedules whose `per` is a callable; None until they are computed.
-        self._lines: dict[Due, str | None] = {}
+        self._lines: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
         """Take one batch of slots; the next follows at once while there is more."""
         if not self._has_declared and not self._declare(execute):
             return
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
-        now, due_at = tick.look(execute, self._backend.alias, self._unknown)
-        wait = LOOK_SECONDS if due_at is None else (due_at - now).total_seconds()
+        now, due_at = tick.next_due_time(execute, self._backend.alias, self._unknown)
+        wait = SCHEDULE_POLL_SECONDS if due_at is None else (due_at - now).total_seconds()
         if wait <= 0:
             wait = self._take(execute, now)
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._lines, self.is_waiting = {}, False
             renames.follow(execute, self._backend.alias)  # before the old name's row is due: it is not paused
-        self.due_at = monotonic() + min(wait, LOOK_SECONDS)
+        self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
     def _declare(self, execute: Execute) -> bool:
         if not tick.has_table(execute):
@@ -97,13 +98,13 @@ class Scheduler:
             return 0.0
         return COMPUTING_SECONDS if len(ready) < len(current) else LOCKED_SECONDS
 
-    def _with_lines(self, schedules: list[Due]) -> dict[Due, str | None]:
+    def _with_lines(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
         """The schedules that are ready, for `tick.take_slots`.
 
         A callable `per` is user code and must not run on the control loop. Its schedule stays due until
         another thread has called it.
         """
-        ready: dict[Due, str | None] = {}
+        ready: dict[DueSchedule, str | None] = {}
         for schedule in schedules:
             task: Any = registry.known(schedule.function)
             if not any(callable(limit.per) for limit in getattr(task, "limits", ())):
@@ -134,7 +135,7 @@ class Scheduler:
         """Do nothing: other workers take over."""
 
 
-def _compute_line(lines: dict[Due, str | None], task: Task, schedule: Due) -> None:
+def _compute_line(lines: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
     try:
         lines[schedule] = line_of(task, *payload.decode(schedule.payload))
     except BaseException:  # noqa: BLE001 - the run calls `per` again, and fails with this error where people can see it
@@ -144,3 +145,7 @@ def _compute_line(lines: dict[Due, str | None], task: Task, schedule: Due) -> No
 def _resolve(path: str) -> None:
     with suppress(Exception):  # a worker that has the function takes the slot
         registry.resolve(path)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -24,7 +24,7 @@ T = TypeVar("T")
 Job = Callable[[Execute], Iterable[T]]
 
 #: If no second session can be opened, the control loop settles alone for this many seconds.
-WITHOUT_SECONDS = 5.0
+SESSION_RETRY_SECONDS = 5.0
 #: The current job and the next one, so that the thread does not wait for the control loop.
 MAX_JOBS = 2
 
@@ -109,7 +109,7 @@ class SettleThread(Generic[T]):
         try:
             self.session.open()
         except Disconnected:
-            self._without_session_until = monotonic() + WITHOUT_SECONDS
+            self._without_session_until = monotonic() + SESSION_RETRY_SECONDS
             return False
         return True
 

@@ -45,7 +45,7 @@ AGAIN_SECONDS, REFUSED_SECONDS = 0.1, 1.0
 #: finish within its deadline.
 MAX_RUNS, MAX_BYTES = 1000, 4_000_000
 #: Batches of at least this size go to the settle thread: writing them takes ten times as long as the handover.
-CLERK_RUNS = 100
+MIN_RUNS_FOR_THREAD = 100
 
 #: Errors that a retry cannot fix: the server or psycopg rejects the data.
 UNSTORABLE = (
@@ -104,7 +104,7 @@ class Settler:
         remaining = len(self._claimed.endings) - len(self._in_settle_thread)
         if self._jobs and not remaining:
             return inf
-        if self._jobs and not at_once and (remaining < CLERK_RUNS or not self._settle_thread.is_free):
+        if self._jobs and not at_once and (remaining < MIN_RUNS_FOR_THREAD or not self._settle_thread.is_free):
             return max(self._settle_at, self._jobs[0][0] + AGAIN_SECONDS)  # the settle thread may be waiting for a lock
         waits = self._claimed.is_busy and len(self._claimed.endings) < MAX_RUNS and not at_once
         return max(self._settle_at, self._claimed.endings.waiting_since + FLUSH_SECONDS if waits else 0.0)
@@ -134,7 +134,7 @@ class Settler:
             endings=[endings[run] for run in remaining],
             max_interrupted=self._max_interrupted,
         )
-        if len(remaining) >= CLERK_RUNS and not at_once and self._settle_thread.is_free:
+        if len(remaining) >= MIN_RUNS_FOR_THREAD and not at_once and self._settle_thread.is_free:
             self._jobs.append((now, remaining))
             self._in_settle_thread.update(remaining)
             self._settle_thread.start(partial(self._write_aside, job, remaining))

@@ -27,7 +27,7 @@ TOKEN = "a-secret-of-the-operators"
 def _site(settings, monkeypatch):
     settings.ROOT_URLCONF = __name__
     settings.DHARA = {"OBSERVE_TOKEN": TOKEN}
-    monkeypatch.setattr(probes, "_recent", probes.Recent())
+    monkeypatch.setattr(probes, "_recent", probes.ProbeCache())
 
 
 def ready(query="", **headers):
@@ -204,7 +204,7 @@ def test_an_answer_is_good_for_a_second(db, django_assert_num_queries):
             return self.now
 
     clock = Clock()
-    recent, asked = probes.Recent(clock), []
+    recent, asked = probes.ProbeCache(clock), []
     for step, looks in ((0.0, 1), (0.9, 1), (0.2, 2)):
         clock.now += step
         recent.get(None, lambda: asked.append(1) or [])
@@ -212,10 +212,10 @@ def test_an_answer_is_good_for_a_second(db, django_assert_num_queries):
 
 
 def test_questions_do_not_fill_the_memory():
-    recent = probes.Recent()
+    recent = probes.ProbeCache()
     for number in range(1000):
         recent.get(Wanted(str(number)), list)
-    assert len(recent._known) <= probes.MAX_QUESTIONS
+    assert len(recent._known) <= probes.MAX_CACHED_RESULTS
 
 
 # ------------------------------------------------------------------------------------------------------------- workers

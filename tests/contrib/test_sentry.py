@@ -147,9 +147,9 @@ def test_arguments_are_sent_where_our_setting_says_so(db, events_with_arguments)
     ],
 )
 def test_no_default_of_the_sdk_lets_arguments_out(settings, options, sends):
-    assert arguments.may_leave(options) is sends
+    assert arguments.may_send_arguments(options) is sends
     settings.DHARA = {"SENTRY_ARGUMENTS": True}
-    assert arguments.may_leave(options)
+    assert arguments.may_send_arguments(options)
 
 
 def test_a_task_that_died_with_its_workers_is_an_event_too(execute, events):

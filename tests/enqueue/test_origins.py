@@ -38,7 +38,7 @@ from django_dhara.operate.tasks import change
 from django_dhara.schedules import tick
 from django_dhara.tasks import Task, registry
 from django_dhara.testing import run_one
-from django_dhara.testing.slots import standing
+from django_dhara.testing.slots import fireable_schedules
 from tests.app.tasks import add
 from tests.support.api import Api, a_secret
 
@@ -245,7 +245,7 @@ def as_json(name, value):
 
 def by_slot_in_memory(subject, given):
     registry.known(subject.module_path).schedule[0].using.update(given)
-    [schedule] = [each for each in standing(subject.backend) if each.function == subject.module_path]
+    [schedule] = [each for each in fireable_schedules(subject.backend) if each.function == subject.module_path]
     schedule.take([schedule.next_slot()])
 
 

@@ -157,9 +157,9 @@ def test_the_sweep_releases_what_a_killed_worker_has_left(statements, monkeypatc
 
 
 def test_one_worker_sweeps_at_a_time():
-    assert (sweep.begin_turn(here, 60), sweep.begin_turn(here, 60)) == (sweep.START, None)
-    sweep.end_turn(here, [1, "a", "b"], 0)
-    assert sweep.begin_turn(here, 60) == [1, "a", "b"]
+    assert (sweep.reserve_slice(here, 60), sweep.reserve_slice(here, 60)) == (sweep.START, None)
+    sweep.finish_slice(here, [1, "a", "b"], 0)
+    assert sweep.reserve_slice(here, 60) == [1, "a", "b"]
 
 
 def test_a_chain_waits_for_steps_that_exist_already_and_for_further_upstreams():

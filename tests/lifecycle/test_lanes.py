@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.lifecycle import Claimed, ClaimView, Wanted
-from django_dhara.lifecycle.claim import LATE_SECONDS, MAX_LANES, WHOLE
+from django_dhara.lifecycle.claim import FULL_SCAN, LATE_SECONDS, MAX_LANES
 from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
 from django_dhara.worker import Worker, claim_scope
@@ -29,7 +29,7 @@ WANTED = [
 ALL = Wanted("default")
 
 
-def look(execute, view=WHOLE, wanted=ALL, limit=10, unknown=()):
+def look(execute, view=FULL_SCAN, wanted=ALL, limit=10, unknown=()):
     return lifecycle.claim(
         execute, "default", wanted, WORKER, limit=limit, suspects=1, lease_seconds=60.0, unknown=unknown, view=view
     )
@@ -152,7 +152,7 @@ def a_demand(*kinds, left_out=()):
 EVERYTHING = a_demand("plain", "async", "suspect")
 
 
-def a_haul(*functions, view=WHOLE):
+def a_haul(*functions, view=FULL_SCAN):
     claims = [SimpleNamespace(function=function, is_suspect=False) for function in functions]
     return Claimed(claims, [], None, view)
 

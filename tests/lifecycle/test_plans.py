@@ -19,8 +19,8 @@ from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
 from django_dhara.flows import links
 from django_dhara.lifecycle import Ending, Wanted
-from django_dhara.lifecycle.claim import WHOLE
-from django_dhara.lifecycle.claim_one import Terms, claim_one
+from django_dhara.lifecycle.claim import FULL_SCAN
+from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.models import Queue, Task
 from django_dhara.operate import fleet
@@ -83,7 +83,7 @@ SHAPES = [finished_rows, a_backlog, scheduled_in_front, fifty_queues, grown_sinc
 # ----------------------------------------------------------------------------------------------- the statements
 
 
-def claim(execute, limit, wanted, view=WHOLE):
+def claim(execute, limit, wanted, view=FULL_SCAN):
     lifecycle.claim(
         execute,
         "default",
@@ -154,7 +154,10 @@ STATEMENTS = {
         500,
         partial(claim, limit=500, wanted=Wanted("default", (), ("queue 3", "queue 4"))),
     ),
-    "claim by id": (1, partial(claim_one, task=uuid4(), wanted=Wanted("default"), terms=Terms(WORKER, 60.0, 0, 5))),
+    "claim by id": (
+        1,
+        partial(claim_one, task=uuid4(), wanted=Wanted("default"), terms=ClaimSettings(WORKER, 60.0, 0, 5)),
+    ),
     "settle": (500, settle),
     "renew": (500, renew),
     "report": (500, report),

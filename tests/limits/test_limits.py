@@ -15,9 +15,9 @@ from django_dhara import Limit, Rate, cancel, enqueue_many, lifecycle, limits, o
 from django_dhara.compat import InvalidTask
 from django_dhara.lifecycle import Wanted
 from django_dhara.limits import fairness, keys, rate_tokens, rules
-from django_dhara.limits.capacity import Rooms
+from django_dhara.limits.capacity import Capacities
 from django_dhara.limits.claim import hold_again, take
-from django_dhara.limits.claimer import Taker
+from django_dhara.limits.claimer import LimitClaimer
 from django_dhara.models import LimitKey, Override, Task, Worker
 from django_dhara.operate.tasks import change
 from django_dhara.testing import run_all, run_one
@@ -47,7 +47,7 @@ def pass_seconds(seconds):
 
 
 def rooms_of(key, execute=here):
-    return Rooms(execute, "default", rules.in_force(execute, "default"), [key], render.module_path)
+    return Capacities(execute, "default", rules.current_rules(execute, "default"), [key], render.module_path)
 
 
 def test_functions_share_the_slots_of_a_name():
@@ -172,7 +172,7 @@ def test_a_worker_takes_one_suspect_at_most():
 @pytest.mark.promise
 def test_keys_take_turns():
     enqueue_many([mail.bind("a@large")] * 50 + [mail.bind("a@small"), mail.bind("b@small")])
-    taker = Taker(Wanted("default"), 1)
+    taker = LimitClaimer(Wanted("default"), 1)
     order = [arguments(taken(1, taker=taker))[0][0] for _ in range(5)]
     assert order == ["a@large", "a@small", "a@large", "b@small", "a@large"]
 
@@ -180,7 +180,7 @@ def test_keys_take_turns():
 def test_keys_take_turns_for_the_slots_of_a_common_limit():
     limits.set(sync.module_path, 1)
     enqueue_many(map(sync.bind, "aaabbbccc"))
-    taker, order = Taker(Wanted("default"), 1), ""
+    taker, order = LimitClaimer(Wanted("default"), 1), ""
     while claims := taken(taker=taker):
         order += arguments(claims)[0][0]
         end(claims)
@@ -194,7 +194,7 @@ def test_a_key_that_has_just_become_free_waits_for_its_turn():
 
 def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
     enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
-    taker = Taker(Wanted("default"), 1)
+    taker = LimitClaimer(Wanted("default"), 1)
     end(taken(2, taker=taker)[:1])  # frees a slot without telling the claimer, as when a rate earns a token
     claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
     assert [claim.priority for claim in claims] == [9]
@@ -211,13 +211,13 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
     monkeypatch.setattr(fairness, "SLICE", 3)
     monkeypatch.setattr(fairness, "MAX_LINES", 4)
     enqueue_many(mail.bind(f"a@{number}") for number in range(12) for _ in range(20))
-    taker = Taker(Wanted("default"), 1)
+    taker = LimitClaimer(Wanted("default"), 1)
     assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12
 
 
 def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.monotonic", iter([100.0, 160.0]).__next__)
-    taker = Taker(Wanted("default"), 1)
+    taker = LimitClaimer(Wanted("default"), 1)
     taker.look(here)
     assert taker.look_at < 160
 
@@ -225,7 +225,7 @@ def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch)
 def test_a_new_key_does_not_wait_for_an_expensive_look(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.WOKEN_RATIO", 1000)
     enqueue_many([sync.bind("full")] * 2)
-    taker = Taker(Wanted("default"), 1000)
+    taker = LimitClaimer(Wanted("default"), 1000)
     taken(taker=taker)
     taker._cost = 1.0
     sync.enqueue("new"), taker.wake()
@@ -267,7 +267,7 @@ def test_the_newest_rule_holds_as_long_as_one_of_its_workers_lives():
         return Worker.objects.filter(id=worker.id)
 
     def number():
-        return rules.in_force(here, "default")["x"].number
+        return rules.current_rules(here, "default")["x"].number
 
     _, new, _ = start(9), start(2), start(9)
     assert number() == 2
@@ -283,7 +283,7 @@ def test_an_outage_does_not_bring_an_older_rule_back():
     newer = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
     rules.declare(here, "default", {"pdf": rules.Declared(rules.Rule(1), [])}, [newer.id])
     enqueue_many([render.bind()] * 2)
-    taker = Taker(Wanted("default"), 1)
+    taker = LimitClaimer(Wanted("default"), 1)
     assert len(taken(taker=taker)) == 1
     Worker.objects.update(heartbeat_at=ago(600))
     taker.keep_rules(30)
@@ -348,7 +348,7 @@ def test_take_waits_in_line_for_the_tokens_that_tasks_use_too():
     assert [next(first), next(second)] == pytest.approx([60, 120], abs=10)
     assert (taken(), list(first)) == ([], [])
     rate.throttle(600)
-    assert next(second) == rate_tokens.LOOK_SECONDS
+    assert next(second) == rate_tokens.POLL_SECONDS
 
 
 def test_tests_do_not_wait_for_tokens():

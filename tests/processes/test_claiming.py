@@ -11,7 +11,7 @@ from django_dhara.lifecycle import ClaimView, Wanted
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.worker.claimed_runs import Demand
-from django_dhara.worker.safe_claim import Claiming
+from django_dhara.worker.safe_claim import SafeClaimer
 from tests.support.rows import WORKER, a_task, fresh
 
 ARGUMENTS = '{"args": [1], "kwargs": {}}'
@@ -26,7 +26,7 @@ def claims_beside(task, error):
             raise error
         return on("default")(statement, parameters)
 
-    claiming = Claiming(WORKER, Wanted("default"), task_backends["default"].settings)
+    claiming = SafeClaimer(WORKER, Wanted("default"), task_backends["default"].settings)
     demand, claims = Demand(10, 1, [], frozenset()), []
     for _ in range(5):
         with suppress(Busy):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from django_dhara import cron, every
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.options import PUNCTUAL, Recurrence
+from django_dhara.schedules.options import GRACE_PERIOD, Recurrence
 from tests.support.effort import examples
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
@@ -220,15 +220,17 @@ def test_times_without_a_zone_are_in_time_zone_of_the_settings(settings, use_tz)
 def test_the_newest_missed_slots_run(make, missed, number):
     recurrence = make(missed=missed)
     last = datetime(2026, 3, 4, 5, 5, tzinfo=UTC)
-    now = last + PUNCTUAL + SECOND
+    now = last + GRACE_PERIOD + SECOND
     assert recurrence.due(last - 14 * DAY, now) == [last - n * timedelta(minutes=5) for n in range(number)][::-1]
-    assert recurrence.due(last - 14 * DAY, last + PUNCTUAL)[-1:] == [last], "one that is a minute late is not missed"
+    assert recurrence.due(last - 14 * DAY, last + GRACE_PERIOD)[-1:] == [last], (
+        "one that is a minute late is not missed"
+    )
     assert recurrence.due(last, last) == [last]
 
 
 def test_jitter_is_no_delay_that_makes_a_slot_missed():
     recurrence = every(hours=1, missed="none", jitter=600)
-    late = recurrence.jitter + PUNCTUAL
+    late = recurrence.jitter + GRACE_PERIOD
     assert recurrence.due(NOW, NOW + late) == [NOW]
     assert recurrence.due(NOW, NOW + late + SECOND) == []
 

@@ -95,7 +95,7 @@ def test_a_slot_adds_no_task_if_an_equal_one_has_started_since_it_was_due(db, st
     index.enqueue(7)
     run_one()
     Task.objects.update(started_at=ago(started_ago))
-    take(tick.look(here, "default")[0])
+    take(tick.next_due_time(here, "default")[0])
     assert Task.objects.count() == tasks
 
 
@@ -136,7 +136,7 @@ def test_run_now_returns_the_unique_task_that_waits(db):
 def test_a_slot_is_skipped_while_any_of_the_last_tasks_has_not_ended(db, unfinished):
     hourly(add.bind(1))
     make_due()
-    [started] = take(tick.look(here, "default")[0])
+    [started] = take(tick.next_due_time(here, "default")[0])
     ids = [started.id, schedules.run_now("hourly"), schedules.run_now("hourly")]
     assert schedules.get("hourly").last_task_id == started.id, "workers of the previous release look only at this"
     last = ids.pop(unfinished)
@@ -187,7 +187,7 @@ def test_a_schedule_that_cannot_start_is_late_everywhere(db, admin_client):
     schedule = hourly(add.bind(1))
     Schedule.objects.update(cron="0 * * * *", every_seconds=None, time_zone="Nowhere")
     make_due(600)
-    now, _ = tick.look(here, "default")
+    now, _ = tick.next_due_time(here, "default")
     assert take(now) == []
     assert 9 * MINUTE < schedules.get("hourly").due_at - now < 11 * MINUTE
     counts, [trouble] = statistics.schedules(here, "default"), statistics.troubled(here, "default")
@@ -202,9 +202,9 @@ def test_a_schedule_that_could_not_start_is_tried_again_when_it_is_corrected(db)
     hourly(add.bind(1))
     Schedule.objects.update(options={"priority": 1000})
     make_due(600)
-    assert take(tick.look(here, "default")[0]) == []
+    assert take(tick.next_due_time(here, "default")[0]) == []
     hourly(add.bind(1))
-    assert len(take(tick.look(here, "default")[0])) == 1
+    assert len(take(tick.next_due_time(here, "default")[0])) == 1
 
 
 def test_the_previous_release_can_read_the_options_of_a_schedule_that_expires(db, admin_client):
@@ -288,7 +288,7 @@ def test_no_slot_is_taken_while_the_former_row_is_locked(release, sessions):
     [old_worker] = sessions(1)
     old_worker.begin()
     old_worker.execute("SELECT FROM dhara_schedule WHERE name = 'shop.old' FOR NO KEY UPDATE", None)
-    now, _ = tick.look(here, "default")
+    now, _ = tick.next_due_time(here, "default")
     assert renames.without_former(here, "default", tick.due(here, "default", now, limit=10)) == []
     assert names() == ["shop.new", "shop.old"]
     old_worker.end()

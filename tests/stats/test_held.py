@@ -12,7 +12,7 @@ def test_held_tasks_are_counted_by_what_they_wait_for(db, monkeypatch):
         a_task(backend=backend, queue=queue, state="HELD", line="pdf\n", awaits="ended")
     a_task(queue="last", state="HELD", awaits="succeeded")
 
-    assert stats.standing("default", "default") == stats.Standing(1, 0, 0, 0, 0, awaiting=3, in_line=2)
+    assert stats.standing("default", "default") == stats.StatusCounts(1, 0, 0, 0, 0, awaiting=3, in_line=2)
     assert stats.standing("default", None)[-2:] == (4, 3)
     found = stats.waiting("default", "default")
     assert [(each.queue, each.ready, each.awaiting, each.in_line, each.is_held_capped) for each in found] == [
@@ -20,5 +20,5 @@ def test_held_tasks_are_counted_by_what_they_wait_for(db, monkeypatch):
         ("mail", 1, 1, 1, False),
         ("pdf", 0, 1, 1, False),
     ]
-    monkeypatch.setattr(current, "AWAITERS", 2)
+    monkeypatch.setattr(current, "MAX_AWAITING", 2)
     assert sum(each.awaiting for each in stats.waiting("default", None) if each.is_held_capped) == 2

@@ -13,7 +13,7 @@ from django_dhara.compat import task_backends
 from django_dhara.flows.sweep import sweep_all
 from django_dhara.humanize import plain
 from django_dhara.limits import rules
-from django_dhara.metrics.queue import Look
+from django_dhara.metrics.queue import Scrape
 from django_dhara.models import Event, LimitKey, Override, Task, Worker
 from django_dhara.stats.held_problems import Reason
 from django_dhara.telemetry import counters
@@ -33,7 +33,7 @@ def told():
 
 
 def gauges():
-    families = Look([task_backends["default"]]).families()
+    families = Scrape([task_backends["default"]]).families()
     return {(one.name, *list(one.labels.values())[1:]): one.value for each in families for one in each.samples}
 
 

@@ -103,7 +103,9 @@ def test_the_standing_counts_tasks_by_what_they_wait_for(db):
         {"state": "COMPLETED"},
     ):
         a_task(**made)
-    assert stats.standing("default", "default") == stats.Standing(ready=2, scheduled=1, running=1, suspects=1, dead=1)
+    assert stats.standing("default", "default") == stats.StatusCounts(
+        ready=2, scheduled=1, running=1, suspects=1, dead=1
+    )
 
 
 def test_old_statistics_workers_and_commands_are_pruned_and_new_ones_stay(execute):

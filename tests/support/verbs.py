@@ -15,7 +15,7 @@ from django_dhara.lifecycle import Report, Wanted, claim_one
 from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
 from django_dhara.limits import claim as take
-from django_dhara.limits.claimer import Taker
+from django_dhara.limits.claimer import LimitClaimer
 from django_dhara.states import ARROWS, FINAL, QUEUED, CalledOff, State
 from tests.app.tasks import add
 from tests.support import model
@@ -99,9 +99,9 @@ VERBS = {
 
 
 def _take(execute, task):
-    taker = Taker(Wanted(task.backend), 1)
+    taker = LimitClaimer(Wanted(task.backend), 1)
     taker.look(execute)
-    return taker.take(execute, claim_one.Terms(OTHER_WORKER, 60), 1)
+    return taker.take(execute, claim_one.ClaimSettings(OTHER_WORKER, 60), 1)
 
 
 #: `VERBS` plus the operations of limits and flows, which have their own model.

@@ -18,7 +18,7 @@ from django_dhara.enqueue.general import current_task
 from django_dhara.formatters import JSONFormatter, LineFormatter
 from django_dhara.states import Error
 from django_dhara.telemetry import log_lines, log_receivers
-from django_dhara.telemetry.log_lines import EVENTS, Repeats
+from django_dhara.telemetry.log_lines import EVENTS, LogThrottle
 from django_dhara.testing import run_all
 from tests.app import tasks
 from tests.support.processes import DJANGOS_LOGGER
@@ -38,7 +38,7 @@ class Clock:
 @pytest.fixture(autouse=True)
 def _nothing_was_said_before(monkeypatch):
     for module, name in ((log_receivers, "_failures"), (log_receivers, "_deaths")):
-        monkeypatch.setattr(module, name, Repeats(60, 60))
+        monkeypatch.setattr(module, name, LogThrottle(60, 60))
     signals.sums_up.set()
     yield
     signals.sums_up.clear()
@@ -274,7 +274,7 @@ def test_lines_of_other_backends_are_left_as_they_are(caplog):
 
 def test_what_comes_up_again_and_again_is_told_ever_more_rarely():
     clock = Clock()
-    repeats = Repeats(10, 600, clock)
+    repeats = LogThrottle(10, 600, clock)
     told = {}
     for second in range(3600):
         clock.now = 1000.0 + second
@@ -297,23 +297,23 @@ def test_what_comes_up_again_and_again_is_told_ever_more_rarely():
 
 def test_what_has_not_come_up_for_long_is_new():
     clock = Clock()
-    repeats = Repeats(10, 600, clock)
+    repeats = LogThrottle(10, 600, clock)
     assert (repeats.due("a"), repeats.due("a"), repeats.due("b")) == (0, None, 0)
     clock.now += 21
     assert repeats.due("a") == 0
 
 
 def test_reasons_do_not_fill_the_memory():
-    repeats = Repeats(10, 600)
-    for number in range(3 * log_lines.MAX_REASONS):
+    repeats = LogThrottle(10, 600)
+    for number in range(3 * log_lines.MAX_THROTTLED_MESSAGES):
         repeats.due(number)
-    assert len(repeats._known) == log_lines.MAX_REASONS
+    assert len(repeats._known) == log_lines.MAX_THROTTLED_MESSAGES
     assert repeats.due(0) == 0
 
 
 def test_an_outage_is_told_with_a_count(caplog, monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(log_lines, "_throttle", Repeats(10, 600, clock))
+    monkeypatch.setattr(log_lines, "_throttle", LogThrottle(10, 600, clock))
     for _ in range(30):
         log_lines.DATABASE_LOST.log_throttled("", worker="w", reason=OSError("no\nroute"))
         clock.now += 1

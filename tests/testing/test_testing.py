@@ -1074,10 +1074,12 @@ def test_what_failed_alike_is_told_once_and_a_report_is_not_flooded(dhara_inline
     for number in range(3):
         causes.keep("shop.tasks.send", "ValueError")
         causes.keep(f"shop.tasks.send_{number}", "ValueError")
-    assert causes.told().startswith("shop.tasks.send failed 3 times:\nValueError\n\nshop.tasks.send_0 failed:\nVal")
+    assert causes.format_failures().startswith(
+        "shop.tasks.send failed 3 times:\nValueError\n\nshop.tasks.send_0 failed:\nVal"
+    )
     for number in range(100):
         causes.keep("shop.tasks.send", f"ValueError: {number}")
-    assert causes.told().endswith("\n\n... and 99 more")
+    assert causes.format_failures().endswith("\n\n... and 99 more")
 
 
 # ------------------------------------------------------------------------------------------------------- the plugin

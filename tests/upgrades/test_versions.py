@@ -11,7 +11,7 @@ from tests.upgrades.versions import NAMES
 
 
 def test_workers_wait_for_what_the_version_before_had_and_for_no_more(folders):
-    assert versions.newest_migration(folders["previous"]) == registration.NEEDED
+    assert versions.newest_migration(folders["previous"]) == registration.REQUIRED_MIGRATION
 
 
 @pytest.mark.promise

@@ -9,7 +9,7 @@ from django_dhara import enqueue_many
 from django_dhara.compat import task_backends
 from django_dhara.database import notify, sql
 from django_dhara.lifecycle import Wanted
-from django_dhara.lifecycle.claim_one import Terms, claim_one
+from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.models import Queue
 from django_dhara.states import State
 from django_dhara.worker import claim_scope, claim_timing
@@ -19,7 +19,7 @@ from tests.support.rows import MAX_LOST, WORKER, a_task, ago, ahead, fresh
 
 pytestmark = pytest.mark.fast
 here = sql.on("default")
-TERMS = Terms(WORKER, 60.0, 0, MAX_LOST)
+TERMS = ClaimSettings(WORKER, 60.0, 0, MAX_LOST)
 ALL, PLAIN = Wanted("default"), frozenset({"plain"})
 
 
@@ -66,7 +66,7 @@ class IdleWorker:
         self.runs.demand.return_value = Demand(2, 0, [], PLAIN)
         self._listener = notify.Listener(connection, "default")
         self._listener.open = lambda session: False
-        self._intake = claim_timing.Intake(
+        self._intake = claim_timing.ClaimCoordinator(
             WORKER, ALL, task_backends["default"].settings, self.runs, self._listener, Mock()
         )
         self._intake.check_tables(here)

@@ -112,7 +112,7 @@ class Group:
 
 
 @dataclass(slots=True)
-class Letters:
+class DeadLetterGroups:
     """Groups of dead tasks."""
 
     groups: list[Group]
@@ -123,7 +123,7 @@ class Letters:
     is_cut: bool = False
 
 
-def letters(alias: str, *, function: str | None = None, order: str = "last") -> Letters:
+def letters(alias: str, *, function: str | None = None, order: str = "last") -> DeadLetterGroups:
     """Return the groups of dead tasks. By default, the group with the most recent death comes first.
 
     Args:
@@ -152,13 +152,13 @@ def _by_index(alias: str) -> Iterator[None]:
         cursor.execute(switches, ["on"])
 
 
-def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> Letters:
+def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> DeadLetterGroups:
     values = {"most": MAX_COUNTED, "function": function, "functions": FUNCTIONS, "groups": GROUPS}
     few, groups = (_FEW, _OF_EACH) if of_each else ("", _ALL)
     with connections[alias].cursor() as cursor:
         cursor.execute(_GROUPS.format(few=few, groups=groups, order=ORDERS[order]), values)
         rows = cursor.fetchall()
-    found = Letters([Group(*row[:7]) for row in rows])
+    found = DeadLetterGroups([Group(*row[:7]) for row in rows])
     for *_, now, number, tasks, functions in rows[:1]:
         found.now, found.number, found.tasks = now, number, tasks
         found.is_cut = functions == FUNCTIONS or (of_each and tasks >= MAX_COUNTED)
@@ -264,7 +264,7 @@ class Sample:
 
     task: Any
     attempt: Any = None
-    pieces: list[tracebacks.Piece] = field(default_factory=list)
+    pieces: list[tracebacks.TracebackSection] = field(default_factory=list)
     payload: task_data.Document | None = None
 
 

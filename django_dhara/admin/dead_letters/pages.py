@@ -20,7 +20,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.dead_letters import grouping
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes
-from django_dhara.admin.task_list.operations import DELETE, RETRY, Verb, Wish
+from django_dhara.admin.task_list.operations import DELETE, RETRY, RequestedChange, TaskAction
 from django_dhara.admin.text import NAME_LENGTH, allowed, first_line, grouped, moment, name, visible, visible_lines
 from django_dhara.database.times import utc
 
@@ -178,7 +178,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         if not reason:
             self.message_user(request, _("Nothing was discarded. Please enter a reason."), messages.WARNING)
             return HttpResponseRedirect(self._address("dead_group", group))
-        wish = Wish(DELETE, request.user.pk, reason=reason)
+        wish = RequestedChange(DELETE, request.user.pk, reason=reason)
         change = bulk_changes.begin(request, databases.chosen(request), wish, asked)
         return HttpResponseRedirect(bulk_changes.page_on(self.admin_site.name, change))
 
@@ -207,7 +207,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         return self.render_page(request, f"admin/dhara/task/{template}.html", {"trail": trail, **context})
 
 
-def _summary(found: grouping.Letters) -> str:
+def _summary(found: grouping.DeadLetterGroups) -> str:
     groups = ngettext("%(count)s group", "%(count)s groups", found.number) % {"count": grouped(found.number)}
     tasks = ngettext("%(count)s dead task", "%(count)s dead tasks", found.tasks) % {"count": grouped(found.tasks)}
     return _("%(tasks)s in %(groups)s") % {"tasks": tasks, "groups": groups}
@@ -233,7 +233,7 @@ def _message(sample: grouping.Sample | None) -> dict[str, str]:
     return {"message": message, "rest": visible_lines(text) if message != text.strip() else ""}
 
 
-def _may(request: HttpRequest, verb: Verb) -> bool:
+def _may(request: HttpRequest, verb: TaskAction) -> bool:
     return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
 

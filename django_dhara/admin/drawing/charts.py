@@ -15,7 +15,7 @@ from typing import NamedTuple
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 
-from django_dhara.humanize import pointed, short_time
+from django_dhara.humanize import localize_decimal, short_time
 
 #: The height of the plot, the width of a step, and the height of a line of text, in units of the SVG.
 HEIGHT, STEP, LETTER = 150, 10, 13
@@ -144,7 +144,7 @@ class TimeScale:
         return HEIGHT * (1 - min(share, 1.0))
 
     def marks(self) -> list[Mark]:
-        return [Mark(self.place(tick), short_time(tick).replace(pointed(".0 "), " ")) for tick in self._ticks]
+        return [Mark(self.place(tick), short_time(tick).replace(localize_decimal(".0 "), " ")) for tick in self._ticks]
 
 
 def apart(ends: Iterable[Mark]) -> list[Mark]:

@@ -21,7 +21,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_of
 from django_dhara.admin.task_list.actions import TaskActionsAdmin, wish_of
-from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, Verb, Wish, summary
+from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, RequestedChange, TaskAction, summary
 from django_dhara.admin.text import name, no_task, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
@@ -48,7 +48,7 @@ _TOO_LARGE = gettext_lazy(
 class Action(NamedTuple):
     """An action on a whole flow."""
 
-    verb: Verb
+    verb: TaskAction
     perform: Callable[[Flow], int]
     question: Any
     logged: str
@@ -161,7 +161,7 @@ def _why_kept(task: Any) -> str:
     return _("Nothing was deleted: this flow has not ended. Cancel it first.")
 
 
-def _perform(action: Action, wish: Wish, task: Any) -> int:
+def _perform(action: Action, wish: RequestedChange, task: Any) -> int:
     """Apply an action to a flow, and write a single log entry for `task`."""
     with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
         if count := action.perform(Flow(task.pk, backend=task.backend)):

@@ -32,7 +32,7 @@ from django_dhara.limits.keys import value_of
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Limit, Override
 from django_dhara.stats import limits
-from django_dhara.stats.limits import Detail, PausedFunction, Survey, TaskSeen
+from django_dhara.stats.limits import Detail, LimitsSummary, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
 #: The number of keys per page, and of tasks in each of the page's two task lists.
@@ -81,7 +81,7 @@ class LimitAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
-    def _list(self, request: HttpRequest, alias: str, surveys: list[Survey]) -> dict[str, Any]:
+    def _list(self, request: HttpRequest, alias: str, surveys: list[LimitsSummary]) -> dict[str, Any]:
         now, site = databases.now(alias), self.admin_site.name
         verbs = [verb for verb in ("pause", "resume") if self._may(request, verb)]
         return {
@@ -164,7 +164,7 @@ class LimitAdmin(ReadOnlyAdmin):
         tasks = links.to(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
         return links.linked(tasks and _in_database(tasks, alias, state="HELD", function=function), name(function))
 
-    def _task(self, task: TaskSeen, now: datetime) -> dict[str, str]:
+    def _task(self, task: TaskUnderLimit, now: datetime) -> dict[str, str]:
         address = links.to(self.admin_site.name, "task_change", task.id)
         return {
             "name": links.linked(address, name(task.function)),

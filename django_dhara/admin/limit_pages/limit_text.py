@@ -13,7 +13,7 @@ from django_dhara.admin.text import NAME_LENGTH, age, moment, name, tag, visible
 from django_dhara.humanize import grouped, span
 from django_dhara.limits.rules import Rule
 from django_dhara.stats.limit_backlog import Depth
-from django_dhara.stats.limits import KeySeen, LimitSeen, Paused, shown_value
+from django_dhara.stats.limits import KeyState, LimitState, Paused, shown_value
 
 
 def amount(rule: Rule, number: int | None) -> str:
@@ -47,7 +47,7 @@ def in_code(rule: Rule) -> str:
     return ", ".join([amount(rule, rule.number), *options(rule)])
 
 
-def badge(key: KeySeen) -> str:
+def badge(key: KeyState) -> str:
     return {
         "open": tag("completed", "✓", _("Open")),
         "full": tag("running", "●", _("Rate limit reached") if key.room.rule.seconds else _("Full")),
@@ -75,7 +75,7 @@ def waiting(depth: Depth, now: datetime) -> dict[str, str]:
     return {"waiting": depth.shown, "oldest": age(depth.since, now) if depth.since else "–"}
 
 
-def of_key(key: KeySeen, now: datetime) -> dict[str, Any]:
+def of_key(key: KeyState, now: datetime) -> dict[str, Any]:
     room, change = key.room, key.change
     throttle = _("Throttled for another %s.") % span(room.throttled_seconds) if room.throttled_seconds else ""
     return {
@@ -99,7 +99,7 @@ def _token(seconds: float | None) -> str:
     return _("in %s") % span(seconds) if seconds else _("now")
 
 
-def of_limit(limit: LimitSeen, now: datetime) -> dict[str, Any]:
+def of_limit(limit: LimitState, now: datetime) -> dict[str, Any]:
     keys = (
         (_("%s paused"), limit.paused_keys),
         (_("%s throttled"), limit.throttled_keys),

@@ -22,7 +22,17 @@ from django_dhara.admin.links import Links
 from django_dhara.admin.overview_page import graphs, tables
 from django_dhara.admin.queue_pages.queue_data import key
 from django_dhara.admin.text import exact, name, tag
-from django_dhara.humanize import NAME_BEGINS, NAME_ENDS, NO_BREAK, capped, grouped, pointed, rate, short_time, span
+from django_dhara.humanize import (
+    NAME_BEGINS,
+    NAME_ENDS,
+    NO_BREAK,
+    capped,
+    grouped,
+    localize_decimal,
+    rate,
+    short_time,
+    span,
+)
 from django_dhara.models import Queue
 from django_dhara.states import State
 from django_dhara.stats import COUNT_LIMIT, History, Item, Overview, WorkerSeen
@@ -84,15 +94,15 @@ def _shown(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[s
     }
 
 
-def _lines(overview: Overview, links: Links) -> Iterator[_Line]:
+def _lines(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
     paused = {key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"}
     authors = audit.authors(Queue, [(queue, since) for queue, since in paused.items() if since]) if paused else {}
     for item in overview.attention:
         author = authors.get(key(item.backend, item.queue), "") if item.kind == "paused" else ""
-        yield _Line.of(item, overview.now, links, author)
+        yield _AttentionItem.of(item, overview.now, links, author)
 
 
-class _Line(NamedTuple):
+class _AttentionItem(NamedTuple):
     """A line under "Needs attention"."""
 
     level: str
@@ -103,7 +113,7 @@ class _Line(NamedTuple):
     page: str
 
     @classmethod
-    def of(cls, item: Item, now: datetime, links: Links, author: str) -> _Line:
+    def of(cls, item: Item, now: datetime, links: Links, author: str) -> _AttentionItem:
         colour, sign, word = {
             "harm": ("dead", "!", _("Critical")),
             "warning": ("pending", "▲", _("Warning")),
@@ -167,7 +177,7 @@ def _ready(overview: Overview, number: str, links: Links) -> Card:
     return Card(_("Ready"), number, detail, links.ready(), "harm" if waited >= 60 else "")
 
 
-def _held(standing: stats.Standing, links: Links) -> Iterator[Card]:
+def _held(standing: stats.StatusCounts, links: Links) -> Iterator[Card]:
     kinds = ((_("%s waiting for other tasks"), standing.awaiting), (_("%s under a limit or pause"), standing.in_line))
     if detail := ", ".join(text % capped(count, COUNT_LIMIT) for text, count in kinds if count):
         number = capped(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
@@ -192,7 +202,7 @@ def _of_range(past: History, links: Links) -> Iterator[Card]:
     per_minute = total.runs / max(past.seconds, 1) * 60
     yield Card(_("Throughput"), _("%s/min") % rate(per_minute), _("%s runs") % grouped(total.runs), links.tasks())
     failed = _("%(failed)s of %(runs)s runs") % {"failed": grouped(total.failed), "runs": grouped(total.runs)}
-    share = pointed(f"{total.failure_share:.1%}") if total.failed else "0 %"
+    share = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
     yield Card(_("Failed"), share, failed, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else "")
     for label, time in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
         detail = ", ".join(f"{kind} {short_time(time(share))}".replace(" ", NO_BREAK) for kind, share in _TAIL)

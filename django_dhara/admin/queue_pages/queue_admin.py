@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from urllib.parse import quote as percent
 from urllib.parse import urlencode
 
@@ -21,7 +21,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_dhara import stats
+from django_dhara import _moved, stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.queue_pages import history, queue_data
@@ -142,11 +142,11 @@ class QueueAdmin(ReadOnlyAdmin):
         read = queue_data.read(alias)
         return read, read.find(found) if found else None
 
-    def _shown(self, request: HttpRequest, read: QueueData, row: QueueRow) -> Shown:
+    def _shown(self, request: HttpRequest, read: QueueData, row: QueueRow) -> FormattedQueue:
         may_see = request.user.has_perm(f"{self.opts.app_label}.view_task")
         tasks = self._address_of("task", "changelist") if may_see else ""
         button = self._reverse("resume" if row.paused_at else "pause", quote(row.key))
-        return Shown(
+        return FormattedQueue(
             row,
             read.now,
             site=self.admin_site.name,
@@ -212,7 +212,7 @@ def _message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
     return _("Queue %s was already paused.") if paused else _("Queue %s was not paused.")
 
 
-class Shown:
+class FormattedQueue:
     """A queue, formatted for the templates."""
 
     def __init__(
@@ -353,12 +353,12 @@ class Shown:
         )
 
     @cached_property
-    def recent(self) -> Past:
-        return Past(*self.row.past(RECENT))
+    def recent(self) -> PeriodStats:
+        return PeriodStats(*self.row.past(RECENT))
 
     @cached_property
-    def hour(self) -> Past:
-        return Past(*self.row.past())
+    def hour(self) -> PeriodStats:
+        return PeriodStats(*self.row.past())
 
     @property
     def spark(self) -> SafeString:
@@ -370,7 +370,7 @@ def _on_one_line(seconds: float | None) -> str:
     return short_time(seconds).replace(" ", NO_BREAK)
 
 
-class Past(NamedTuple):
+class PeriodStats(NamedTuple):
     """Statistics of a period, as text."""
 
     tally: Tally
@@ -396,3 +396,7 @@ class Past(NamedTuple):
     @property
     def failed(self) -> str:
         return grouped(self.tally.failed)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

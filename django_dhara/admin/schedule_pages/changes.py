@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
 from django.db import transaction
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
+from django_dhara import _moved
 from django_dhara.admin import audit, databases
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.text import grouped, visible
@@ -20,7 +21,7 @@ from django_dhara.tasks.backends import wake_at_commit
 
 
 @dataclass(frozen=True, kw_only=True)
-class Verb:
+class ScheduleAction:
     """An action on schedules.
 
     Args:
@@ -65,7 +66,7 @@ def _remove(row: Any) -> bool:
 
 
 VERBS = {
-    "run": Verb(
+    "run": ScheduleAction(
         permission="run_schedule",
         label=gettext_lazy("Run now"),
         run=_run_now,
@@ -78,7 +79,7 @@ VERBS = {
         ),
         look="default",
     ),
-    "pause": Verb(
+    "pause": ScheduleAction(
         permission="pause_schedule",
         label=gettext_lazy("Pause"),
         run=lambda row: changes.pause(sql.on(row.database), row.pk),
@@ -89,7 +90,7 @@ VERBS = {
             ngettext_lazy("%s schedule paused.", "%s schedules paused."),
         ),
     ),
-    "resume": Verb(
+    "resume": ScheduleAction(
         permission="pause_schedule",
         label=gettext_lazy("Resume"),
         run=lambda row: changes.resume(sql.on(row.database), row.pk),
@@ -101,7 +102,7 @@ VERBS = {
         ),
         look="default",
     ),
-    "remove": Verb(
+    "remove": ScheduleAction(
         permission="delete_schedule",
         label=gettext_lazy("Delete"),
         run=_remove,
@@ -122,7 +123,7 @@ VERBS = {
 }
 
 
-def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
+def change(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
     """Apply an action to these schedules and log it. Yield messages with their levels."""
     done: list[Any] = []
     others: list[Any] = []
@@ -138,10 +139,14 @@ def change(user: Any, verb: Verb, rows: Iterable[Any]) -> Iterator[tuple[int, st
         yield messages.WARNING, message % grouped(len(others))
 
 
-def _done(user: Any, verb: Verb, row: Any) -> bool:
+def _done(user: Any, verb: ScheduleAction, row: Any) -> bool:
     """Change one schedule and write its log entry. Return whether it changed."""
     with transaction.atomic(using=row.database):
         is_changed = verb.run(row)
         if is_changed:
             audit.write(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
     return is_changed
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

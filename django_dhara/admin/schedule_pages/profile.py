@@ -115,7 +115,7 @@ def _last(row: Any, site: str | None) -> SafeString | str:
     return format_html("{} {}", task_badge(site, row.last_task), moment(row.last_task.enqueued_at, row.now))
 
 
-def _past(row: Any, past: schedule_data.Past, site: str | None) -> dict[str, Any]:
+def _past(row: Any, past: schedule_data.SlotOutcome, site: str | None) -> dict[str, Any]:
     """Format a slot for the template."""
     kind, sign = _OUTCOMES.get(Slot.Outcome(past.row.outcome), ("canceled", "–"))
     return {

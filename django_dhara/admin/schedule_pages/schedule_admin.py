@@ -24,7 +24,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.schedule_pages import schedule_data
-from django_dhara.admin.schedule_pages.changes import VERBS, Verb, change
+from django_dhara.admin.schedule_pages.changes import VERBS, ScheduleAction, change
 from django_dhara.admin.schedule_pages.editing import EditingAdmin, no_schedule
 from django_dhara.admin.schedule_pages.profile import page, task_badge
 from django_dhara.admin.schedule_pages.schedule_text import badges, times
@@ -139,7 +139,7 @@ class ScheduleAdmin(EditingAdmin):
 
     # Actions
 
-    def may(self, request: HttpRequest, verb: Verb) -> bool:
+    def may(self, request: HttpRequest, verb: ScheduleAction) -> bool:
         """Whether the user has both the action's permission and the permission to view schedules."""
         return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
 
@@ -168,7 +168,7 @@ class ScheduleAdmin(EditingAdmin):
     def remove(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
         return self._act(request, VERBS["remove"], queryset)
 
-    def _act(self, request: HttpRequest, verb: Verb, queryset: QuerySet[Any]) -> HttpResponse | None:
+    def _act(self, request: HttpRequest, verb: ScheduleAction, queryset: QuerySet[Any]) -> HttpResponse | None:
         rows = list(queryset[:MAX_ROWS])
         schedule_data.complete(databases.chosen(request), rows)
         if verb.question and "confirmed" not in request.POST:
@@ -176,7 +176,9 @@ class ScheduleAdmin(EditingAdmin):
         self._change(request, verb, rows)
         return None
 
-    def _confirmation(self, request: HttpRequest, verb: Verb, rows: list[Any], **context: Any) -> HttpResponse:
+    def _confirmation(
+        self, request: HttpRequest, verb: ScheduleAction, rows: list[Any], **context: Any
+    ) -> HttpResponse:
         whole = {
             "title": verb.question_for(len(rows)),
             "verb": verb,
@@ -189,7 +191,7 @@ class ScheduleAdmin(EditingAdmin):
         }
         return self.answer(request, "confirm", **whole)
 
-    def _change(self, request: HttpRequest, verb: Verb, rows: Iterable[Any]) -> None:
+    def _change(self, request: HttpRequest, verb: ScheduleAction, rows: Iterable[Any]) -> None:
         for level, message in change(request.user, verb, rows):
             self.message_user(request, message, level)
 

@@ -6,13 +6,14 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import DateTimeField, Exists, OuterRef, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 from django.db.models.lookups import LessThan
 
+from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.schedule_pages.schedule_text import LATE, SKIPS
@@ -95,7 +96,7 @@ def arguments(row: Any) -> redaction.Shown:
     return redaction.shown(row.function, json.dumps(row.payload, ensure_ascii=False))
 
 
-class Past(NamedTuple):
+class SlotOutcome(NamedTuple):
     """The outcome of a slot."""
 
     row: Slot
@@ -108,11 +109,11 @@ def history(schedule: Any) -> Any:
     return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
 
 
-def past(schedule: Any, slots: Iterable[Slot]) -> list[Past]:
+def past(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
     """Return each slot with its task and how late a worker enqueued it. Jitter does not count as lateness."""
     rows = list(slots)
     tasks = tasks_of(schedule.database, [row.task_id for row in rows])
-    return [Past(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
+    return [SlotOutcome(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
 
 
 def _lateness(schedule: Any, row: Slot) -> timedelta | None:
@@ -138,3 +139,7 @@ def functions(only: str = "") -> list[str]:
     tasks = {path: registry.known(path) for path in registry.paths()}
     ours = {alias for alias in {task.backend for task in tasks.values() if task} if backend_of(alias)}
     return [path for path, task in tasks.items() if task and task.backend in ours and only in ("", task.backend)]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -25,7 +25,7 @@ from django_dhara.admin import databases
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters
 from django_dhara.admin.task_list import operations as wishes
-from django_dhara.admin.task_list.operations import VERBS, Outcome, Verb, Wish
+from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.text import badge, no_task, visible
 from django_dhara.models import Task
 from django_dhara.operate import fleet, tasks
@@ -38,11 +38,11 @@ REASON = 300
 class TaskActionsAdmin(ReadOnlyAdmin):
     """The buttons of a task's page and the actions of the list."""
 
-    def may(self, request: HttpRequest, verb: Verb) -> bool:
+    def may(self, request: HttpRequest, verb: TaskAction) -> bool:
         """Whether the user has both the permission for `verb` and the permission to view tasks."""
         return bulk_changes.may(request, verb) and self.has_view_permission(request)
 
-    def allowed(self, request: HttpRequest) -> list[Verb]:
+    def allowed(self, request: HttpRequest) -> list[TaskAction]:
         return [verb for verb in VERBS.values() if self.may(request, verb)]
 
     def get_urls(self) -> list[Any]:
@@ -66,7 +66,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return self._everything(request, verb)
         return self._selection(request, verb, ids)
 
-    def _selection(self, request: HttpRequest, verb: Verb, posted: Sequence[UUID]) -> HttpResponse:
+    def _selection(self, request: HttpRequest, verb: TaskAction, posted: Sequence[UUID]) -> HttpResponse:
         alias = databases.chosen(request)
         states = dict(Task.objects.using(alias).filter(pk__in=posted).values_list("pk", "state"))
         counts = Counter(states.values())
@@ -81,7 +81,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         self._perform(request, wish, alias, sorted(states), missing=len(posted) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
-    def _everything(self, request: HttpRequest, verb: Verb) -> HttpResponse:
+    def _everything(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
         if not bulk_changes.are_on(self.admin_site.name):
             raise BadRequest("This site has no bulk changes.")
         alias = databases.chosen(request)
@@ -104,13 +104,15 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         self._warn(request, wish, alias)
         return HttpResponseRedirect(bulk_changes.page_on(self.admin_site.name, change))
 
-    def _perform(self, request: HttpRequest, wish: Wish, alias: str, ids: Sequence[UUID], missing: int = 0) -> Outcome:
+    def _perform(
+        self, request: HttpRequest, wish: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
+    ) -> Outcome:
         done = wishes.perform(wish, alias, ids, missing=missing)
         self.message_user(request, done.summary, messages.SUCCESS if done.complete else messages.WARNING)
         self._warn(request, wish, alias)
         return done
 
-    def _warn(self, request: HttpRequest, wish: Wish, alias: str) -> None:
+    def _warn(self, request: HttpRequest, wish: RequestedChange, alias: str) -> None:
         """Warn if no live worker serves the new queue, because its name may be misspelled."""
         queue = wish.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
@@ -146,14 +148,14 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         back = _back(request) if asked is wishes.RETRY else ""
         return HttpResponseRedirect(back or self._after(wish, task.pk, done))
 
-    def _after(self, wish: Wish, id_: UUID, done: Outcome) -> str:
+    def _after(self, wish: RequestedChange, id_: UUID, done: Outcome) -> str:
         """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
         if wish.verb is wishes.DELETE and done.complete and not done.is_kept:
             return self.list_address
         return self.page_of(done.copies.get(id_, id_))
 
     def _confirmation(
-        self, request: HttpRequest, verb: Verb, context: Mapping[str, Any], errors: Sequence[str]
+        self, request: HttpRequest, verb: TaskAction, context: Mapping[str, Any], errors: Sequence[str]
     ) -> HttpResponse:
         here = request.get_full_path()
         shown = {
@@ -178,7 +180,9 @@ def _back(request: HttpRequest) -> str:
     return given if is_ours else ""
 
 
-def wish_of(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tuple[Wish | None, list[str]]:
+def wish_of(
+    request: HttpRequest, verb: TaskAction, *, confirmed: bool = False
+) -> tuple[RequestedChange | None, list[str]]:
     """Return the requested change, or None and any errors if it is unconfirmed or invalid."""
     if not (confirmed or "confirmed" in request.POST):
         return None, []
@@ -187,10 +191,10 @@ def wish_of(request: HttpRequest, verb: Verb, *, confirmed: bool = False) -> tup
     except ValueError as error:
         return None, [visible(capfirst(str(error)))]
     reason = request.POST.get("reason", "").strip().replace("\x00", "")[:REASON]
-    return Wish(verb, request.user.pk, arguments, reason), []
+    return RequestedChange(verb, request.user.pk, arguments, reason), []
 
 
-def _argument(request: HttpRequest, verb: Verb) -> dict[str, Any]:
+def _argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
     text = request.POST.get("argument", "").strip()
     if verb.argument != "seconds":
         return {verb.argument: text} if verb.argument else {}

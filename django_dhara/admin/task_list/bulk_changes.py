@@ -27,7 +27,7 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import operations as wishes
-from django_dhara.admin.task_list.operations import VERBS, Verb, Wish
+from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
 from django_dhara.admin.text import exact, grouped, moment, name, tag, visible
 from django_dhara.database.times import utc
 from django_dhara.lifecycle import Tally
@@ -42,7 +42,7 @@ MAX_REMAINING = 100_000
 _BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
 
-def may(request: HttpRequest, verb: Verb) -> bool:
+def may(request: HttpRequest, verb: TaskAction) -> bool:
     """Does this user have the permission for `verb`?"""
     return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
@@ -68,7 +68,7 @@ def told(found: search.Found) -> str:
     return _("at least %s") % grouped(found.number) if found.number else _("an unknown number")
 
 
-def begin(request: HttpRequest, alias: str, wish: Wish, asked: search.Search) -> BulkChange:
+def begin(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
     """Create a bulk change for this user, and log it."""
     user = request.user
     change = bulk.create(
@@ -101,9 +101,9 @@ def _author(request: HttpRequest, change: BulkChange) -> Any:
     return author.pk if author else request.user.pk
 
 
-def _wish(change: BulkChange, author: Any) -> Wish:
+def _wish(change: BulkChange, author: Any) -> RequestedChange:
     reason = f"{change.reason} (bulk change {change.pk})".strip()
-    return Wish(_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
+    return RequestedChange(_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
 
 
 @admin.register(BulkChange)

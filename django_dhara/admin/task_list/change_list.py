@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -19,7 +19,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import search
+from django_dhara import _moved, search
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList
@@ -37,7 +37,7 @@ SIZE, ERROR, QUEUE = 100, 160, 32
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
 
 
-class Marked(NamedTuple):
+class MarkedProblem(NamedTuple):
     """A problem in the search text, with the text around it."""
 
     before: str
@@ -81,7 +81,7 @@ class TaskChangeList(BoundedChangeList):
         return rows
 
     def get_results(self, request: HttpRequest) -> None:
-        self.page = search.Page([], "", "", search.Looked(complete=True, rows=0, until=None))
+        self.page = search.Page([], "", "", search.ScanExtent(complete=True, rows=0, until=None))
         if not self.problem:
             try:
                 self.page = search.page(self.alias, self.asked, cursor=request.GET.get("cursor", ""), size=SIZE)
@@ -138,11 +138,11 @@ class TaskChangeList(BoundedChangeList):
         return (visible(near), self.address(near)) if near else None
 
     @property
-    def marked(self) -> Iterator[Marked]:
+    def marked(self) -> Iterator[MarkedProblem]:
         for problem in self.problem.problems if self.problem else ():
             end = problem.position + len(problem.word)
             before, after = self.text[: problem.position], self.text[end:]
-            yield Marked(visible(before), visible(problem.word), visible(after), visible(problem.message))
+            yield MarkedProblem(visible(before), visible(problem.word), visible(after), visible(problem.message))
 
     @property
     def chips(self) -> list[filters.Chip]:
@@ -153,7 +153,7 @@ class TaskChangeList(BoundedChangeList):
         return [*filters.groups(self.asked, self.known, self.address)]
 
     @cached_property
-    def known(self) -> filters.Known:
+    def known(self) -> filters.FilterNames:
         return filters.known(self.alias)
 
     @property
@@ -296,3 +296,7 @@ class TaskListAdmin(TaskActionsAdmin):
 
 
 __all__ = ["SIZE", "TaskChangeList", "TaskListAdmin"]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_dhara import _moved
 from django_dhara.admin.text import name, visible
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
@@ -25,7 +26,7 @@ Address = Callable[[Search], str]
 
 
 @dataclass(slots=True)
-class Known:
+class FilterNames:
     """Names for the filters, found without reading the whole table."""
 
     queue: list[str] = field(default_factory=list)
@@ -66,9 +67,9 @@ SELECT 'worker', name FROM (
 """
 
 
-def known(alias: str) -> Known:
+def known(alias: str) -> FilterNames:
     """Names to offer as choices."""
-    found = Known()
+    found = FilterNames()
     with connections[alias].cursor() as cursor:
         cursor.execute(_KNOWN, {"choices": CHOICES})
         for kind, text in cursor.fetchall():
@@ -104,7 +105,7 @@ class Group(NamedTuple):
         return not self.choices[0].selected
 
 
-def groups(asked: Search, names: Known, address: Address) -> Iterator[Group]:
+def groups(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
     """All filters, for a search."""
     yield _group(asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State])
     yield _group(asked, address, _("Queue"), "queue", _named(names.queue), entry="email")
@@ -191,3 +192,7 @@ def asked_by(parameters: Any) -> str:
         is_plain = " " not in text or text.startswith('"')
         parts.append(f"{name}:{text if is_plain else Value(text, exact=True)}")
     return " ".join(filter(None, parts))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

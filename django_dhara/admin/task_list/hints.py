@@ -9,22 +9,22 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from difflib import get_close_matches
 
-from django_dhara.admin.task_list.filters import Known
+from django_dhara.admin.task_list.filters import FilterNames
 from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, meant, parse
 
 #: How similar two names must be, from 0 to 1.
 ALIKE = 0.7
-#: Fields whose values are names in `Known`. For those in _DOTTED, the part after the last dot is a name, too.
+#: Fields whose values are names in `FilterNames`. For those in _DOTTED, the part after the last dot is a name, too.
 _DOTTED, _NAMED = ("function", "error"), ("function", "error", "queue", "worker")
 
 
-def nearest(asked: Search, known: Known) -> Search | None:
+def nearest(asked: Search, known: FilterNames) -> Search | None:
     """Return a similar search that uses existing names, or None if there is nothing to suggest."""
     near = Search(tuple(_near(term, known) for term in asked.terms))
     return near if near != asked else None
 
 
-def _near(term: Term, known: Known) -> Term:
+def _near(term: Term, known: FilterNames) -> Term:
     if term.field == TEXT:
         return _of_word(term, known)
     if term.field not in _NAMED:
@@ -33,7 +33,7 @@ def _near(term: Term, known: Known) -> Term:
     return replace(term, values=tuple(_alike(value, names) for value in term.values))
 
 
-def _of_word(term: Term, known: Known) -> Term:
+def _of_word(term: Term, known: FilterNames) -> Term:
     """A term for a plain word: `state:dead` for `dead` or `state=dead`, or a similar function name."""
     [value] = term.values
     field, sign, given = value.text.partition("=")

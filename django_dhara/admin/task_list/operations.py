@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.contrib.admin.models import CHANGE, DELETION, LogEntry
@@ -13,6 +13,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
+from django_dhara import _moved
 from django_dhara.admin.text import grouped, visible
 from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
@@ -28,7 +29,7 @@ _BUSY = ngettext_lazy(
 _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exist", "count")
 
 
-class Verb(NamedTuple):
+class TaskAction(NamedTuple):
     """An action on tasks."""
 
     #: Used in URLs, and as the name of the admin action.
@@ -56,7 +57,7 @@ class Verb(NamedTuple):
         return self.label_of_one or self.label
 
 
-CANCEL = Verb(
+CANCEL = TaskAction(
     name="cancel",
     label=_("Cancel"),
     permission="cancel_task",
@@ -71,7 +72,7 @@ CANCEL = Verb(
     refused=ngettext_lazy("%(count)s had already finished", "%(count)s had already finished", "count"),
     explanation=_("Pending and held tasks will not start. Running tasks are asked to stop, and will not start again."),
 )
-RETRY = Verb(
+RETRY = TaskAction(
     name="retry",
     label=_("Retry"),
     permission="revive_task",
@@ -86,7 +87,7 @@ RETRY = Verb(
         "Dead and canceled tasks run again and get all their attempts back. Their earlier attempts stay visible."
     ),
 )
-RUN_NOW = Verb(
+RUN_NOW = TaskAction(
     name="run_now",
     label=_("Run now"),
     permission="run_task_now",
@@ -97,7 +98,7 @@ RUN_NOW = Verb(
     refused=ngettext_lazy("%(count)s was not scheduled for later", "%(count)s were not scheduled for later", "count"),
     explanation=_("Tasks that are scheduled for later or waiting for a retry become due now."),
 )
-COPY = Verb(
+COPY = TaskAction(
     name="copy",
     label=_("Retry as new tasks"),
     permission="revive_task",
@@ -119,7 +120,7 @@ COPY = Verb(
     ),
     label_of_one=_("Retry as a new task"),
 )
-CHANGE_PRIORITY = Verb(
+CHANGE_PRIORITY = TaskAction(
     name="change_priority",
     label=_("Change priority"),
     permission="move_task",
@@ -139,7 +140,7 @@ CHANGE_PRIORITY = Verb(
     argument="priority",
     label_of_one=_("Change priority…"),
 )
-CHANGE_QUEUE = Verb(
+CHANGE_QUEUE = TaskAction(
     name="change_queue",
     label=_("Change queue"),
     permission="move_task",
@@ -156,7 +157,7 @@ CHANGE_QUEUE = Verb(
     argument="queue",
     label_of_one=_("Change queue…"),
 )
-SNOOZE = Verb(
+SNOOZE = TaskAction(
     name="snooze",
     label=_("Snooze"),
     permission="snooze_task",
@@ -175,7 +176,7 @@ SNOOZE = Verb(
     argument="seconds",
     label_of_one=_("Snooze…"),
 )
-DELETE = Verb(
+DELETE = TaskAction(
     name="delete_finished",
     label=_("Delete finished"),
     permission="delete_task",
@@ -217,10 +218,10 @@ class Outcome(NamedTuple):
     is_kept: bool = False
 
 
-class Wish(NamedTuple):
+class RequestedChange(NamedTuple):
     """A change that a user has asked for."""
 
-    verb: Verb
+    verb: TaskAction
     #: The user's primary key, whose type depends on the user model.
     user_id: Any
     #: The arguments of `operations.change`.
@@ -228,7 +229,7 @@ class Wish(NamedTuple):
     reason: str = ""
 
 
-def perform(wish: Wish, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
+def perform(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
     """Change tasks, in chunks. Each chunk is a transaction that includes its log entries.
 
     Args:
@@ -254,7 +255,7 @@ def _rest(tally: Tally) -> dict[str, int]:
     return {bulk.REFUSED: tally.refused, bulk.BUSY: tally.busy, bulk.MISSING: tally.missing}
 
 
-def _functions_to_log(wish: Wish, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
+def _functions_to_log(wish: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
     """Read the functions of tasks that are about to be deleted, because the log needs them afterwards."""
     if wish.verb is not DELETE:
         return {}
@@ -270,7 +271,7 @@ def _add(total: Tally, part: Tally) -> None:
     total.missing += part.missing
 
 
-def log(wish: Wish, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})) -> None:
+def log(wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})) -> None:
     """Write a log entry for each changed task.
 
     Args:
@@ -287,7 +288,7 @@ def log(wish: Wish, alias: str, tally: Tally, gone: Mapping[UUID, str] = Mapping
         LogEntry.objects.log_actions(wish.user_id, tasks, flag, said(wish, answer))
 
 
-def said(wish: Wish, answer: str) -> str:
+def said(wish: RequestedChange, answer: str) -> str:
     """The log message for a change."""
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
@@ -295,12 +296,12 @@ def said(wish: Wish, answer: str) -> str:
     return f"{text} {visible(wish.reason)}" if wish.reason else text
 
 
-def summary(verb: Verb, counts: Mapping[str, int]) -> str:
+def summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
     """The result as a sentence, such as "12 canceled, 3 had already finished, 2 no longer exist."."""
     return ", ".join(_parts(verb, counts)) + "."
 
 
-def _parts(verb: Verb, counts: Mapping[str, int]) -> Iterator[str]:
+def _parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
     nothing = not any(counts.get(answer) for answer in verb.answers)
     for position, (answer, (words, _logged)) in enumerate(verb.answers.items()):
         if counts.get(answer) or (position == 0 and nothing):
@@ -315,7 +316,7 @@ def _with_count(words: Any, count: int) -> str:
     return str(words % {"count": count}).replace(str(count), grouped(count), 1)
 
 
-def question(verb: Verb, count: int, shown: str = "") -> str:
+def question(verb: TaskAction, count: int, shown: str = "") -> str:
     """The question on the confirmation page.
 
     Args:
@@ -338,3 +339,7 @@ def question(verb: Verb, count: int, shown: str = "") -> str:
         ),
     }
     return asked[verb.name] % {"count": shown or grouped(count)}
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

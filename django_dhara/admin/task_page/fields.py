@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.contrib.admin.utils import quote
@@ -11,6 +11,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
+from django_dhara import _moved
 from django_dhara.access import reasons
 from django_dhara.admin import databases, links
 from django_dhara.admin.queue_pages import queue_data
@@ -31,7 +32,7 @@ from django_dhara.admin.text import (
 from django_dhara.states import State
 
 
-class Told(NamedTuple):
+class FormattedAttempt(NamedTuple):
     """A failed run, formatted for the template."""
 
     number: int
@@ -46,7 +47,7 @@ class Told(NamedTuple):
     seconds: str
     worker: SafeString | str
     traceback: str
-    pieces: list[tracebacks.Piece]
+    pieces: list[tracebacks.TracebackSection]
     left_out: int
 
 
@@ -79,10 +80,10 @@ def context(scene: TaskData) -> dict[str, Any]:
     }
 
 
-def _attempt(scene: TaskData, attempt: Any) -> Told:
+def _attempt(scene: TaskData, attempt: Any) -> FormattedAttempt:
     message = first_line(attempt.told)
     trace = visible_lines(attempt.trace)
-    return Told(
+    return FormattedAttempt(
         number=attempt.number,
         is_anew=attempt.pk in timeline.anew(scene),
         ended=timeline.ending(attempt),
@@ -164,3 +165,7 @@ def _filtered(scene: TaskData, **parameters: str) -> SafeString:
     query = urlencode({**parameters, **databases.named(scene.task.database)})
     address = f"{links.to(scene.site, 'task_changelist')}?{query}"
     return format_html('<a href="{}">{}</a>', address, name(value))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -117,7 +117,7 @@ class Stack(NamedTuple):
     waits: bool
     #: Where the function runs, as the worker says, and its frames.
     where: str = ""
-    pieces: tuple[tracebacks.Piece, ...] = ()
+    pieces: tuple[tracebacks.TracebackSection, ...] = ()
     #: Why there is no stack.
     problem: str = ""
 

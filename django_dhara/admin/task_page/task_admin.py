@@ -23,7 +23,7 @@ from django_dhara.admin.task_list.operations import (
     RETRY,
     RUN_NOW,
     SNOOZE,
-    Verb,
+    TaskAction,
 )
 from django_dhara.admin.task_page import fields, task_data
 from django_dhara.admin.task_page.views import TaskPageAdmin
@@ -90,7 +90,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
 class Button(NamedTuple):
     """A button on the page of a task."""
 
-    verb: Verb
+    verb: TaskAction
     address: str
     #: Its CSS class.
     look: str
@@ -99,7 +99,7 @@ class Button(NamedTuple):
 _LOOKS = {RETRY.name: "default", RUN_NOW.name: "default", CANCEL.name: "", DELETE.name: "dhara-second dhara-grave"}
 
 
-def _useful(task: Any) -> Iterator[tuple[Verb, bool]]:
+def _useful(task: Any) -> Iterator[tuple[TaskAction, bool]]:
     """All verbs, and whether each applies to the task in its current state."""
     waits, runs, has_failed = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
     yield RETRY, has_failed

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from django.utils.translation import ngettext
 
+from django_dhara import _moved
 from django_dhara.admin.text import visible_lines
 
 Kind = Literal["own", "foreign", "text"]
@@ -25,7 +26,7 @@ _FOREIGN = (
 NAMED = 4
 
 
-class Piece(NamedTuple):
+class TracebackSection(NamedTuple):
     """A frame of the project, several frames of libraries, or other lines."""
 
     kind: Kind
@@ -42,7 +43,7 @@ class _Frame(NamedTuple):
     package: str | None
 
 
-def pieces(text: str, function: str) -> list[Piece]:
+def pieces(text: str, function: str) -> list[TracebackSection]:
     """Split a traceback or a stack into pieces.
 
     Args:
@@ -122,12 +123,16 @@ def _joined(parts: Iterator[_Frame | str]) -> Iterator[list[_Frame | str]]:
         yield group
 
 
-def _piece(group: list[_Frame | str], *, alone: bool) -> Piece:
+def _piece(group: list[_Frame | str], *, alone: bool) -> TracebackSection:
     kind = _kind(group[0])
     text = "\n".join("\n".join(part.lines) if isinstance(part, _Frame) else part for part in group)
     if kind != "foreign":
-        return Piece(kind, text)
+        return TracebackSection(kind, text)
     packages = list(dict.fromkeys(part.package for part in group if isinstance(part, _Frame) and part.package))
     named = ", ".join(packages[:NAMED]) + (" …" if len(packages) > NAMED else "")
     summary = ngettext("%(count)s frame in %(packages)s", "%(count)s frames in %(packages)s", len(group))
-    return Piece(kind, text, summary % {"count": len(group), "packages": named}, is_open=alone)
+    return TracebackSection(kind, text, summary % {"count": len(group), "packages": named}, is_open=alone)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -12,14 +12,14 @@ from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _se
 from django_dhara.contrib.celery._libraries import check_libraries
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
-from django_dhara.contrib.celery.app.settings import EFFECTIVE, OF_LIBRARIES
+from django_dhara.contrib.celery.app.settings import EFFECTIVE, LIBRARY_PREFIXES
 from django_dhara.contrib.celery.app.task import Task
 from django_dhara.contrib.celery.schedules import differences, running_entries
 from django_dhara.tasks import registry
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
 _UNMAPPED_OPTIONS = ("serializer", "pydantic", "exchange", "routing_key", "Request")
-_ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.NEEDLESS, "expire_seconds"}
+_ENTRY_OPTIONS = {*_sending.OPTIONS, *_sending.IGNORED_OPTIONS, "expire_seconds"}
 
 
 def install() -> None:
@@ -107,7 +107,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)
         is_effective = name in EFFECTIVE and (name != "task_serializer" or value == "json")
-        if value is None or is_effective or name.lower().startswith(OF_LIBRARIES):
+        if value is None or is_effective or name.lower().startswith(LIBRARY_PREFIXES):
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
         if hint := remedy or (name != "task_queues" and _similar(name, EFFECTIVE)):

@@ -18,7 +18,7 @@ _FAILED = (State.DEAD, State.CANCELED)
 
 def dead_upstream(task: str) -> TaskResult | None:
     """The nearest DEAD task that this one waits for, directly or through others."""
-    for edges in _unmet(UUID(task)):
+    for edges in _unmet_dependencies(UUID(task)):
         states = _states({upstream for _, upstream in edges})
         if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
             return _lookup.find(min(dead))
@@ -27,12 +27,12 @@ def dead_upstream(task: str) -> TaskResult | None:
 
 def is_waiting_for_work(task: str) -> bool:
     """Whether any task that this one waits for can still run. A task that waits for a failed task cannot."""
-    edges = [edge for level in _unmet(UUID(task)) for edge in level]
+    edges = [edge for level in _unmet_dependencies(UUID(task)) for edge in level]
     unheld = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
     return any(state not in _FAILED for state in _states(unheld).values())
 
 
-def _unmet(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
+def _unmet_dependencies(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
     """Yield (task, dependency) pairs, nearest level first, for the upstream tasks and parts that have not succeeded."""
     seen = owners = {task}
     while edges := _unmet_of(owners):

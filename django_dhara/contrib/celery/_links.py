@@ -42,8 +42,8 @@ def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Ma
     with _lookup.backend().atomic():
         result = _sending.send(task, args, kwargs, options)
         for each in callbacks:
-            each.enqueue(_sending.Place().following(result, "callbacks"))
-        row, place = enqueued_by(result), _sending.Place().following(result, "errbacks")
+            each.enqueue(_sending.FlowPosition().following(result, "callbacks"))
+        row, place = enqueued_by(result), _sending.FlowPosition().following(result, "errbacks")
         for each in errbacks:
             relay = _loading.task_named(ERRBACK).si(each, row.id)
             relay.set(queue=row.task.queue_name, headers=options.get("headers"))

@@ -61,22 +61,22 @@ def load() -> list[str]:
         app.finalize()
     changes, schedules = declared.changes, dict[str, list[Recurrence]]()
     for app, name, entry in entries():
-        with _noting(problems, f"The entry {name!r} of beat_schedule"):
+        with _collect_errors(problems, f"The entry {name!r} of beat_schedule"):
             if entry.get("task") in declared.tasks:  # a system check reports entries with an unknown task
                 schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_recurrence(app, name, entry))
     declared.schedules = schedules
     for task in list(declared.tasks.values()):
-        with _noting(problems, f"The task {task.name}"):
+        with _collect_errors(problems, f"The task {task.name}"):
             _native.task_of(task)
     for name in BUILT_IN_TASKS if declared.tasks else ():
-        with _noting(problems, f"The task {name}"):
+        with _collect_errors(problems, f"The task {name}"):
             _native.task_of(task_named(name))
     declared.loaded = changes
     return problems
 
 
 @contextmanager
-def _noting(problems: list[str], what: str) -> Iterator[None]:
+def _collect_errors(problems: list[str], what: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - options may be anything, and routers are the project's code
@@ -111,4 +111,4 @@ def _metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
         raise ScheduleError(f"each of its tasks has its own {min(fixed)}: leave that option out.")
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
     lasts, pause = _options.length(expires or 0, "expires"), _options.length(options.get("countdown", 0), "countdown")
-    return _sending.metadata_of_slots(options, order, lasts=lasts.total_seconds(), pause=pause.total_seconds())
+    return _sending.beat_metadata(options, order, lasts=lasts.total_seconds(), pause=pause.total_seconds())

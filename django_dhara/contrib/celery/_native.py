@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
     from django_dhara.run.context import Context
 
-_making = RLock()
+_creation_lock = RLock()
 
 
 def task_of(task: Task) -> tasks.Task:
@@ -26,7 +26,7 @@ def task_of(task: Task) -> tasks.Task:
         InvalidTask: (Django's) an option is not valid.
     """
     options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.of_task(task)}
-    with _making:
+    with _creation_lock:
         if vars(task).get("_native_options") != options:
             made = tasks.task(takes_context=True, **options)(_function(task))
             vars(task).update(_native=made, _native_options=options)

@@ -35,7 +35,7 @@ def of_task(task: Task) -> dict[str, Any]:
         "name": task.name,
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
         "backend": backend.alias,
-        **_budgets(task, backend.settings.max_lost),
+        **_retry_options(task, backend.settings.max_lost),
         **_placement(task, defaults | _route(task, None) | _own(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
@@ -149,7 +149,7 @@ def priority_sign(task: Task) -> int:
     return -1 if is_reversed else 1
 
 
-def _budgets(task: Task, max_lost: int) -> dict[str, Any]:
+def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
     attempts, is_late = _retries.max_attempts(task), setting(task, "acks_late")
     if is_late and setting(task, "reject_on_worker_lost"):  # a child process that dies uses up an attempt
         return {"backoff": _retries.backoff_or_death, "max_attempts": max(attempts, max_lost), "max_lost": max_lost}

@@ -159,7 +159,7 @@ def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[A
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
-    place = _continuing(request)
+    place = _successor_position(request)
     with _lookup.backend().atomic():
         for call, seconds in calls:
             own = call.options | {"countdown": seconds, "retries": request.retries + 1, "dhara_place": place}
@@ -175,13 +175,13 @@ def _seconds(retry: Retry) -> float:
 def hand_over(request: Context, replacement: Signature) -> dict[str, Any]:
     """Enqueue a replacement as part of this run. Returns this run's result, which points to the new tasks."""
     facts = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    return _pointer(enqueue_whole(replacement, _continuing(request, **facts)))
+    return _pointer(enqueue_whole(replacement, _successor_position(request, **facts)))
 
 
-def _continuing(request: Context, **facts: Any) -> _sending.Place:
+def _successor_position(request: Context, **facts: Any) -> _sending.FlowPosition:
     """The flow position for a call that retries or replaces this run."""
     kept = ("parent_id", "root_id", "group", "group_index", "replaced_task_nesting")
-    return _sending.Place(
+    return _sending.FlowPosition(
         part_of=request.dhara,
         continues=request.id,
         followers={name: len(request.get(name) or ()) for name in _facts.FOLLOWERS},

@@ -27,15 +27,15 @@ if TYPE_CHECKING:
 #: The options of a call that have an effect.
 OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "headers", "time_limit", "soft_time_limit")
 #: Options that can be ignored: they concern the broker, or data that is always stored.
-NEEDLESS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
+IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
 #: Options that only appear in the request. Celery sets most of them itself, including in serialized signatures.
 _FACTS = ("headers", "retries", "time_limit", "soft_time_limit", "parent_id", "root_id", "group_index", "shadow")
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
-_KNOWN = {*OPTIONS, *NEEDLESS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link", "link_error", "route_name"}
+_KNOWN = {*OPTIONS, *IGNORED_OPTIONS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link", "link_error", "route_name"}
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FlowPosition:
     """A call's position in a flow. It is passed as an option, because projects override `apply_async`."""
 
     after: After | None = None
@@ -60,7 +60,7 @@ class Place:
         """Whether the call would run too early, or with the wrong arguments, if this position were dropped."""
         return bool(self.after or self.inputs or self.part_of)
 
-    def following(self, result: Any, role: str) -> Place:
+    def following(self, result: Any, role: str) -> FlowPosition:
         """The position of the next step. `result` is what enqueuing the step at this position returned."""
         before = enqueued_by(result)
         after, parent, facts = after_of(before) if before else self.after, before, dict(self.facts)
@@ -75,11 +75,11 @@ class Place:
         )
 
 
-_offer: ContextVar[tuple[str, Place] | None] = ContextVar("dhara_celery_offer", default=None)
+_offer: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dhara_celery_offer", default=None)
 
 
 @contextmanager
-def offered(name: str, place: Place) -> Iterator[None]:
+def offered(name: str, place: FlowPosition) -> Iterator[None]:
     """Pass a non-binding position through a context variable, since a custom `apply_async` may reject extra options."""
     token = _offer.set((name, place))
     try:
@@ -88,9 +88,9 @@ def offered(name: str, place: Place) -> Iterator[None]:
         _offer.reset(token)
 
 
-def place_of(task: Task, options: Mapping[str, Any]) -> Place:
-    name, place = _offer.get() or ("", Place())
-    found: Place = options.get("dhara_place") or (place if name == task.name else Place())
+def place_of(task: Task, options: Mapping[str, Any]) -> FlowPosition:
+    name, place = _offer.get() or ("", FlowPosition())
+    found: FlowPosition = options.get("dhara_place") or (place if name == task.name else FlowPosition())
     return found
 
 
@@ -129,7 +129,7 @@ def as_received(
     return _arguments.decode(*_arguments.encode(task, tuple(args), kwargs))
 
 
-def _check(task: Task, options: Mapping[str, Any], place: Place) -> None:
+def _check(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
     """Warn about options that behave differently here. Unknown ones must not raise, because Celery accepts them."""
     for name in sorted(options.keys() - _KNOWN):
         remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}, link and link_error.")
@@ -141,7 +141,7 @@ def _check(task: Task, options: Mapping[str, Any], place: Place) -> None:
         )
 
 
-def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> dict[str, Any]:
+def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> dict[str, Any]:
     """Send `before_task_publish`, whose receivers read the id and add headers. Returns the signal's arguments."""
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
@@ -154,7 +154,7 @@ def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place
     return message
 
 
-def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Place) -> Call:
+def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> Call:
     stored, named = _arguments.encode(task, args, kwargs)
     # The countdown of a later step begins when the steps before it have ended.
     pause = _options.length(options.pop("countdown", 0), "countdown").total_seconds() if place.after else 0
@@ -181,7 +181,7 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Pl
     return Call(native, (*place.inputs, *stored), named)
 
 
-def metadata_of_slots(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
+def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
     """The metadata for the tasks of a beat entry. They expire `lasts` seconds after their scheduled time."""
     facts = _facts_of(options) | {"lasts": lasts, "pause": pause}
     return _facts.metadata(facts, {"retries_expire": bool(lasts)}, order)
@@ -194,7 +194,7 @@ def _facts_of(options: Mapping[str, Any]) -> dict[str, Any]:
     return _options.without_none(facts) | {"properties": properties}
 
 
-def _flow(options: Mapping[str, Any], place: Place) -> dict[str, Any]:
+def _flow(options: Mapping[str, Any], place: FlowPosition) -> dict[str, Any]:
     flow = {"role": place.role, **place.followers}
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
         flow[name] = place.followers.get(name, 0) + len(_options.listed(options.get(option)))

@@ -47,7 +47,7 @@ def refuse(name: str) -> Never:
     raise NotSupported(f"Celery's {name} is not supported. {REMEDIES[name]}")
 
 
-def refusing(name: str) -> Callable[..., Never]:
+def unsupported_stub(name: str) -> Callable[..., Never]:
     """A stub for an unsupported Celery function. It can be imported and patched, but raises when called."""
 
     def function(*args: Any, **kwargs: Any) -> Never:

@@ -13,7 +13,7 @@ from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _facts, _graph, _lookup, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._status import Missing, Status, revoked, status_of
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery._warnings import is_called_by_project, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
@@ -354,7 +354,7 @@ class ResultSet:
 class GroupResult(ResultSet):
     """The results of a group. The group itself is not stored."""
 
-    save, restore = refusing("save"), refusing("restore")
+    save, restore = unsupported_stub("save"), unsupported_stub("restore")
     #: The tasks whose failure also fails the step after the group.
     header: tuple[After, ...] = ()
 

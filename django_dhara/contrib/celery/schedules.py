@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any, NamedTuple, Self, Unpack
 
 from django_dhara.contrib.celery import _state
-from django_dhara.contrib.celery._unmapped import REMEDIES, keywords, missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import REMEDIES, keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.schedules.options import Options, Recurrence, cron, every
@@ -29,7 +29,7 @@ __all__ = [
 ]
 
 ParseException = ScheduleError
-solar = refusing("solar")
+solar = unsupported_stub("solar")
 
 Field = str | int | Iterable[int]
 
@@ -151,11 +151,13 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         return cls(**dict(zip(_FIELDS, line.split(), strict=True)))
 
     def __repr__(self) -> str:
-        return f"<crontab: {' '.join(_written(name, getattr(self, name)) for name in _FIELDS)}>"
+        return f"<crontab: {' '.join(_format_field(name, getattr(self, name)) for name in _FIELDS)}>"
 
     def _after(self, moment: datetime) -> datetime:
         """Celery requires both the day of the month and the weekday to match. Cron does not, so filter here."""
-        times = cron(" ".join(_written(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz)
+        times = cron(
+            " ".join(_format_field(name, getattr(self, name)) for name in list(_FIELDS)[:-1]) + " *", tz=self.tz
+        )
         while slot := times.after(moment):
             local = slot.astimezone(self.tz)
             if local.isoweekday() % 7 in self.day_of_week:
@@ -292,7 +294,7 @@ def _zone_of(times: Any) -> tzinfo | None:
 
 
 def _line(times: Any) -> str:
-    minute, hour, day, month, weekday = (_written(name, getattr(times, name)) for name in _FIELDS)
+    minute, hour, day, month, weekday = (_format_field(name, getattr(times, name)) for name in _FIELDS)
     if "*" not in (day, weekday):
         day, weekday = "*", _numbered_weekdays(times)
     return f"{minute} {hour} {day} {month} {weekday}"
@@ -312,7 +314,7 @@ def _numbered_weekdays(times: Any) -> str:
     return ",".join(f"{weekday}#{week}" for weekday in sorted(times.day_of_week) for week in sorted(weeks))
 
 
-def _written(name: str, given: Iterable[int]) -> str:
+def _format_field(name: str, given: Iterable[int]) -> str:
     values, allowed = sorted(given), list(_FIELDS[name])
     if values == allowed:
         return "*"

@@ -7,17 +7,18 @@ The SDK's defaults differ between its major versions. So arguments are sent only
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sentry_sdk.types import Event, Hint
 
+from django_dhara import _moved
 from django_dhara.conf import project
 
 #: Every SQL statement on our tables contains this prefix.
 _TABLES = "dhara_"
 
 
-def may_leave(options: Mapping[str, Any]) -> bool:
+def may_send_arguments(options: Mapping[str, Any]) -> bool:
     """Whether the project allows sending arguments; `options` are those of Sentry's client."""
     if project.usable().sentry_arguments:
         return True
@@ -62,3 +63,7 @@ def _values(event: Any, part: str) -> list[dict[str, Any]]:
 def _drop_values(crumb: dict[str, Any]) -> None:
     if isinstance(data := crumb.get("data"), dict):
         data.pop("db.params", None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -7,13 +7,13 @@ same error are one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.types import Event, Hint
 
-from django_dhara import signals
+from django_dhara import _moved, signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.telemetry import log_lines
@@ -24,9 +24,9 @@ _UID = "django_dhara.contrib.sentry"
 
 def install() -> None:
     """Start to send events. The project sets up Sentry's client, before or after this call."""
-    signals.task_dead.connect(tell_dead, dispatch_uid=_UID)
+    signals.task_dead.connect(report_dead, dispatch_uid=_UID)
     if project.usable().sentry_attempts:
-        signals.attempt_failed.connect(tell_failed, dispatch_uid=_UID)
+        signals.attempt_failed.connect(report_failed, dispatch_uid=_UID)
     if _process not in _installed:
         _installed.append(_process)
         add_global_event_processor(_process)
@@ -37,25 +37,25 @@ _installed: list[Any] = []
 
 def _process(event: Event, hint: Hint) -> Event | None:
     """Filter every event of this process before it is sent. None drops the event."""
-    if _is_line_about_a_dead_task(hint):
+    if _is_dead_task_log_record(hint):
         return None
-    may_leave = arguments.may_leave(sentry_sdk.get_client().options)
+    may_leave = arguments.may_send_arguments(sentry_sdk.get_client().options)
     return event if may_leave else arguments.without_payloads(event)
 
 
-def _is_line_about_a_dead_task(hint: Hint) -> bool:
+def _is_dead_task_log_record(hint: Hint) -> bool:
     """Whether the event comes from the log record about a DEAD task. It would duplicate the event that we send."""
     record = hint.get("log_record")
     return getattr(record, "dhara_event", "") == log_lines.TASK_DEAD.name and hasattr(record, "dhara_outcome")
 
 
-def tell_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
+def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Receiver of `task_dead`."""
     _send(task_result, "error")
 
 
-def tell_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
-    """Receiver of `attempt_failed`. The last attempt is skipped, because `tell_dead` reports it."""
+def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
+    """Receiver of `attempt_failed`. The last attempt is skipped, because `report_dead` reports it."""
     if delay is not None:
         _send(task_result, "warning")
 
@@ -73,7 +73,7 @@ def _send(result: Any, level: str) -> None:
         scope.fingerprint = ["django_dhara", function, str(facts.get("fingerprint", class_path))]
         for name, value in _tags(result, facts, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
-        shows_arguments = arguments.may_leave(client.options)
+        shows_arguments = arguments.may_send_arguments(client.options)
         scope.set_context("dhara", _context(result, facts, shows_arguments=shows_arguments))
         if not shows_arguments:
             scope.add_event_processor(arguments.without_arguments)
@@ -107,3 +107,7 @@ def _context(result: Any, facts: Any, *, shows_arguments: bool) -> dict[str, Any
     if shows_arguments:
         context |= {"args": result.args, "kwargs": result.kwargs}
     return context
+
+
+if not TYPE_CHECKING:
+    __getattr__ = _moved.earlier_names(__name__)

@@ -10,11 +10,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import exceptions
 
 from django_dhara.management import flags
-from django_dhara.management.migrate_lock import Lock, alone, direct
+from django_dhara.management.migrate_lock import Lock, direct, hold_lock
 from django_dhara.management.migration_history import History, Name, unapplied
 
 #: Django's exceptions for inconsistent migration files. Each message is one sentence.
-_UNFIT = (
+_MIGRATION_ERRORS = (
     exceptions.BadMigrationError,
     exceptions.CircularDependencyError,
     exceptions.InconsistentMigrationHistory,
@@ -73,7 +73,7 @@ class Command(flags.Command):
         try:
             with direct(connection, given["dsn"]):
                 self._act(connection, given)
-        except _UNFIT as error:
+        except _MIGRATION_ERRORS as error:
             raise CommandError(" ".join(str(error).split())) from error
 
     def _act(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:
@@ -84,7 +84,7 @@ class Command(flags.Command):
             _raise_for(history.troubles(self._tolerated(connection, history, given)), _ADVICE)
             _migrate(given)
         else:
-            with alone(connection, given["wait"], self._print) as lock:
+            with hold_lock(connection, given["wait"], self._print) as lock:
                 self._run(connection, lock, given)
 
     def _check(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:

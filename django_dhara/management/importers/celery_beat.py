@@ -103,7 +103,7 @@ def _call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Transl
         queue = options.get("queue")
         return replace(found, task=found.task.using(queue_name="default" if queue == "celery" else queue))
     encoded, lasts = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.metadata_of_slots(options, _arguments.order_of(task, *encoded), lasts=lasts)
+    metadata = _sending.beat_metadata(options, _arguments.order_of(task, *encoded), lasts=lasts)
     native = found.task.using(**_options.of_call(task, args, kwargs, options), metadata=metadata)
     return Translation(native, *encoded, found.notes)
 
@@ -124,12 +124,12 @@ def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
         first = start if is_new else last + interval
         return recurrence_of(interval, start=first), first
     times = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
-    notes.extend(_traps(times))
+    notes.extend(_crontab_warnings(times))
     when = recurrence_of(times, timezone=_zone_of(row), start=start)
     return when, when.after(start - timedelta(seconds=1) if is_new else last)
 
 
-def _traps(times: Any) -> Iterator[str]:
+def _crontab_warnings(times: Any) -> Iterator[str]:
     if not hasattr(times, "minute"):
         return
     if len(times.minute) == 60 and len(times.hour) < 24:
@@ -144,7 +144,10 @@ def _entry(entry: Any) -> Translation:
     given = entry.given
     found = _call(given["task"], given.get("args") or (), given.get("kwargs") or {}, given.get("options") or {})
     when = recurrence_of(given["schedule"], timezone=entry.timezone)
-    found.notes += [*_traps(given["schedule"]), "Delete the entry after the import: changes to it have no effect."]
+    found.notes += [
+        *_crontab_warnings(given["schedule"]),
+        "Delete the entry after the import: changes to it have no effect.",
+    ]
     return replace(found, repeat=Repeat(entry.id, when))
 
 

@@ -17,7 +17,7 @@ from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._unmapped import missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.app.settings import EFFECTIVE
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils.functional import maybe_list
@@ -250,8 +250,12 @@ class Control:
     """Commands for tasks, and questions about workers."""
 
     inspect = Inspect
-    broadcast, purge, rate_limit = refusing("broadcast"), refusing("purge"), refusing("rate_limit")
-    add_consumer, cancel_consumer = refusing("add_consumer"), refusing("cancel_consumer")
+    broadcast, purge, rate_limit = (
+        unsupported_stub("broadcast"),
+        unsupported_stub("purge"),
+        unsupported_stub("rate_limit"),
+    )
+    add_consumer, cancel_consumer = unsupported_stub("add_consumer"), unsupported_stub("cancel_consumer")
     __getattr__ = missing_attribute
 
     def __init__(self, app: Any = None) -> None:

@@ -36,9 +36,9 @@ EFFECTIVE: dict[str, tuple[Any, str]] = {
 _OLD = {name: old for name, (_, old) in EFFECTIVE.items()}
 _RENAMED = {old: name for name, old in _OLD.items()}
 #: The prefixes of Celery's other settings, which read as None unless they are set.
-_FAMILIES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
+_CELERY_PREFIXES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
 #: The prefixes of the settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
-OF_LIBRARIES = ("email_", "once", "singleton_", "task_tenant_")
+LIBRARY_PREFIXES = ("email_", "once", "singleton_", "task_tenant_")
 _MISSING = object()
 
 
@@ -92,7 +92,7 @@ class Settings(MutableMapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        is_celerys = name.startswith(_FAMILIES) and not name.startswith(OF_LIBRARIES)
+        is_celerys = name.startswith(_CELERY_PREFIXES) and not name.startswith(LIBRARY_PREFIXES)
         value = self.get(name, None if is_celerys else _MISSING)
         if value is _MISSING:
             remedy = NAMES["Settings"].get(name) or SETTINGS.get(name.partition("_")[0])
@@ -106,7 +106,7 @@ class Settings(MutableMapping[str, Any]):
         """Map the name of each setting that the project has set to the spelling that the project used."""
         source = self._loaded()
         keys = source if isinstance(source, Mapping) else dir(source)
-        found = {self._name(key): key for key in keys if key.startswith((self._prefix or "CELERY", *_FAMILIES))}
+        found = {self._name(key): key for key in keys if key.startswith((self._prefix or "CELERY", *_CELERY_PREFIXES))}
         return found | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:

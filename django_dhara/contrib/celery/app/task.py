@@ -24,7 +24,7 @@ from django_dhara.contrib.celery import (
     states,
 )
 from django_dhara.contrib.celery._request import Context
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, refusing
+from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.canvas import Signature, chain, chunks, xmap, xstarmap
 from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
 
@@ -94,7 +94,7 @@ class Task:
     __wrapped__: Callable[..., Any]
 
     # These are class methods in Celery, so `__getattr__` would not catch them.
-    add_around, annotate, bind = refusing("add_around"), refusing("annotate"), refusing("bind")
+    add_around, annotate, bind = unsupported_stub("add_around"), unsupported_stub("annotate"), unsupported_stub("bind")
     __getattr__ = missing_attribute
 
     def __class_getitem__(cls, types: Any) -> type[Task]:

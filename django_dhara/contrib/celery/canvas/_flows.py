@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from django_dhara.contrib.celery import _lookup, _options, _state, states
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._sending import Place
+from django_dhara.contrib.celery._sending import FlowPosition
 from django_dhara.contrib.celery._unmapped import keywords
 from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.canvas._signature import Signature, item, signature
@@ -79,7 +79,7 @@ class _Flow(Signature):
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         if _state.get_current_app().conf.task_always_eager:
             return self.apply(args, kwargs, **options)
-        return enqueue_whole(self.clone(args, kwargs, **_options.without_none(options)), Place())
+        return enqueue_whole(self.clone(args, kwargs, **_options.without_none(options)), FlowPosition())
 
     def _options_without(self, *names: str) -> dict[str, Any]:
         return {name: value for name, value in self.options.items() if name not in ("task_id", *_LINKS, *names)}
@@ -153,7 +153,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
         call = self.clone(args, kwargs, **options)
         return GroupResult(call.id or uuid(), [each.apply() for each in call.members()])
 
-    def enqueue(self, place: Place) -> GroupResult:
+    def enqueue(self, place: FlowPosition) -> GroupResult:
         result = GroupResult(self.id or uuid())
         # If another step follows, failures in earlier groups trigger that step's errbacks and not those of the members.
         header = () if place.followers.get("chain") else place.header
@@ -248,7 +248,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
                 break
         return last
 
-    def enqueue(self, place: Place) -> Any:
+    def enqueue(self, place: FlowPosition) -> Any:
         place = replace(place, inputs=()) if self.immutable else place
         steps, last = self._steps_to_run(has_inputs=bool(place.inputs)), None
         current = replace(place, continues=None, facts=_options.without(place.facts, "group", "group_index"))
@@ -331,7 +331,7 @@ class chord(chain):  # noqa: N801 - Celery's name
 
 
 @blocking
-def enqueue_whole(flow: Signature, place: Place) -> Any:
+def enqueue_whole(flow: Signature, place: FlowPosition) -> Any:
     """Enqueue all tasks of a signature atomically."""
     with _lookup.backend().atomic():
         return flow.enqueue(place)

@@ -192,7 +192,7 @@ class Signature(dict[str, Any]):
         call = self.clone(args, kwargs, **_options.without_none(options))
         return self.type.apply(call.args, call.kwargs, **call.options)
 
-    def enqueue(self, place: _sending.Place) -> Any:
+    def enqueue(self, place: _sending.FlowPosition) -> Any:
         """Enqueue it as a step of a flow."""
         if not place.is_binding:
             with _sending.offered(self.task, place):
