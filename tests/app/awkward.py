@@ -13,7 +13,7 @@ from tests.app.tasks import hold, mark
 
 
 def told(value):
-    """A value with the types of all its parts, as JSON; -0.0 and 1e16 look unlike 0.0 and 10 ** 16."""
+    """Describe a value and the types of its parts as JSON, so that -0.0 differs from 0.0 and 1e16 from 10 ** 16."""
     if isinstance(value, dict):
         return ["dict", sorted([[told(key), told(item)] for key, item in value.items()])]
     if isinstance(value, (list, tuple)):
@@ -23,19 +23,19 @@ def told(value):
 
 @task
 def receive(*args, **kwargs):
-    """Tells what arrived."""
+    """Return a description of the arguments."""
     return [told(args), told(kwargs)]
 
 
 class Float32:
-    """A number of another library's, which is no float."""
+    """A third-party number type that is not a subclass of float."""
 
     def __float__(self):
         return float("nan")
 
 
 class Float64(float):
-    """A number of another library's, which is one."""
+    """A third-party number type that is a subclass of float."""
 
 
 async def _nothing():
@@ -73,7 +73,7 @@ async def agive(what):
 
 
 class Demanding(Exception):
-    """Cannot be made again from its arguments."""
+    """An exception that cannot be rebuilt from its `args`."""
 
     def __init__(self, code, *, reason):
         super().__init__(f"{reason} ({code})")
@@ -117,19 +117,19 @@ def fail_by(how):
 
 @task(takes_context=True, max_attempts=1)
 def say(context, verb, what):
-    """Says what cannot be said, by `progress` or `save_checkpoint`."""
+    """Pass a value that cannot be stored to `progress` or `save_checkpoint`."""
     getattr(context, verb)(_RETURNED[what]())
 
 
 @task
 def measure(text):
-    """How large its argument is."""
+    """Return the length of the argument."""
     return len(text)
 
 
 @task(takes_context=True)
 def brief(context, name, obedient):
-    """Takes 50 ms, in steps; the obedient one looks whether it was canceled."""
+    """Run for 50 ms. If `obedient` is true, check for a cancel every 10 ms."""
     mark(name)
     for _ in range(5):
         time.sleep(0.01)
@@ -146,5 +146,5 @@ def hold_and_fail(name, path):
 
 @task
 def look_for(text):
-    """Marks its name if the row that was written beside it is there."""
+    """Record an effect that shows whether the note from the enqueuing transaction is visible."""
     mark(text if Note.objects.filter(text=text).exists() else f"{text} without its row")

@@ -1,4 +1,4 @@
-"""One half of a circle of imports."""
+"""One half of a circular import."""
 
 from tests.app.circular_too import other
 

@@ -1,4 +1,4 @@
-"""The other half."""
+"""The other half of the circular import in circular.py."""
 
 from tests.app.circular import one
 

@@ -1,4 +1,4 @@
-"""A module whose import ends the process, if it is let."""
+"""A module that calls `sys.exit()` when it is imported."""
 
 import sys
 

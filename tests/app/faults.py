@@ -26,13 +26,13 @@ from tests.app.tasks import mark
 
 
 def _leave_raw():
-    """By a cursor of psycopg's own, which Django's wrappers do not see."""
+    """Change the session directly through psycopg, bypassing Django's execute wrappers."""
     connection.ensure_connection()
     connection.connection.execute("SET application_name TO 'left by a function'")
 
 
 def _leave_by_function():
-    """The statement does not look as if it altered anything."""
+    """Change the session through an SQL function, so that the statement looks harmless."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_temp_or_not FROM leave_something() AS pg_temp_or_not")
 
@@ -63,7 +63,7 @@ def _leave_closed_raw():
 
 
 def _leave_on_commit():
-    """What waits for a commit that never comes."""
+    """Leave an `on_commit` callback in a transaction that never commits."""
     transaction.atomic().__enter__()
     transaction.on_commit(lambda: mark("never"))
     Note.objects.create(text="never")
@@ -103,7 +103,7 @@ def leave(what):
 
 @task
 def look_closely():
-    """Everything that a run may have left for this one."""
+    """Return the state that an earlier run could have changed."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT current_setting('application_name'), current_setting('search_path'), current_user::text,"
@@ -122,7 +122,7 @@ def look_at_process():
 
 @task
 def leave_lite(text):
-    """A database of another make, with a transaction left open on it."""
+    """Leave a transaction open on an SQLite database."""
     lite = connections["lite"]
     with lite.cursor() as cursor:
         cursor.execute("CREATE TABLE IF NOT EXISTS note (text text)")
@@ -135,7 +135,7 @@ def leave_lite(text):
 
 @task(takes_context=True)
 def chatter(context, name, attribute, size=10):
-    """Reports its progress all the time, and ends when the context says so."""
+    """Report progress continuously until the given attribute of the context is true."""
     mark(name)
     with suppress(asyncio.CancelledError):
         while not getattr(context, attribute):
@@ -146,7 +146,7 @@ def chatter(context, name, attribute, size=10):
 
 @task(takes_context=True)
 def chatter_deaf(context, name):
-    """Reports its progress all the time, and does not let itself be stopped."""
+    """Report progress continuously, and ignore every attempt to stop the function."""
     mark(name)
     while True:
         with suppress(BaseException):
@@ -155,7 +155,7 @@ def chatter_deaf(context, name):
 
 @task
 def leave_signals(name):
-    """Takes the process' signals and an alarm for itself, and leaves them."""
+    """Change the signal handlers and set an alarm, without restoring them."""
     mark(name)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -172,7 +172,7 @@ def garble(name):
 
 @task
 def garble_nicely(name):
-    """Writes what looks like a message, and is none."""
+    """Write a message with a valid length prefix and a body that cannot be unpickled."""
     mark(name)
     body = b"cdjango_dhara.gone\nNothing\n."
     _write_into_sockets(len(body).to_bytes(4, "big") + body)
@@ -218,13 +218,13 @@ def change_schema():
 
 @task
 def close_everything():
-    """As a daemon's start would."""
+    """Close file descriptors, as a daemon does when it starts."""
     os.closerange(3, 200)
 
 
 @task(atomic=True, takes_context=True)
 def effect(context, name, seconds, trouble=""):
-    """Writes one row, and takes its time; `trouble` comes in the first attempt, after the write."""
+    """Write one row and sleep. On the first attempt, the fault named by `trouble` occurs after the write."""
     Note.objects.create(text=name)
     if trouble == "query" and context.attempt == 1:
         connection.cursor().execute("SELECT 1/0")
@@ -241,7 +241,7 @@ def effect(context, name, seconds, trouble=""):
 
 @task
 def wait_offline(path, name, seconds):
-    """Writes its beginning into a file, and asks nothing of the database."""
+    """Record the start in a file and sleep, without using the database."""
     with Path(path).open("a") as file:
         file.write(f"{name}\n")
     time.sleep(seconds)
@@ -249,7 +249,7 @@ def wait_offline(path, name, seconds):
 
 @task
 def hoard(name):
-    """Takes all the memory that it gets."""
+    """Allocate memory until none is left."""
     mark(name)
     hoarded = []
     while True:
@@ -258,7 +258,7 @@ def hoard(name):
 
 @task
 def hold_interpreter(name, seconds):
-    """Keeps the interpreter's lock in one call of C, as a bad regular expression does."""
+    """Hold the GIL in a single C call, as a slow regular expression does."""
     mark(name)
     connection.close()
     ctypes.PyDLL(None).usleep(int(seconds * 1_000_000))
@@ -280,20 +280,20 @@ def kill_parent(name):
 
 @task
 def kill_group(name):
-    """Kills everything in its session."""
+    """Kill the whole process group."""
     mark(name)
     os.killpg(0, signal.SIGKILL)
 
 
 @task
 async def aleave_timeout():
-    """In the parent."""
+    """Set a default socket timeout in the worker's main process, where coroutines run."""
     socket.setdefaulttimeout(0.001)
 
 
 @task
 def hear_slowly(path):
-    """From now on the receiver of `attempt_failed` in this process ends when the file exists."""
+    """Connect a receiver of `attempt_failed` that blocks until the file exists."""
     gc.disable()
 
     def receive(**kwargs):

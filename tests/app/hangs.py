@@ -1,4 +1,4 @@
-"""A module whose import does not end."""
+"""A module that hangs when it is imported."""
 
 import time
 

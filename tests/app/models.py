@@ -8,7 +8,7 @@ class Note(models.Model):
 
 
 class Effect(models.Model):
-    """What a task did, written by the task; more than one row a task means that it ran more than once."""
+    """A record that a task writes when it runs. Several rows for one task mean that it ran more than once."""
 
     task = models.CharField(max_length=100, db_index=True)
     worker = models.CharField(max_length=100, blank=True)

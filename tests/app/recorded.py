@@ -1,4 +1,4 @@
-"""Limited tasks that write down when they ran, without the database. TEST_SLOTS is the number in this code."""
+"""Tasks with limits that record their run times in a file. TEST_SLOTS sets the size of the limit."""
 
 import os
 import time

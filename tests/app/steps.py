@@ -18,7 +18,7 @@ async def total(values):
 
 @task
 def charge():
-    """It is dead until there is a note."""
+    """Fail permanently unless a note exists."""
     if not Note.objects.exists():
         raise Discard("card declined")
     return "paid"

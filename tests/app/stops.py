@@ -1,4 +1,4 @@
-"""Functions that are asked to stop, and what they make of it."""
+"""Functions that react to a cancel in different ways."""
 
 import asyncio
 import time
@@ -26,7 +26,7 @@ HOWS = ["return", *_ENDS]
 
 @task(takes_context=True)
 def obey(context, how):
-    """Hears of its cancel, by its context or by a CancelledError, and ends as it is told here."""
+    """Wait for a cancel, seen through the context or as a CancelledError, then end as `how` says."""
     with suppress(asyncio.CancelledError):
         mark(how)
         while not context.canceled:
@@ -39,7 +39,7 @@ def obey(context, how):
 
 @task
 async def aobey(how):
-    """The same in the event loop."""
+    """The async version of `obey`."""
     await amark(how)
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(60)
@@ -51,7 +51,7 @@ async def aobey(how):
 
 @task
 def clean_up(name, seconds):
-    """Needs a while to put things in order when it is stopped."""
+    """Take `seconds` to clean up after a cancel."""
     try:
         mark(name)
         time.sleep(60)
@@ -63,7 +63,7 @@ def clean_up(name, seconds):
 
 @task
 def be_deaf(name):
-    """Lets nothing stop it."""
+    """Ignore every attempt to stop the function."""
     mark(name)
     while True:
         with suppress(BaseException):
@@ -72,7 +72,7 @@ def be_deaf(name):
 
 @task
 def query_until_canceled(name, seconds):
-    """Its cleanup needs the connection on which it was interrupted."""
+    """Run queries until canceled, then clean up on the connection that was interrupted."""
     try:
         mark(f"{name} began")
         while True:

@@ -1,4 +1,4 @@
-"""Tasks for the tests. Most leave a mark (`Effect`) when they begin, which outlives the process and counts the runs."""
+"""Tasks for the tests. Most create an `Effect` row when they start, so that tests can count their runs."""
 
 import asyncio
 import ctypes
@@ -45,7 +45,7 @@ amark = sync_to_async(mark)
 
 @django_task(queue_name="mail", priority=3)
 def by_django(a):
-    """Decorated as Django's documentation has it, knowing nothing of us."""
+    """A task that is declared with Django's own decorator."""
     return a
 
 
@@ -76,7 +76,7 @@ async def aenqueue_another(name):
 
 @task
 def fail_with(secret):
-    """What a reporter of errors must not send is an argument, and a local variable."""
+    """Fail with a secret in an argument and in a local variable. Error reports must contain neither."""
     hidden = f"{secret} again"
     raise LookupError(len(hidden))
 
@@ -86,7 +86,7 @@ def warn_in_log():
     logging.getLogger("shop").warning("from a\nfunction")
 
 
-# ------------------------------------------------------------------------------------------------- that take their time
+# ----------------------------------------------------------------------------------------------------------- slow tasks
 
 
 @task
@@ -99,7 +99,7 @@ def nap(name, seconds):
 
 @task
 def doze(name, seconds):
-    """Asks nothing of the database after its beginning, so an outage does not concern it."""
+    """Sleep without a database connection, so that an outage does not affect the function."""
     mark(name)
     connection.close()
     time.sleep(seconds)
@@ -139,7 +139,7 @@ def nap_in_database(name, seconds):
 
 @task
 def wait_for_socket(name):
-    """Blocks in the system, where nobody can stop it."""
+    """Block in a system call that never returns."""
     mark(name)
     ours, _theirs = socket.socketpair()
     ours.recv(1)
@@ -147,21 +147,21 @@ def wait_for_socket(name):
 
 @task
 def wait_in_c(name, seconds):
-    """Blocks in C, without the interpreter's lock."""
+    """Block in C code that releases the GIL."""
     mark(name)
     ctypes.CDLL(None).usleep(int(seconds * 1e6))
 
 
 @task
 def hold_interpreter(name, seconds):
-    """Blocks in C with the interpreter's lock: no other thread of its process gets a word in."""
+    """Block in C code that holds the GIL, so that no other thread of the process can run."""
     mark(name)
     ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
 
 @task
 def leave_thread(name, seconds):
-    """Leaves a thread behind that the interpreter would wait for at its end."""
+    """Start a non-daemon thread, which the interpreter would wait for on exit."""
     mark(name)
     threading.Thread(target=time.sleep, args=[seconds]).start()
 
@@ -178,7 +178,7 @@ async def anap(name, seconds):
 
 @task
 async def ablock(name, seconds):
-    """Blocks the event loop: what `async def` must not do."""
+    """Block the event loop, which an `async def` function must never do."""
     await amark(name)
     time.sleep(seconds)  # noqa: ASYNC251
 
@@ -196,7 +196,7 @@ async def asleep_in_database(seconds):
 
 @task
 async def around_decimals(precision):
-    """What it finds, and leaves another precision."""
+    """Change the decimal precision, and return the previous one."""
     found = decimal.getcontext().prec
     decimal.getcontext().prec = precision
     return found
@@ -209,7 +209,7 @@ async def aorm_by_mistake():
 
 @task
 async def astubborn(name, seconds):
-    """Does not let itself be canceled."""
+    """Ignore cancellation."""
     await amark(name)
     ends = time.monotonic() + seconds
     while time.monotonic() < ends:
@@ -221,7 +221,7 @@ async def astubborn(name, seconds):
 
 @task
 async def achild_exits(name):
-    """A task of its own ends the event loop."""
+    """Start an asyncio task that raises SystemExit, which stops the event loop."""
     await amark(name)
     asyncio.get_running_loop().create_task(_exit())
     await asyncio.sleep(0.2)
@@ -237,7 +237,7 @@ async def astop_loop(name):
     asyncio.get_running_loop().stop()
 
 
-# ------------------------------------------------------------------------------------------------- that end badly
+# -------------------------------------------------------------------------------------------------- failing tasks
 
 
 class Unspeakable(Exception):
@@ -346,14 +346,14 @@ async def adie(name="adie"):
 
 @task
 def crash():
-    """A segmentation fault."""
+    """Cause a segmentation fault."""
     mark("crash")
     ctypes.string_at(0)
 
 
 @task
 def fail_until(name, attempt):
-    """Fails in all attempts before this one."""
+    """Fail on every attempt before the given one."""
     mark(name)
     if Effect.objects.filter(task=name).count() < attempt:
         raise ValueError(f"not yet: {name}")
@@ -379,7 +379,7 @@ def overdue_with_backoff(name, seconds):
     nap.func(name, seconds)
 
 
-# ------------------------------------------------------------------------------------------------- that leave things
+# ------------------------------------------------------------------------------------- tasks that leave state behind
 
 
 @task
@@ -422,7 +422,7 @@ def leave_closed_socket(name):
 
 @task
 def leave_session(how):
-    """Changes its session; `how` is the statement, or "composed"."""
+    """Change the database session. `how` is an SQL statement, or "composed" to use `psycopg.sql`."""
     from psycopg import sql
 
     composed = sql.SQL("SET search_path TO {}").format(sql.Identifier("elsewhere"))
@@ -439,7 +439,7 @@ def leave_context():
 
 @task
 def look_around():
-    """What a run finds: its session's schema, language, time zone and context."""
+    """Return the search path, language, time zone and context variable that the run starts with."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT current_setting('search_path')")
         [path] = cursor.fetchone()
@@ -460,7 +460,7 @@ def session_pid():
 
 @task
 def end_own_session(name):
-    """Its session is ended under it, and it takes no notice."""
+    """Terminate the run's own database session from another connection, and return normally."""
     mark(name)
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
@@ -473,7 +473,7 @@ def end_own_session(name):
 
 @task
 def leave_zombie(name):
-    """A child that ended, and that nobody has asked for its exit code."""
+    """Start a subprocess and never wait for it, so that it becomes a zombie."""
     mark(name)
     subprocess.Popen(["true"])
 
@@ -490,7 +490,7 @@ def queries(number, size):
 
 @task(takes_context=True)
 def tell(context, name):
-    """Says what it is told, and keeps a checkpoint; fails at first."""
+    """Report progress and save a checkpoint. Fail on the first attempt, then return what the context contains."""
     mark(name)
     before = context.checkpoint
     context.progress({"before": before})
@@ -502,7 +502,7 @@ def tell(context, name):
 
 @task(takes_context=True)
 def until_told(context, name, attribute):
-    """Ends when the context says so."""
+    """Wait until the given attribute of the context is true, then raise `Discard`."""
     mark(name)
     while not getattr(context, attribute):
         time.sleep(0.01)
@@ -527,7 +527,7 @@ def report_progress(context, value):
 
 @task
 def match(pattern, text):
-    """C code that keeps the interpreter's lock."""
+    """Match a regular expression, which holds the GIL."""
     return bool(re.match(pattern, text))
 
 
@@ -541,7 +541,7 @@ def idle_in_transaction(seconds):
 
 @task(takes_context=True)
 def until_told_by_file(context, name, attribute):
-    """As above, but says it to the log: the database may be away."""
+    """Like `until_told`, but write to stderr, because the database may be unreachable."""
     mark(name)
     connection.close()
     while not getattr(context, attribute):
@@ -554,14 +554,14 @@ def until_told_by_file(context, name, attribute):
 
 @task
 def exit_at_once(name):
-    """Ends its process without a word, as C libraries do that think they know better."""
+    """Exit the process immediately, as some C libraries do."""
     mark(name)
     os._exit(3)
 
 
 @task(takes_context=True)
 def patient_until_told(context, name, attribute):
-    """Sees what the context says, even where that comes with a CancelledError."""
+    """Wait until the given attribute of the context is true, even if a CancelledError is raised."""
     mark(name)
     with suppress(asyncio.CancelledError):
         while not getattr(context, attribute):
@@ -601,19 +601,19 @@ def echo_and_print(text):
 
 @task
 def fork_and_return(name):
-    """Both sides return, though only one was asked to run."""
+    """Fork, and return from the function in both processes."""
     connection.close()
     return "parent" if _fork() else "fork"
 
 
 @task(atomic=True)
 def fork_in_a_transaction(name):
-    """The connection is open, with what the run has written."""
+    """Fork while the connection is open and has uncommitted writes."""
     Note.objects.create(text=name)
     return "parent" if _fork() else "fork"
 
 
 def _fork():
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # there are threads beside this one
+        warnings.simplefilter("ignore", DeprecationWarning)  # the worker has other threads
         return os.fork()

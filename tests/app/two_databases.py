@@ -5,14 +5,14 @@ import os
 from tests.settings import *  # noqa: F403
 from tests.settings import DATABASES, INSTALLED_APPS, TASKS
 
-# With its pages.
+# Use the admin config that discovers the admin modules.
 INSTALLED_APPS[INSTALLED_APPS.index("django.contrib.admin.apps.SimpleAdminConfig")] = "django.contrib.admin"
 DATABASES["queue"] = {**DATABASES["default"], "NAME": os.environ["DHARA_TEST_QUEUE_DB"]}
 TASKS["default"]["OPTIONS"]["DATABASE"] = "queue"
 
 
 class Router:
-    """What belongs to the queue is there, everything else is not."""
+    """Route Dhara's models to the "queue" database, and all others to "default"."""
 
     def db_for_read(self, model, **hints):
         return "queue" if model._meta.app_label == "dhara" else "default"

@@ -1,11 +1,11 @@
-"""An app that breaks one part of a worker as soon as a file says so: BREAK names the file, and that names the part."""
+"""An app that breaks one part of a worker on demand. BREAK is the path of a file that names the part."""
 
 import os
 from pathlib import Path
 
 from django.apps import AppConfig
 
-#: Where each part passes by all the time, or with the next task.
+#: For each part, a method that it calls either continuously or for the next task.
 PLACES = {
     "control loop": ("django_dhara.worker.claimed_runs", "ClaimedRuns", "check"),
     "settling": ("django_dhara.worker.settling", "Settler", "settle"),

@@ -1,19 +1,29 @@
-"""Chaos: real processes on a server of their own, faults, a history of all that happened, and a checker that reads it.
+"""Chaos tests: real processes run under faults on a private server, and a checker verifies their history.
 
-A run is one profile of faults and load, fixed by a seed as far as it can be:
+A run uses one profile of faults and load. A seed makes it as repeatable as possible:
 
     python -m tests.chaos --profile A --minutes 2 --seed 7
 
-Where to look:
+Files:
 
-    profiles.py    which faults with which load           stage.py       one run: load, heal, drain, dump
-    enqueuer.py    a process that enqueues                operator.py    a process that cancels and revives
-    fleet.py       processes, restarted when they die     app/           functions, and what a worker records
-    server.py      the server, its trigger log            pooler.py, standby.py   what may stand beside it
-    faults/        what goes wrong, and the proof         nemesis.py     when
-    history.py     what each process writes down          monitor.py     samples
-    clock.py       the server's times in the history's
-    checker/       the history against the promises       report.py      what a run came to
-    document.py    what all recorded runs came to         results.jsonl  their figures
-    README.md      rules, results, faults found           mixed/         the profile with all features at once
+    profiles.py    the combinations of faults and load
+    stage.py       the phases of a run: load, heal, drain, collect evidence
+    enqueuer.py    a process that enqueues tasks
+    operator.py    a process that cancels and revives tasks
+    fleet.py       starts the processes, and restarts them when they die
+    app/           the task functions, and the events that workers record
+    server.py      the PostgreSQL server and its trigger log
+    pooler.py      an optional PgBouncer
+    standby.py     an optional standby
+    faults/        the faults, and the proof that they took effect
+    nemesis.py     decides when each fault is injected
+    history.py     the events that each process records
+    monitor.py     samples sessions, memory and table statistics
+    clock.py       converts server times to history times
+    checker/       checks the history against the guarantees
+    report.py      formats the result of a run
+    document.py    summarizes all recorded runs
+    results.jsonl  the figures of the recorded runs
+    README.md      rules, results and bugs found
+    mixed/         the profile that uses all features at once
 """

@@ -1,6 +1,6 @@
-"""Run profiles, judge them, say what they came to; see the package.
+"""Run chaos profiles, check them and print the results.
 
-Exit code: 0 all passed, 1 a violation, 2 a fault that did not hit.
+The exit code is 0 if all passed, 1 if a rule was violated, and 2 if a fault did not take effect often enough.
 """
 
 import argparse

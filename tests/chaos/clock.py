@@ -1,4 +1,4 @@
-"""The server's clock and the history's: what the trigger log says, in the times of the history."""
+"""Converts the times in the trigger log from the server's clock to the history's clock."""
 
 from bisect import bisect
 from time import monotonic
@@ -8,23 +8,23 @@ from tests.chaos.server import STEP
 
 
 class Clock:
-    """The clock of the system may be put right while a run lasts, and the server's may be stepped.
+    """Converts times, allowing for corrections of the system clock and for jumps of the server's clock during a run.
 
     Args:
-        events: of a run; its samples have the time of both clocks.
-        offset: between the two now, without what the server's clock is ahead.
-        steps: the server's clock was stepped; then the run is shorter than half a step.
+        events: the events of the run. Its samples contain the time on both clocks.
+        offset: the current difference between the clocks, not counting jumps of the server's clock.
+        steps: whether the server's clock jumped. If so, the run must be shorter than half a jump.
     """
 
     def __init__(self, events, offset, *, steps):
         samples = sorted((event["wall"], event["t"]) for event in events if event["e"] == "sample")
         self._walls = [wall for wall, _ in samples]
         offsets = [t - wall for wall, t in samples]
-        self._offsets = [*offsets[:1], *offsets] or [offset]  # before the first sample that of the first
+        self._offsets = [*offsets[:1], *offsets] or [offset]  # the first offset also applies before the first sample
         self._offset, self._now, self._steps = offset, monotonic(), steps
 
     def change(self, row):
-        """A row of the log; its times are as the server's own clock was at that moment."""
+        """Convert a row of the trigger log, whose times are those of the server's clock when it was written."""
         change = Change(*row)
         offset = -STEP * round((change.t + self._offset - self._now) / STEP) if self._steps else 0
         offset += self._offsets[bisect(self._walls, change.t + offset)]

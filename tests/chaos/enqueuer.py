@@ -1,7 +1,7 @@
-"""A process that enqueues, in every way in which a caller can: `python -m tests.chaos.enqueuer NUMBER`.
+"""A process that enqueues tasks in every supported way: `python -m tests.chaos.enqueuer NUMBER`.
 
-It says what it is about to do, and what came of it. Acknowledged is only what `on_commit` has said: a block that ended
-without an exception proves nothing.
+It records each operation before and after running it. An enqueue counts as acknowledged only when `on_commit` fires,
+because a block can end without an exception and still roll back.
 """
 
 import os
@@ -21,10 +21,10 @@ from tests.chaos.history import Ledger
 from tests.chaos.plan import Plan
 from tests.chaos.profiles import PROFILES
 
-#: Racers of all enqueuers meet at multiples of this, in seconds: the key is the number of the slot.
+#: Racing threads in all enqueuers start at multiples of this many seconds, and use the multiple as their key.
 SLOT_SECONDS = 0.5
 
-#: Functions and modes that come after a calm time.
+#: The functions and modes that are used only after the initial calm period.
 POISON = {"abuse", "killer", "odd row"}
 
 _ODD_ROW = """
@@ -60,7 +60,7 @@ class Operation:
         self._results.append([uid, str(result.id), result.duplicate])
 
     def run(self, body, *, ends="commit"):
-        """`body` in a transaction that commits, or is rolled back by an exception, or quietly."""
+        """Run `body` in a transaction that commits, rolls back with an exception, or rolls back silently."""
         from tests.chaos.app.models import Written
 
         try:
@@ -99,7 +99,7 @@ class Operation:
             self._failed(error)
 
     def undo(self, uid):
-        """The savepoint around this call was rolled back."""
+        """Record that the savepoint around this call was rolled back."""
         gone = [made for made in self._results if made[0] == uid]
         self._results = [made for made in self._results if made[0] != uid]
         self._summary.write("rb", op=self.op, made=gone or [[uid, None, False]])
@@ -114,7 +114,7 @@ class Operation:
 
     def _failed(self, error):
         if not self._is_acked:
-            # Before the commit was sent nothing can have been committed; of what came after nobody knows.
+            # An error before COMMIT was sent means a rollback. After that, the outcome is unknown.
             self._say("unknown" if self._said_precommit else "rb", error=type(error).__name__)
         _recover()
 
@@ -123,7 +123,7 @@ class Operation:
 
 
 def _elsewhere(call):
-    """On another thread, and so on another connection than the caller's."""
+    """Make the call on another thread, and therefore on another connection."""
     made = []
 
     def runs():
@@ -137,7 +137,7 @@ def _elsewhere(call):
 
 
 def _workers_keep_up():
-    """Behind a long backlog, flows would go on only when the faults are over."""
+    """Is the backlog short? With a long one, flows would not advance until the faults are over."""
     from django_dhara.models import Task
 
     try:
@@ -148,7 +148,7 @@ def _workers_keep_up():
 
 
 def _recover():
-    """A caller whose connection broke gets a new one."""
+    """Close a broken connection, so that the next query opens a new one."""
     try:
         connection.close()
     except Exception:
@@ -165,7 +165,7 @@ class Enqueuer:
         self._pool = ThreadPoolExecutor(self._load.racers)
         self._stops = False
         self._slots = []
-        #: When it does, by the monotonic clock; None: it has begun to.
+        #: The monotonic time at which poison tasks begin, or None once they have begun.
         self._poisons_at = monotonic() + plan.calm
         signal.signal(signal.SIGTERM, self._stop)
 
@@ -182,7 +182,7 @@ class Enqueuer:
         self._pool.shutdown()
 
     def _one_of(self, weights):
-        """One of these by weight; no poison in calm times."""
+        """Make a weighted random choice. Poison is excluded during the calm period."""
         if self._is_calm:
             weights = {name: weight for name, weight in weights.items() if name not in POISON}
         return self._draw.choices(list(weights), list(weights.values()))[0]
@@ -202,7 +202,7 @@ class Enqueuer:
         return f"{os.getpid()}-{self._number}-{next(self._numbers)}"
 
     def _drawn(self):
-        """A function with its arguments."""
+        """Choose a random function and its arguments."""
         from tests.chaos.app import tasks
         from tests.chaos.app.abuse import ABUSES
 
@@ -260,13 +260,13 @@ class Enqueuer:
         self._operation("savepoint").run(body)
 
     def _ahead(self):
-        """Not before some seconds have passed."""
+        """Enqueue a task with a delay of up to five seconds."""
         function, *args = self._drawn()
         later = function.using(run_after=timedelta(seconds=self._draw.uniform(0.2, 5)))
         self._operation("ahead").run(lambda op: op.call(later, *args))
 
     def _ranked(self):
-        """Many of different priorities at once: more than the worker has done in a moment."""
+        """Enqueue a burst of tasks with different priorities, enough to build up a backlog."""
         drawn = [self._drawn() for _ in range(self._draw.randint(1, 2 * self._load.bulk))]
         ranked = [(function.using(priority=self._draw.randint(-3, 3)), *args) for function, *args in drawn]
 
@@ -277,7 +277,7 @@ class Enqueuer:
         self._operation("ranked").run(body)
 
     def _odd_row(self):
-        """A row that some other program has written."""
+        """Insert a malformed row, as another program might."""
         from tests.chaos.app.abuse import ODD_PAYLOADS
 
         uid, payload = self._name(), self._draw.choice(ODD_PAYLOADS)
@@ -289,7 +289,7 @@ class Enqueuer:
             _recover()
 
     def _bulk(self):
-        """Many calls without a key, and two with keys that other bulks have too, in another order."""
+        """Enqueue many calls without a key, and two with keys that other bulk enqueues use in a different order."""
         from django_dhara.tasks.calls import enqueue_many
         from tests.chaos.app import tasks
 
@@ -309,7 +309,7 @@ class Enqueuer:
         self._operation("bulk").run(body)
 
     def _flow(self):
-        """Sets, steps with parts and tasks that die; then layers of tasks, each after some of what came before it."""
+        """Enqueue sets, steps with parts and tasks that die, then layers of tasks that wait for earlier ones."""
         from tests.chaos.app import tasks
 
         bulk = self._load.bulk
@@ -328,7 +328,7 @@ class Enqueuer:
             self._operation("flow").run(body)
 
     def _waiter(self, known, dead):
-        """None waits for the success of the task that dies: it would be held for good."""
+        """Build a task that waits for others. It never needs the dying task to succeed, or it would be held forever."""
         when = self._draw.choices(["succeeded", "ended", "dead"], [6, 3, 1])[0]
         after = self._draw.sample(known, self._draw.randint(1, 3))
         if when != "succeeded" and self._draw.random() < 0.6:
@@ -351,7 +351,7 @@ class Enqueuer:
         return results
 
     def _race(self):
-        """Many callers for one key at once, in this process and in the others."""
+        """Enqueue the same key from many threads at once, in this process and in the other enqueuers."""
         slot = int(monotonic() / SLOT_SECONDS) + 1
         self._slots.append(slot)
         sleep(max(slot * SLOT_SECONDS - monotonic(), 0))
@@ -366,7 +366,7 @@ class Enqueuer:
         self._operation("race").run(lambda op: op.call(tasks.keyed, key, key=key), ends=ends)
 
     def _replay(self):
-        """A key of long ago, once more."""
+        """Enqueue the key of an earlier race again."""
         if self._slots:
             self._race_for(f"race {self._draw.choice(self._slots)}", rolls_back=False)
 

@@ -1,4 +1,4 @@
-"""The processes of a run. Those that die are started again, as a supervisor would; how each ended is written down."""
+"""Supervises the processes of a run: restarts those that die, and records how each one exited."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from tests.support.processes import Process, until
 
 
 class Slot:
-    """A place for one process: what runs there is replaced when it dies."""
+    """A supervised process, which is replaced when it dies."""
 
     def __init__(self, name, words, env):
         self.name, self.words, self.env = name, words, env
@@ -35,11 +35,11 @@ class Slot:
 
 
 class Fleet:
-    """All processes of a run but the server.
+    """All processes of a run except the server.
 
     Args:
-        ledger: gets an event for each start and each end.
-        env: for all of them.
+        ledger: receives an event for each start and each exit.
+        env: the environment variables for all processes.
     """
 
     def __init__(self, ledger, folder, env):
@@ -83,7 +83,7 @@ class Fleet:
         self._summary.write("exit", slot=slot.name, pid=slot.pid, code=slot.process.popen.returncode)
 
     def stop(self, which, seconds):
-        """SIGTERM to those that `which` chooses; true if all ended with 0 in time. They are not started again."""
+        """Send SIGTERM to the processes that `which` selects, without restarting them. Return their exit codes."""
         with self._guard:
             leaving = [slot for slot in self.slots if which(slot)]
             self.slots = [slot for slot in self.slots if not which(slot)]

@@ -1,7 +1,7 @@
-"""The history: what every process of a run saw, one event a line, in one file a process.
+"""The history: the events of a run, with one file per process and one line per event.
 
-An event is one `os.write` on a descriptor that appends, so that a process may be killed at any moment, and it needs no
-database. One machine has one CLOCK_MONOTONIC: the times of all processes are in one order.
+Each event is a single `os.write` in append mode, so a process can be killed at any moment and needs no database. All
+processes on a machine share CLOCK_MONOTONIC, so their times are comparable.
 """
 
 import json
@@ -12,11 +12,11 @@ from time import monotonic, time
 
 
 class Ledger:
-    """The events of this process; a fork gets a file of its own.
+    """Writes the events of this process. A forked process gets its own file.
 
     Args:
-        folder: of the run.
-        role: what this process is, such as "worker".
+        folder: the folder of the run.
+        role: the role of this process, such as "worker".
     """
 
     def __init__(self, folder, role):
@@ -24,7 +24,7 @@ class Ledger:
         self._pid = self._file = None
 
     def write(self, event, **fields):
-        """Say that something happened now; returns the time, in seconds."""
+        """Record an event, and return its time in seconds."""
         if self._pid != os.getpid():
             self._open()
         at = monotonic()
@@ -34,7 +34,7 @@ class Ledger:
     def _open(self):
         path = self._folder / f"{self._role}-{os.getpid()}.jsonl"
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        self._pid = os.getpid()  # only now, or another thread would write before the file is open
+        self._pid = os.getpid()  # set last, or another thread could write before the file is open
         self._append(
             {"t": monotonic(), "e": "hello", "p": self._pid, "role": self._role, "parent": os.getppid(), "wall": time()}
         )
@@ -44,7 +44,7 @@ class Ledger:
 
 
 def read(folder):
-    """All events of a run in the order in which they happened. A line that a kill cut off is left out."""
+    """Read all events of a run in chronological order. Lines truncated by a kill are skipped."""
     events = []
     for path in Path(folder).glob("*.jsonl"):
         with path.open("rb") as file:
@@ -54,5 +54,5 @@ def read(folder):
 
 
 def _interned(pairs):
-    """An event. Names and ids are in memory once, however many events have them: a run may have millions."""
+    """Build an event with interned strings to save memory, because a run may have millions of events."""
     return {sys.intern(name): sys.intern(value) if type(value) is str else value for name, value in pairs}

@@ -1,4 +1,4 @@
-"""A sample each second: sessions, memory of the workers, dead rows, what the notification queue holds."""
+"""Samples the sessions, worker memory, dead rows and notification queue usage once per second."""
 
 import threading
 from contextlib import suppress

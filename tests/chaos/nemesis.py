@@ -1,4 +1,4 @@
-"""When which fault strikes: one thread a lane, each with a random generator of its own, so that the seed fixes both."""
+"""Schedules the faults. Each lane has its own thread and random generator, so that the seed fixes order and timing."""
 
 import random
 import signal
@@ -10,7 +10,7 @@ from tests.chaos.faults import FAULTS
 
 
 class Nemesis:
-    """Lets faults strike until it is told to end."""
+    """Injects faults until `end()` is called."""
 
     def __init__(self, arena, lanes):
         self._arena = arena
@@ -27,7 +27,7 @@ class Nemesis:
     def _serve(self, lane, draw):
         for number, name in enumerate(_order(lane.faults, draw)):
             pause = draw.expovariate(1 / lane.gap)
-            if number < len(lane.faults):  # a short run must get to each of them
+            if number < len(lane.faults):  # even a short run must reach every fault
                 pause = min(pause, lane.gap)
             if self._arena.ends.wait(pause):
                 return
@@ -37,19 +37,19 @@ class Nemesis:
                 self._failed(name)
 
     def _failed(self, name):
-        """Two lanes can get in each other's way, such as a session that is asked while the server is down."""
+        """Record a fault that failed. Lanes can interfere, for example if one runs a query while the server is down."""
         self._arena.ledger.write("fault failed", name=name, why=traceback.format_exc(limit=3))
         self.failures.append(name)
 
     def end(self):
-        """Wait for the last faults; each puts right what it did."""
+        """Wait for the active faults to finish. Each one cleans up after itself."""
         self._arena.ends.set()
         for thread in self._threads:
             thread.join()
 
 
 def _order(faults, draw):
-    """Without end: each of them once, then the rest of their weights, so that a short run has them all."""
+    """Yield faults endlessly by weight. Each round starts with one of each, so that a short run covers them all."""
     while True:
         firsts, rest = list(faults), [name for name, weight in faults.items() for _ in range(weight - 1)]
         draw.shuffle(firsts)
@@ -58,7 +58,7 @@ def _order(faults, draw):
 
 
 def heal(arena):
-    """Whatever a fault that failed may have left."""
+    """Undo anything that a failed fault may have left behind."""
     with suppress(Exception):
         arena.server.start()
     if arena.proxy is not None:

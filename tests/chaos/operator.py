@@ -1,4 +1,4 @@
-"""A process that cancels and revives tasks, and writes down what it was told: `python -m tests.chaos.operator`."""
+"""A process that cancels and revives tasks, and records the results: `python -m tests.chaos.operator`."""
 
 import random
 import signal
@@ -53,7 +53,7 @@ class Operator:
             self._ask("cancel", id_)
 
     def _revive(self):
-        """Twice: a double click changes nothing more."""
+        """Revive a task twice, as a double click would. The second call must change nothing."""
         for id_ in self._some(state__in=["DEAD", "CANCELED"]):
             self._ask("revive", id_)
             self._ask("revive", id_)

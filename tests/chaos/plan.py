@@ -1,4 +1,4 @@
-"""What one run is: read by all of its processes from the environment variable CHAOS."""
+"""The description of a run, which all its processes read from the environment variable CHAOS."""
 
 import json
 import os
@@ -10,11 +10,11 @@ class Plan:
     """One run of one profile.
 
     Args:
-        seed: fixes what the enqueuers, the operator and the nemesis draw, not when the machine gets to it.
-        folder: of the history and the logs.
-        plant: name of a bug of `app/plants.py`; empty: none.
-        lease: in seconds.
-        calm: for so many seconds there is no poison.
+        seed: fixes the random choices of the enqueuers, the operator and the nemesis, but not their exact timing.
+        folder: the folder for the history and the logs.
+        plant: the name of a bug in `app/plants.py`, or an empty string.
+        lease: the length of a lease in seconds.
+        calm: the number of seconds before the first poison tasks.
     """
 
     profile: str
@@ -30,7 +30,7 @@ class Plan:
 
     @property
     def env(self):
-        """For the processes of the run."""
+        """The environment variables for the processes of the run."""
         return {
             "CHAOS": json.dumps(asdict(self)),
             "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",

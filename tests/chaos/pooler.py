@@ -1,4 +1,4 @@
-"""PgBouncer in transaction mode between everything and the server, on a TCP port, under the server's own account."""
+"""PgBouncer in transaction mode in front of the server. It listens on a TCP port, and runs as the server's OS user."""
 
 import os
 import shutil
@@ -80,7 +80,7 @@ class Pooler:
             return False
 
     def ask(self, statement):
-        """Rows of a statement of its console."""
+        """Run a statement in the admin console and return its rows."""
         where = {"host": "127.0.0.1", "port": self.port, "user": ROLE, "dbname": "pgbouncer"}
         with psycopg.connect(**where, autocommit=True, cursor_factory=psycopg.ClientCursor) as connection:
             cursor = connection.execute(statement)

@@ -1,7 +1,7 @@
-"""Profiles: which faults beside which load. Faults hide each other, so each profile has few.
+"""Profiles combine faults with a load. Faults can mask each other, so each profile has only a few.
 
-A floor is how many times a fault is expected to hit in a minute of load; a run with less than half of it proves
-nothing and is VACUOUS.
+A floor is the number of times that a fault is expected to take effect per minute of load. A run that reaches less than
+half of a floor proves nothing, and is VACUOUS.
 """
 
 from dataclasses import dataclass, field
@@ -11,15 +11,15 @@ from tests.chaos.mixed import audit
 
 @dataclass(frozen=True)
 class Load:
-    """What one enqueuer does.
+    """The load that one enqueuer generates.
 
     Args:
-        modes: how it enqueues, by weight; see `enqueuer.py`.
-        functions: what it enqueues, by weight.
-        rate: transactions a second.
-        racers: threads of one enqueuer that race for a key.
-        bulk: calls of one `enqueue_many`, or half of the most that are enqueued by one transaction.
-        queues: so many, of which each call goes to one; 0: the default queue.
+        modes: the ways of enqueueing, with their weights. See `enqueuer.py`.
+        functions: the functions to enqueue, with their weights.
+        rate: transactions per second.
+        racers: the number of threads per enqueuer that race for a key.
+        bulk: the number of calls per `enqueue_many`, or half the maximum number enqueued in one transaction.
+        queues: the number of queues to spread calls over. 0 uses the default queue.
     """
 
     modes: dict
@@ -32,11 +32,11 @@ class Load:
 
 @dataclass(frozen=True)
 class Lane:
-    """Faults that come one after the other, in an order that the seed fixes.
+    """A sequence of faults, in an order that the seed fixes.
 
     Args:
-        faults: names of `faults.FAULTS`, by weight.
-        gap: mean seconds of quiet between two of them.
+        faults: names from `faults.FAULTS`, with their weights.
+        gap: the mean time between two faults, in seconds.
     """
 
     faults: dict
@@ -48,25 +48,25 @@ class Profile:
     """One kind of run.
 
     Args:
-        workers: flags of each worker.
-        worker_env: more of the environment of each worker.
-        floors: hits that are expected in a minute, by fault.
-        actions: of the operator, a second; 0: none.
-        proxied: roles that reach the server through the proxy.
-        pooled: everything goes through PgBouncer in transaction mode.
-        env: of every process.
-        isolation: default of the database.
-        standby: the server has a synchronous one.
-        disk: megabytes of a disk of the server's own, at first and for each minute of the run; empty: it has none.
-        clock: that of the server is stepped.
-        server: settings of PostgreSQL.
+        workers: the flags of each worker.
+        worker_env: additional environment variables for each worker.
+        floors: the expected hits per minute of each fault.
+        actions: operator actions per second. 0 means no operator.
+        proxied: the roles that reach the server through the proxy.
+        pooled: whether all processes connect through PgBouncer in transaction mode.
+        env: environment variables for every process.
+        isolation: the default isolation level of the database.
+        standby: whether the server has a synchronous standby.
+        disk: the size of a dedicated disk in megabytes, as (base, extra per minute of the run). Empty means none.
+        clock: whether faults move the server's clock.
+        server: PostgreSQL settings.
         requires: programs that must be installed.
-        lease: in seconds.
-        pickup: seconds within which an acknowledged task must have started in a quiet time, as P11 has it.
-        pickup_in_faults: ... and in any other time, too.
-        recovers: throughput must come back after faults of the database.
-        is_mixed: the load and the rules are those of `mixed/`; of `load` only the rate counts.
-        operators: processes, in the mixed profile.
+        lease: the length of a lease in seconds.
+        pickup: the seconds within which an acknowledged task must start while no fault is active.
+        pickup_in_faults: whether `pickup` also applies during faults.
+        recovers: whether throughput must recover after database faults.
+        is_mixed: whether to use the load and the rules in `mixed/`. Only the rate of `load` then applies.
+        operators: the number of operator processes in the mixed profile.
     """
 
     name: str

@@ -1,8 +1,8 @@
-"""What a run came to, for people."""
+"""Formats the result of a run as text."""
 
 
 def text(result):
-    """Some lines: the verdict, what was done, how fast it was back, and the first violations with their events."""
+    """Format the verdict, the counts, the recovery times, and the first violations with their events."""
     verdict, figures = result.verdict, result.verdict.figures
     lines = [
         f"{result.profile.name}: {verdict.word}  ({result.profile.title}; seed {result.seed}, {result.minutes:g} min)",

@@ -16,7 +16,7 @@ from tests.chaos.plan import Plan
 from tests.chaos.profiles import Profile
 from tests.chaos.stage import Stage
 
-#: The part of a run with poison that is without it, to compare with.
+#: The fraction of a poison run that has no poison tasks yet, as a baseline.
 CALM = 0.4
 
 
@@ -26,7 +26,7 @@ class NotInstalled(Exception):
 
 @dataclass
 class Result:
-    """What a run was, and what it came to."""
+    """The parameters and the verdict of a run."""
 
     profile: Profile
     seed: int
@@ -55,15 +55,15 @@ class Result:
 
 
 def run(profile, *, seed, minutes, plant="", keep=None):
-    """Play a profile and judge it.
+    """Run a profile and check it.
 
     Raises:
-        NotInstalled: with what is missing.
+        NotInstalled: if a requirement of the profile is missing.
 
     Args:
-        minutes: of load with faults; healing and draining come on top.
-        plant: name of a bug of `app/plants.py`.
-        keep: folder for the history and the logs; without it they are kept only where something is wrong.
+        minutes: the duration of the load with faults, not counting healing and draining.
+        plant: the name of a bug in `app/plants.py`.
+        keep: a folder for the history and the logs. By default, they are kept only if the run does not pass.
     """
     missing = [name for name in profile.requires if shutil.which(name) is None]
     if profile.disk and os.geteuid() != 0:
@@ -91,7 +91,7 @@ def run(profile, *, seed, minutes, plant="", keep=None):
 
 @contextmanager
 def _without_gc():
-    """Millions of events that stay: to look for cycles among them takes longer than to judge them."""
+    """Disable the garbage collector. Scanning millions of live events for cycles takes longer than checking them."""
     gc.disable()
     try:
         yield

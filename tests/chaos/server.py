@@ -1,4 +1,4 @@
-"""The server of a run: durable, made for it and stopped as often as it takes, with a log of every change of a task."""
+"""The private PostgreSQL server of a run. It is durable, can be stopped at any time, and logs every task change."""
 
 import os
 import shutil
@@ -19,12 +19,12 @@ from tests.support.processes import Process, until, url_of
 
 DATABASE, ROLE = "dhara", "app"
 
-#: Of a step of its clock, in seconds. A run with steps is shorter than half of that, so a time tells its step.
+#: The size of a clock jump in seconds. Runs with jumps last less than half as long, so a time reveals its offset.
 STEP = 3600
-#: Each process of a server has one thread.
+#: Server processes are single-threaded, so they do not need the multithreaded libfaketime.
 FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1"
 
-#: Test only. The row's lock orders the changes of one task, and so `n` does. The tag of the statement is its verb.
+#: For tests only. The row lock serializes a task's changes, so `n` gives their order. `verb` is the statement's tag.
 TRIGGER_LOG = """
 CREATE TABLE chaos_log (
     n bigserial, at timestamptz, id uuid, was text, state text, old_lease bigint, lease bigint, worker uuid, verb text,
@@ -59,15 +59,15 @@ ALTER TABLE dhara_task DISABLE TRIGGER chaos_slow;
 
 
 class ChaosServer:
-    """A PostgreSQL with fsync that this process starts and stops at will.
+    """A PostgreSQL server with fsync, which this process starts and stops at will.
 
-    The processes of the run are a role of their own without privileges, so that limits apply to them and a place is
-    left for us.
+    The processes of the run use an unprivileged role, so that limits apply to them and a connection slot stays free for
+    the harness.
 
     Args:
-        megabytes: of a disk of its own, which can be filled; 0: it lies in /dev/shm if there is one. Needs root.
-        clock: the server's clock can be stepped.
-        settings: of PostgreSQL.
+        megabytes: the size of a dedicated disk that can be filled, which needs root. 0 uses /dev/shm if it exists.
+        clock: whether the server's clock can be moved.
+        settings: PostgreSQL settings.
     """
 
     def __init__(self, megabytes=0, *, clock=False, **settings):
@@ -79,7 +79,7 @@ class ChaosServer:
         self.folder.chmod(0o711 if os.geteuid() == 0 else 0o700)
         self._settings = {"max_connections": "150", "shared_buffers": "64MB", **settings}
         self._environment = {}
-        #: Seconds by which its clock is before ours.
+        #: How far the server's clock is ahead of ours, in seconds.
         self.ahead = 0
         if clock:
             self.step_clock(0)
@@ -92,8 +92,8 @@ class ChaosServer:
         self.use("first")
 
     def use(self, name):
-        """From now on the cluster of this name is the server."""
-        # "crash" is no profile of tests: with them fsync would be off.
+        """Switch to the cluster with this name."""
+        # Do not use a test profile here, because those turn fsync off.
         self._server = Server(Place(self.folder / name, "crash"))
         self.cluster = self._server.cluster
         self.cluster.settings, self.cluster.environment = self._settings, self._environment
@@ -105,7 +105,7 @@ class ChaosServer:
         return other
 
     def become(self, other):
-        """This server is gone, and `other` has its place."""
+        """Release this server's cluster and take over that of `other`."""
         self._server.release()
         self._server, self.cluster = other._server, other.cluster
 
@@ -115,7 +115,7 @@ class ChaosServer:
 
     @property
     def parameters(self):
-        """What psycopg needs to reach it, as its superuser."""
+        """The psycopg parameters for connecting as the superuser."""
         place = self.place
         return {"dbname": DATABASE, "host": str(place.sockets), "port": place.port, "user": place.user}
 
@@ -125,14 +125,14 @@ class ChaosServer:
 
     @property
     def url(self):
-        """For the processes of the run."""
+        """The database URL for the processes of the run."""
         return url_of({**self.parameters, "user": ROLE})
 
     def start(self):
         self._server.ensure(DATABASE)
 
     def prepare(self, log, *, keys_are_unique=True):
-        """All tables, and the log of changes."""
+        """Create all tables and the trigger log."""
         self.ask(f"CREATE ROLE {ROLE} LOGIN")
         self.ask(f"ALTER DATABASE {DATABASE} OWNER TO {ROLE}")
         words = [sys.executable, "manage.py", "migrate", "--run-syncdb", "-v0"]
@@ -145,11 +145,11 @@ class ChaosServer:
             self.ask("DROP INDEX IF EXISTS dhara_task_key")
 
     def connect(self, **options):
-        """A session of our own, that no proxy or pooler stands before."""
+        """Open a direct connection, bypassing any proxy or pooler."""
         return psycopg.connect(**self.parameters, autocommit=True, application_name="nemesis", **options)
 
     def ask(self, statement, *values):
-        """Rows of one statement on a session of its own."""
+        """Run one statement in a new session and return its rows."""
         with self.connect() as connection:
             cursor = connection.execute(statement, values or None)
             return cursor.fetchall() if cursor.description else []
@@ -162,7 +162,7 @@ class ChaosServer:
         return self.value("SELECT extract(epoch FROM pg_postmaster_start_time())::float8")
 
     def step_clock(self, seconds):
-        """From now on every process of the server has a clock that is so much further."""
+        """Move the clock of every server process by this many seconds."""
         self.ahead += seconds
         new = self.folder / "clock.new"
         new.write_text(f"{self.ahead:+d}s")
@@ -170,17 +170,17 @@ class ChaosServer:
         new.rename(self.folder / "clock")
 
     def now(self):
-        """Its clock, in seconds since 1970."""
+        """The server's time, in seconds since 1970."""
         return float(self.value("SELECT extract(epoch FROM clock_timestamp())::float8"))
 
     def clock_offset(self):
-        """What to add to the database's time, in seconds since 1970, to get a time of the history."""
+        """The offset that converts a database time, in seconds since 1970, to a history time."""
         before = monotonic()
         now = self.now()
         return (before + monotonic()) / 2 - now + self.ahead
 
     def crash(self):
-        """End it as a power cut would; returns once it is gone."""
+        """Stop the server abruptly, and return once it has exited."""
         pid = self.cluster.pid()
         os.kill(pid, signal.SIGQUIT)
         until(lambda: self.cluster.pid() is None, 20)
@@ -196,7 +196,7 @@ class ChaosServer:
         return len(chosen)
 
     def log_lines(self, text):
-        """How many lines of the server's log say so."""
+        """Count the occurrences of `text` in the server's log."""
         return self.place.log.read_text(errors="replace").count(text) if self.place.log.exists() else 0
 
     def destroy(self):
@@ -206,7 +206,7 @@ class ChaosServer:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def end(self):
-        """Stop it, and let go of it."""
+        """Stop the server and release it."""
         with suppress(OSError):
             self._server.stop()
         self._server.release()

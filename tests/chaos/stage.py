@@ -1,4 +1,4 @@
-"""One run from its first process to its evidence: load and faults, heal, drain, stop, dump."""
+"""The phases of a run: load and faults, heal, drain, stop, and collect the evidence."""
 
 import os
 import sys
@@ -20,7 +20,7 @@ from tests.chaos.server import DATABASE, ROLE, ChaosServer
 from tests.chaos.standby import Pair
 from tests.support.processes import Process, Proxy, until
 
-#: For what the load has left, beyond as long again as the load: faults can leave more than half of it.
+#: Draining may take as long as the load plus this many seconds, because faults can leave over half of it undone.
 DRAIN_SECONDS = 120.0
 
 _LEFT = """
@@ -31,21 +31,21 @@ WHERE state = 'RUNNING' OR (state = 'HELD' AND awaits IS NOT NULL)
 
 
 class Stage:
-    """What a run stands on; made for one profile, torn down at the end.
+    """The server and the processes of one run. They are set up for a profile, and torn down at the end.
 
     Args:
-        plan: of the run.
-        profile: of `profiles.py`.
-        minutes: of load, by which the disk and the floors are measured.
+        plan: the plan of the run.
+        profile: a profile from `profiles.py`.
+        minutes: the duration of the load, which scales the disk and the floors.
     """
 
-    #: Floors beside those of the profile.
+    #: Floors in addition to those of the profile.
     expected = MappingProxyType({})
     check = staticmethod(check)
 
     def __init__(self, plan, profile, minutes):
         self.plan, self.profile = plan, profile
-        #: Half of what is expected, and at least one of each, however short the run is.
+        #: Half of the expected hits, but at least one of each, however short the run is.
         self.floors = {code: ceil(n * minutes / 2) or 1 for code, n in (self.expected | profile.floors).items()}
         self.folder = Path(plan.folder)
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -57,7 +57,7 @@ class Stage:
 
     @contextmanager
     def built(self):
-        """The server is up and empty; whatever happens, nothing of it is left."""
+        """Start an empty server, and remove everything afterwards, even after an error."""
         try:
             self.server.start()
             self.server.prepare(self.folder / "migrate.log", keys_are_unique=self.plan.plant != "select then insert")
@@ -99,7 +99,7 @@ class Stage:
             self.ledger.write("witness", code="E009")
 
     def _move_to(self, socket):
-        """The proxy leads to another server from now on."""
+        """Point the proxy at another server."""
         self.proxy.target = str(socket)
         self.proxy.cut()
 
@@ -125,10 +125,10 @@ class Stage:
     # ---------------------------------------------------------------------------------------------------- the phases
 
     def play(self, seconds):
-        """Everything up to the stop of the last worker.
+        """Run all phases, until the last worker has stopped.
 
         Args:
-            seconds: of load with faults.
+            seconds: the duration of the load with faults.
         """
         arena = faults.Arena(self.plan, self.server, self.fleet, self.ledger, self._ends)
         arena.proxy, arena.pooler, arena.pair = self.proxy, self.pooler, self.pair
@@ -140,7 +140,7 @@ class Stage:
         harm.start()
         try:
             self._load(seconds)
-        finally:  # or faults would go on, and start the server again
+        finally:  # otherwise the faults would continue and restart the server
             self._phase("heal")
             harm.end()
         nemesis.heal(arena)
@@ -161,15 +161,15 @@ class Stage:
         return self.server.value("SELECT count(*) FROM dhara_task WHERE state = 'COMPLETED'") > 0
 
     def _drain(self, seconds):
-        """Until all is done, or far too long; what is left then the checker names."""
+        """Wait until all tasks have ended or the time is up. The checker reports any that remain."""
         ends = monotonic() + seconds
         while self.server.value(_LEFT) and monotonic() < ends:
             sleep(0.2)
 
-    # ---------------------------------------------------------------------------------------------------- what is left
+    # ---------------------------------------------------------------------------------------------------- the evidence
 
     def evidence(self, limits):
-        """All that the checker looks at."""
+        """Collect the data for the checker."""
         events = history.read(self.folder)
         clock = Clock(events, self.server.clock_offset(), steps=self.profile.clock)
         return Evidence(

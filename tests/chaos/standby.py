@@ -1,4 +1,4 @@
-"""A synchronous standby of the server, which takes its place when that is gone."""
+"""A synchronous standby, which replaces the server in a failover."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ class Pair:
     """The server and its standby.
 
     Args:
-        server: the primary; after a failover it is the one that was the standby.
+        server: the primary. After a failover, it refers to the former standby.
         on_moved: called with the path of the new primary's socket.
     """
 
@@ -24,7 +24,7 @@ class Pair:
         self._standby = None
 
     def attach(self):
-        """Make a standby and wait until every commit waits for it."""
+        """Create a standby and wait until it is synchronous."""
         standby = self._server.sibling(f"standby{next(self._numbers)}")
         self._copy_to(standby.place)
         standby.start()
@@ -50,17 +50,17 @@ class Pair:
         return self._server.value("SELECT timeline_id FROM pg_control_checkpoint()")
 
     def fail_over(self):
-        """The primary is gone at once, and the standby is promoted."""
+        """Crash the primary and promote the standby."""
         standby = self._standby
         self._server.crash()
         standby.ask("SELECT pg_promote(true, 30)")
-        # Its commits wait for a standby that it does not have yet.
+        # Otherwise commits on the new primary would wait for a standby that does not exist yet.
         standby.ask("ALTER SYSTEM RESET synchronous_standby_names")
         standby.ask("SELECT pg_reload_conf()")
         self._server.become(standby)
         self._on_moved(self._server.socket)
         until(self._writes, 30)
-        self._server.ask("CHECKPOINT")  # until then the control file tells the old timeline
+        self._server.ask("CHECKPOINT")  # until then, the control file shows the old timeline
 
     def _writes(self):
         try:

@@ -1,7 +1,7 @@
-"""The short form: half a minute of three profiles, and less of the mixed one.
+"""Short chaos runs: half a minute each of three profiles, and a shorter run of the mixed profile.
 
-The long form is `python -m tests.chaos`. The seed is another one each time, and is in the message of a failure;
-`CHAOS_SEED=N` repeats it.
+For long runs, use `python -m tests.chaos`. The seed is random and appears in the failure message. Set `CHAOS_SEED=N` to
+repeat a run.
 """
 
 import os

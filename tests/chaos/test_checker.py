@@ -1,4 +1,4 @@
-"""The checker: a small history that is in order passes, and one with a single thing wrong fails, for that reason."""
+"""The checker passes a small, correct history, and reports the right rule for a history with one error."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The checker, on what is measured and counted, on outages and beside poison: a single thing wrong fails."""
+"""The checker's rules for memory, statistics, outages and poison tasks each detect a single error."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def story():
 
 
 def samples(story, seconds, megabytes_of, step=10):
-    """Of one worker, at each step; they are the middle of a load that is twice as long."""
+    """Add memory samples of one worker every `step` seconds, for a load that lasts twice `seconds`."""
     story.event("phase", phase="load")
     begins = story.t
     for at in range(0, 2 * seconds, step):
@@ -70,7 +70,7 @@ def test_i2_what_was_written_on_a_session_that_broke_may_be_there_twice(story):
     assert story.broken() == {"I2"}
 
 
-# --------------------------------------------------------------------------------- I8: what is taken from the living
+# ------------------------------------------------------------------------------------------ I8: rescues of live runs
 
 
 def test_i8_a_task_is_taken_from_a_run_that_is_well(story):

@@ -29,7 +29,7 @@ from tests.chaos.mixed.evidence import MixedEvidence
 
 pytestmark = pytest.mark.fast
 
-#: The rule, and the function that tells a story with or without its fault.
+#: Pairs of a rule and a function that builds a history with or without a violation of it.
 STORIES = []
 
 
@@ -40,7 +40,7 @@ class Story:
         self.e, self.n, self.t, self.rows = MixedEvidence(), 0, 0.0, {}
 
     def _stamp(self, joins):
-        """`joins`: it is in the transaction of the last write."""
+        """If `joins` is true, the write belongs to the transaction of the previous write."""
         self.n, self.t = self.n + 1, self.t + 0.01
         self.xid = self.xid if joins else self.n
         times = dict.fromkeys(("at", "stated", "committed"), self.t)

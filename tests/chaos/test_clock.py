@@ -1,4 +1,4 @@
-"""The server's times in the history's."""
+"""Converting server times to history times."""
 
 from time import monotonic, time
 

@@ -1,4 +1,4 @@
-"""A server of its own, in good health, for each trouble to be made on it for real."""
+"""A private, healthy server on which the tests cause real problems for the doctor to find."""
 
 import re
 from contextlib import closing
@@ -15,7 +15,7 @@ from tests.support.servers import an_own_server, database, pair, pooler
 
 __all__ = ["database", "pair", "pooler"]
 
-#: The longest timeout of a function of the tests fits into it.
+#: The drain time covers the longest timeout of any test function.
 OPTIONS = {"DRAIN_SECONDS": 60}
 HEALTHY = (
     "idle_in_transaction_session_timeout = '10min'",
@@ -25,7 +25,7 @@ HEALTHY = (
 
 
 class Patient:
-    """A database in good health, what is done to it, and what the doctor then finds."""
+    """A healthy database, with helpers to break it and to run the doctor on it."""
 
     def __init__(self, database):
         self.database = database
@@ -37,16 +37,16 @@ class Patient:
             self.database.rows(statement)
 
     def session(self, **parameters):
-        """Another session, not in autocommit, that is closed and not committed in the end."""
+        """Open another session without autocommit. It is closed without a commit."""
         return closing(psycopg.connect(**{**self.database.parameters, **parameters}))
 
     def value_anew(self, statement):
-        """What a new session is answered."""
+        """Run a statement in a new session and return its value."""
         with self.session(autocommit=True) as session:
             return session.execute(statement).fetchone()[0]
 
     def findings(self, **limits):
-        """What is found, in the order of its telling."""
+        """Run the doctor and return its findings, in the order in which it reports them."""
         where = self.database.parameters
         given = {"HOST": where["host"], "PORT": str(where["port"]), "NAME": where["dbname"], "USER": where["user"]}
         with an_alias(
@@ -56,7 +56,7 @@ class Patient:
             return doctor.examine([backend], doctor.Limits(**limits))
 
     def has(self, id_, **limits):
-        """That one is found and nothing else."""
+        """Assert that this is the only finding, and return it."""
         found = self.findings(**limits)
         assert [finding.id for finding in found] == [id_], found
         assert found[0].database == "patient"
@@ -71,7 +71,7 @@ class Patient:
         return not self.findings(**limits)
 
     def takes(self, finding):
-        """Follow the advice, as far as it is SQL."""
+        """Run the SQL statements in the finding's advice."""
         for statement in re.findall(r"\b(?:ALTER|CREATE|DROP|GRANT|REINDEX|SELECT) [^;]+;", finding.do):
             self.database.rows(statement)
 
@@ -89,7 +89,7 @@ def hospital():
 
 @pytest.fixture
 def patient(hospital):
-    """A database with all tables, empty and well."""
+    """A healthy database with all tables and no tasks."""
     server, name = Database(**hospital | {"dbname": "postgres"}), f"patient_{uuid4().hex[:8]}"
     server.rows(f"CREATE DATABASE {name} TEMPLATE {hospital['dbname']}")
     patient = Patient(Database(**hospital | {"dbname": name}))
@@ -109,7 +109,7 @@ def crew(patient, tmp_path):
 
 @pytest.fixture
 def stranger(patient):
-    """The role that Django has: it owns nothing, and may read and write our tables."""
+    """Make Django connect as a role that owns nothing, but can read and write Dhara's tables."""
     patient.does("DROP ROLE IF EXISTS stranger", "CREATE ROLE stranger LOGIN", "GRANT pg_read_all_stats TO stranger")
     patient.settings["USER"] = "stranger"
     patient.does("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO stranger")

@@ -89,7 +89,8 @@ def test_colours_are_for_terminals(patient, tmp_path):
         command = Process(words, tmp_path / f"log-{number}", DATABASE_URL=url, TERM="xterm", **env)
         assert command.ends(30) == 0, command.log
         assert "dhara.D043" in command.log
-        assert f"{title_of('dhara.D043')}: dhara_task: " in " ".join(command.log.split())  # it says what it is about
+        # The output includes the title.
+        assert f"{title_of('dhara.D043')}: dhara_task: " in " ".join(command.log.split())
         colours.append("\x1b[" in command.log)
     assert colours == [True, False]
 

@@ -1,4 +1,4 @@
-"""Workers and queues: what waits, for whom, and who is not there any more."""
+"""The doctor's checks of workers and queues."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Limits and flows: each trouble, and their tables."""
+"""The doctor's checks of limits and flows, and of their tables."""
 
 from tests.app.limited import render
 from tests.support.doctor import worker

@@ -1,4 +1,4 @@
-"""Schedules and topics: each trouble on a database of its own."""
+"""The doctor's checks of schedules and topics, each tested on its own database."""
 
 import pytest
 
@@ -9,7 +9,7 @@ __all__ = ["worker"]
 
 @pytest.fixture
 def schedule(patient):
-    """A schedule that is due so many seconds ago."""
+    """Create a schedule that was due `due` seconds ago."""
 
     def make(due=0.0, function="tests.app.tasks.add", name="report", **columns):
         values = {"backend": "default", "name": name, "source": "PROGRAM", "function": function, **columns}

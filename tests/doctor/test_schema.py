@@ -1,4 +1,4 @@
-"""Our tables, changed by somebody: each change is found, and the advice, followed to the letter, mends it."""
+"""The doctor finds each manual change to Dhara's tables, and following its advice exactly fixes the change."""
 
 import psycopg
 import pytest

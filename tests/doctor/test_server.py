@@ -1,4 +1,4 @@
-"""The server's own troubles: what the doctor says of its version, its settings, its connections and its poolers."""
+"""The doctor's checks of the server: its version, settings, connections and poolers."""
 
 from datetime import date
 
@@ -61,13 +61,13 @@ def test_a_role_that_may_not_read_the_migrations(patient, stranger):
 
 def test_a_version_is_too_old_or_at_its_end(patient, monkeypatch):
     assert "maintained until 20" in patient.has("dhara.D011", end_of_life_days=10_000).what
-    monkeypatch.setattr(server, "END_OF_LIFE", {99: date(2099, 1, 1)})  # no older server is here
+    monkeypatch.setattr(server, "END_OF_LIFE", {99: date(2099, 1, 1)})  # no older server is available
     assert patient.has("dhara.D010").what.startswith("PostgreSQL 1")
 
 
 @pytest.fixture
 def reloads(patient):
-    """Change settings of the server; they are taken back in the end."""
+    """Change server settings, and reset them after the test."""
     changed = []
 
     def reload(name, value):

@@ -1,4 +1,4 @@
-"""What time does to the tables, and who keeps vacuum from its work: real sessions, standbys, slots and dead rows."""
+"""The doctor's checks of bloat and of what blocks vacuum, with real sessions, standbys, slots and dead rows."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A shop in two releases, the old one on another queue, which a test switches by the commands of a guide."""
+"""An example shop in two releases. The old one uses another queue, and tests migrate it with a guide's commands."""
 
 import os
 import re
@@ -32,7 +32,7 @@ DHARA = """
 INSTALLED_APPS += ["django_dhara"]
 TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}
 """
-#: Takes the place of `...` in a function. The lock lets a test stop the workers of a release in the middle of a task.
+#: Replaces `...` in a function. The lock lets a test pause the workers of a release in the middle of a task.
 RECEIPT = """:
     from django.db import connection
     with connection.cursor() as cursor:
@@ -57,7 +57,7 @@ class Process:
             )
 
     def output(self):
-        """What it has printed, once it has ended well."""
+        """Wait for the process to exit successfully, and return its output."""
         assert self.child.wait(TIMEOUT) == 0, self.log.read_text()
         return self.log.read_text()
 
@@ -80,7 +80,7 @@ class Shop:
         self.sql("CREATE TABLE receipt (order_id int, release text, at timestamptz DEFAULT now())")
 
     def follow(self, guide):
-        """Read the commands of a guide, and its examples by the name of their file."""
+        """Read a guide's commands, and its examples by file name."""
         page = (ROOT / f"docs/moving/{guide}.md").read_text(encoding="utf-8")
         self.commands = "".join(
             re.findall(r"^```console\n(.*?)^```", page, flags=re.MULTILINE | re.DOTALL)
@@ -100,7 +100,7 @@ class Shop:
             (self.folder / name / path).write_text(text)
 
     def command(self, part):
-        """The guide's next command, which has `part` in it, as a function that starts it."""
+        """Return a function that starts the guide's next command, which must contain `part`."""
         line, release = re.fullmatch(r"(.*?) +# (old|new) release", self.commands.pop(0)).groups()
         assert part in line
         return lambda: self.start(release, *shlex.split(line))

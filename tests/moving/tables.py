@@ -1,4 +1,4 @@
-"""The tables of other queues, with the columns that the import uses. The tests of the guides have the real ones."""
+"""Other queues' tables, reduced to the columns that the import uses. The tests of the guides use the real tables."""
 
 from io import StringIO
 

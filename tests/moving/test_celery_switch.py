@@ -1,4 +1,4 @@
-"""A shop goes from Celery to Dhara and back by the commands of the guide, while it takes 100 orders a second."""
+"""A shop moves from Celery to Dhara and back with the guide's commands, while it takes 100 orders per second."""
 
 import os
 from contextlib import suppress
@@ -11,7 +11,7 @@ from tests.support.processes import until
 
 pytestmark = [pytest.mark.peers, needs("django_celery_beat")]
 
-#: The "orders" of schedules: due before the switch, during it, while Dhara runs, and after the way back.
+#: Order ids for schedules that are due before the switch, during it, while Dhara runs, and after switching back.
 BEFORE, DURING, IN_CODE, AFTER = SCHEDULED = range(-4, 0)
 
 SETTINGS = f"""
@@ -37,7 +37,7 @@ add({BEFORE}, interval=daily, last_run_at=later - timedelta(days=3))
 add({DURING}, crontab=CrontabSchedule.objects.create(minute=0, hour="1-1", day_of_month=1, month_of_year=1))
 add({AFTER}, clocked=ClockedSchedule.objects.create(clocked_time=later), one_off=True)
 """
-#: A web process. All of them share the orders that are due; every tenth receipt has a countdown.
+#: A web process. All web processes share the orders that are due. Every tenth receipt has a countdown.
 WEB = """
 import signal, time
 from django.db import connection

@@ -1,4 +1,4 @@
-"""The commands of each guide switch a shop from the real package and back, and every order gets one receipt."""
+"""Each guide's commands move a shop from the real package to Dhara and back, and every order gets one receipt."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ from tests.support.processes import until
 
 pytestmark = pytest.mark.peers
 
-#: Orders of the old release, for now and for tomorrow; of the new one; and of each on the way back.
+#: Order ids: immediate and delayed ones in the old release, those in the new one, and those of each on switching back.
 NOW, LATER, NEW, LEFT, BACK = range(30), range(30, 35), range(35, 40), range(40, 45), range(45, 50)
 
 

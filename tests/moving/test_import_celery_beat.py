@@ -1,4 +1,4 @@
-"""What the rows of django-celery-beat and the entries of `beat_schedule` become."""
+"""Importing django-celery-beat rows and `beat_schedule` entries."""
 
 from datetime import UTC, datetime, timedelta
 from uuid import UUID

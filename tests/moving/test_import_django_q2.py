@@ -1,4 +1,4 @@
-"""What the rows of django-q2 become."""
+"""Importing django-q2 rows."""
 
 import pickle
 import sys

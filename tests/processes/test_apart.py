@@ -1,4 +1,4 @@
-"""Tasks that were running when a worker died have a child process of their own, whatever their functions are."""
+"""Suspects, the tasks that were running when a worker died, run in a separate child process, even if async."""
 
 from time import monotonic
 

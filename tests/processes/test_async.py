@@ -105,7 +105,7 @@ def test_a_canceled_coroutine_ends_at_once(crew, database):
 
 
 def test_a_coroutine_with_a_single_attempt_runs(crew, database):
-    """Its start is written down before it is called."""
+    """With a single attempt, the start is saved before the function is called."""
     tasks = [database.add("acount", "once", max_attempts=1) for _ in range(20)]
     crew.start()
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 20)

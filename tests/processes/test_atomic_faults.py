@@ -34,7 +34,7 @@ def add(database, number, seconds=0.2, **columns):
 
 
 def agrees(database, *, completed):
-    """Effects and states agree, and so many tasks are COMPLETED."""
+    """Assert that effects match states, and that `completed` tasks are COMPLETED."""
     found = database.rows(AGREE)
     assert all(effects == (state == "COMPLETED") for state, effects, _ in found), found
     assert sum(number for state, _, number in found if state == "COMPLETED") == completed, found
@@ -45,7 +45,7 @@ def ended(database, how):
 
 
 def goes_on(database, left):
-    """Wait until so many tasks, or fewer, are left."""
+    """Wait until at most `left` tasks are unfinished."""
     until(lambda: database.value(UNFINISHED) <= left, 60)
 
 
@@ -108,7 +108,7 @@ def test_when_leases_are_lost_under_frozen_workers(crew, database, way):
         until(lambda: database.value(holds, crew.id_of(zombie)) >= 2)
         lost = ended(database, "LOST")
         zombie.signal(signal.SIGSTOP)
-        until(lambda lost=lost: ended(database, "LOST") > lost, 30)  # past its lease; its children go on meanwhile
+        until(lambda lost=lost: ended(database, "LOST") > lost, 30)  # the lease expires while its children keep running
         zombie.signal(signal.SIGCONT)
     goes_on(database, 0)
     agrees(database, completed=24)
@@ -116,7 +116,7 @@ def test_when_leases_are_lost_under_frozen_workers(crew, database, way):
 
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "threads" else SLOW) for way in WAYS])
 def test_when_runs_are_overdue_and_workers_stop(crew, database, way):
-    add(database, 40, timeout=0.3)  # some just end in time, some do not, some end at that moment
+    add(database, 40, timeout=0.3)  # some end in time, some too late, and some right at the deadline
     for left in (30, 20):
         worker = crew.start(*WAYS[way], "--drain-timeout", "0", **{**ENV, "DHARA_MAX_ABANDONED": 1000})
         goes_on(database, left)
@@ -131,7 +131,7 @@ def test_when_runs_are_overdue_and_workers_stop(crew, database, way):
 
 @pytest.fixture
 def altered(database):
-    """Changes a setting of the database for all new sessions, and takes it back in the end."""
+    """Change a database setting for all new sessions, and reset it after the test."""
     name = database.parameters["dbname"]
     yield lambda what: database.rows(f"ALTER DATABASE {name} SET {what}")
     database.rows(f"ALTER DATABASE {name} RESET ALL")
@@ -147,7 +147,7 @@ def test_above_read_committed(crew, database, altered, way, level):
     long = database.add("", "long", 2.5, "", function="tests.app.faults.effect", max_attempts=2)
     crew.start(*WAYS[way], **ENV)
     goes_on(database, 0)
-    assert database.states(long) == ["DEAD"]  # its row was renewed meanwhile: check dhara.E009 says so
+    assert database.states(long) == ["DEAD"]  # a renewal updated its row, as check dhara.E009 warns
     assert "could not serialize" in database.value("SELECT max(message) FROM dhara_attempt WHERE task_id = %s", long)
     agrees(database, completed=40)
 

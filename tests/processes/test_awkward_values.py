@@ -1,4 +1,4 @@
-"""Workers meet what PostgreSQL, JSON or Python cannot hold: no worker stops, no work is done twice for it."""
+"""Values that PostgreSQL, JSON or Python cannot represent neither stop a worker nor make a task run twice."""
 
 import psycopg
 import pytest
@@ -9,7 +9,7 @@ from tests.support.processes import DJANGOS_LOGGER, until
 
 
 def add(database, name, *args, **columns):
-    """A task of tests/app/awkward.py."""
+    """Add a task from tests/app/awkward.py."""
     return database.add(name, *args, function=f"tests.app.awkward.{name}", **columns)
 
 
@@ -29,7 +29,7 @@ def lives(*workers):
 
 # ------------------------------------------------------------------------------------------------------- results
 
-#: What is stored of each awkward result.
+#: The stored form of each unusual result.
 STORED = {
     "nul": '"a\ufffdb"',
     "nul inside": '{"k": ["\ufffd"]}',
@@ -258,7 +258,7 @@ def test_large_rows_leave_no_memory_behind(crew, database):  # E14
         until(lambda task=task: database.states(task) == ["COMPLETED"], 30)
         assert result_of(database, task) == str(size + n)
         megabytes.append(worker.megabytes)
-    assert megabytes[-1] - megabytes[3] < 3 * size / 1e6, megabytes  # eight more rows: one copy of each is 80 MB
+    assert megabytes[-1] - megabytes[3] < 3 * size / 1e6, megabytes  # a leak in the last eight rows would be 80 MB
 
 
 # ------------------------------------------------------------------------------------------------------- exceptions
@@ -287,7 +287,7 @@ def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
     worker = crew.start()
     until(lambda: database.states(*tasks) == ["DEAD", "COMPLETED"])
     worker.says("failed on attempt 1", "was stored as null", "state=FAILED")
-    # What follows that last line is the traceback, as Python's logging writes it for Django.
+    # Cut off the last record, which ends with a multiline traceback from Django's logger.
     log = worker.log.partition(f"ERROR {DJANGOS_LOGGER}")[0]
     assert log.count("forged: a message") == log.count("forged: a class") == 1, "it was not logged at all"
     assert "\nERROR forged" not in log
@@ -296,7 +296,7 @@ def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
 
 @pytest.mark.slow
 def test_a_task_that_takes_too_long_to_read_costs_no_neighbour_its_run(crew, database):
-    """Numbers such as 1e100000 are short in a row and long as text: 200 MB here."""
+    """Numbers such as 1e100000 are small in storage but long as text: 200 MB in total here."""
     giant = add(database, "receive", "giant", priority=5)
     database.rows(
         """

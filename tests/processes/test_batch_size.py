@@ -9,7 +9,7 @@ pytestmark = pytest.mark.fast
 
 
 def said(portion, rows, most=1000):
-    """The sizes of the statements, of which those of more than `most` rows fail."""
+    """Return the size of each batch. A batch of more than `most` rows fails."""
     sizes = []
 
     def say(part):

@@ -1,4 +1,4 @@
-"""A cancel reaches a running function at once, wherever it runs, and the table of what becomes of its task holds."""
+"""A cancel promptly reaches a running function wherever it runs, and the task ends in the documented state."""
 
 import signal
 
@@ -10,7 +10,7 @@ from tests.support.children import lives, where
 from tests.support.processes import for_as_long_as, until
 
 SLOW = pytest.mark.slow
-#: How functions run: the flags of the worker, and the function that obeys there.
+#: For each way of running functions: the worker's flags, and a function that reacts to a cancel.
 WAYS = {"threads": ([], "obey"), "event loop": ([], "aobey"), "processes": (["--processes", "6"], "obey")}
 from_stops = "tests.app.stops.{}".format
 
@@ -97,7 +97,7 @@ def test_a_canceled_function_in_a_child_has_its_grace_to_clean_up(crew, database
 
 
 def test_a_cancel_leaves_the_connection_of_a_child_usable(crew, database):
-    """One long query is canceled. In a loop of short ones, the cancel comes at a random place."""
+    """Cancel one long query, then loops of short ones, where the cancel arrives at a random point."""
     crew.start("--processes", "1", DHARA_CANCEL_SECONDS=30)
     for number, seconds in enumerate([60, *[0] * 8]):
         task = database.add("", str(number), seconds, function="tests.app.stops.query_until_canceled")

@@ -1,4 +1,4 @@
-"""Functions in child processes: what threads promise holds there too, and a function cannot outlive its timeout."""
+"""Functions in child processes have the same guarantees as on threads, and cannot outlive their timeout."""
 
 import os
 import signal
@@ -37,9 +37,9 @@ def test_async_functions_stay_in_the_parent(worker, database):
 @pytest.mark.parametrize(
     ("name", "args"),
     [
-        ("spin", ["stuck", 600]),  # Python that never yields
-        ("match", ["(a+)+$", "a" * 60 + "b"]),  # C that keeps the interpreter's lock
-        ("wait_for_socket", ["stuck"]),  # the kernel
+        ("spin", ["stuck", 600]),  # a busy loop in Python
+        ("match", ["(a+)+$", "a" * 60 + "b"]),  # C code that holds the GIL
+        ("wait_for_socket", ["stuck"]),  # a blocking system call
     ],
 )
 def test_a_function_that_never_ends_is_killed_at_its_deadline_and_its_slot_is_back(crew, database, name, args):  # C16
@@ -64,7 +64,7 @@ def test_leases_are_renewed_while_a_child_keeps_its_interpreter(crew, database):
     until(lambda: database.states(task) == ["RUNNING"])
     until(lambda: database.states(task) == ["DEAD"])
     row = database.task(task)
-    assert (row["lease"], row["lost"], row["failures"]) == (1, 0, 1)  # a lease of 2 s, and nobody rescued it
+    assert (row["lease"], row["lost"], row["failures"]) == (1, 0, 1)  # renewals kept the 2 s lease alive
     assert "Rescued" not in other.log
 
 
@@ -135,7 +135,7 @@ def test_a_drain_waits_for_the_function_and_children_end_with_the_worker(worker,
     child = where(database, "held")
     os.killpg(worker.pid, signal.SIGINT)  # Ctrl-C in a terminal
     worker.says("is draining")
-    os.kill(child, signal.SIGTERM)  # systemd tells all processes of a service
+    os.kill(child, signal.SIGTERM)  # systemd signals every process of a service
     for_as_long_as(0.5, lambda: database.states(task) == ["RUNNING"])
     (tmp_path / "go").touch()
     assert worker.ends() == 0
@@ -162,7 +162,7 @@ def test_a_canceled_function_is_stopped_where_it_stands(worker, database):
     until(lambda: database.states(task) == ["CANCELED"], 4)
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"])
-    assert where(database, "after") == child  # it was not killed for that
+    assert where(database, "after") == child  # the child was not killed
 
 
 def test_a_canceled_function_that_cannot_be_stopped_is_killed(worker, database):
@@ -230,7 +230,7 @@ def test_a_fork_that_a_function_lets_run_on_settles_nothing(crew, database, flag
     assert database.task(task)["result"] == "parent"
     assert database.value("SELECT count(*) FROM app_note") == (name == "fork_in_a_transaction")
     assert worker.stop() == 0
-    until(lambda: not database.sessions("dhara %"))  # nobody is left who holds them open
+    until(lambda: not database.sessions("dhara %"))  # no forked process keeps the connections open
 
 
 def test_children_that_do_not_start_end_the_worker_with_a_reason(crew, database, tmp_path):

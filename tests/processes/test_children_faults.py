@@ -1,4 +1,4 @@
-"""What functions and fate can do to child processes, and what the worker makes of it."""
+"""How a worker handles child processes that misbehave or fail."""
 
 import os
 import resource
@@ -48,7 +48,7 @@ def test_a_function_is_not_stopped_in_the_middle_of_a_message():
     child._current = run
 
     def listen():
-        until(here.poll)  # it has begun to send, and 5 MB do not fit into the pipe
+        until(here.poll)  # sending has begun, and 5 MB do not fit into the pipe
         child._hear(run, True, False, False)
         with suppress(EOFError):
             heard.append(here.recv())
@@ -104,7 +104,7 @@ def test_a_child_that_cannot_be_started_now_is_started_later(crew, database):
     worker = crew.start("--processes", "1")
     child = where_after(database, "first")
     limits = resource.prlimit(worker.pid, resource.RLIMIT_NOFILE)
-    resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (4, limits[1]))  # no socket, no pipe, no process
+    resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (4, limits[1]))  # no new file descriptors
     os.kill(child, signal.SIGKILL)
     until(lambda: not children_of(worker))
     for_as_long_as(0.6, lambda: not children_of(worker))
@@ -160,7 +160,7 @@ def test_signals_and_alarms_that_a_function_leaves_do_not_reach_the_next(crew, d
     child = where(database, "leaves")
     task = database.add("nap", "next", 2.0, max_attempts=1)
     until(lambda: database.effects("next") == 1)
-    os.kill(child, signal.SIGTERM)  # the supervisor tells all of its processes
+    os.kill(child, signal.SIGTERM)  # a supervisor signals all of its processes
     until(lambda: database.states(task)[0] in ("DEAD", "COMPLETED"))
     assert database.states(task) == ["COMPLETED"]
     assert worker.lives
@@ -191,7 +191,7 @@ def test_a_child_that_dies_after_its_commit_has_done_its_work(crew, database):
 
 @pytest.fixture
 def asks_at_start(tmp_path):
-    """Settings with an app that asks the database while it is set up."""
+    """Settings with an app that queries the database during setup."""
     app = tmp_path / "asker"
     app.mkdir()
     (app / "__init__.py").touch()

@@ -1,4 +1,4 @@
-"""A worker's claims where the server cannot print a row, or not in time."""
+"""Claims when the server cannot convert a payload to text, or takes too long to do so."""
 
 from contextlib import suppress
 
@@ -18,7 +18,7 @@ ARGUMENTS = '{"args": [1], "kwargs": {}}'
 
 
 def claims_beside(task, error):
-    """What a worker claims, one statement after the other, where each that would print `task` ends with `error`."""
+    """Claim five times and return the claims. Every statement that would read the payload of `task` raises `error`."""
 
     def execute(statement, parameters):
         prints = task.id.hex in parameters["id"] if "dhara:contents" in statement else task in Task.objects.ready()

@@ -1,4 +1,4 @@
-"""Clocks: a worker's own decides nothing, the database's may step, and nothing starts before its time."""
+"""Clocks: a worker's own clock is irrelevant, the database's clock may jump, and no task starts early."""
 
 import tempfile
 from pathlib import Path
@@ -9,7 +9,7 @@ from tests.support.clocks import FAKED, needs_faketime
 from tests.support.processes import Crew, for_as_long_as, until
 from tests.support.servers import an_own_server
 
-#: It waits by select(): libfaketime does not know the clock of time.sleep().
+#: `wait` uses select(), because libfaketime does not support the clock that time.sleep() uses.
 WATCH = """
 import select
 from datetime import UTC, datetime
@@ -50,17 +50,17 @@ def test_a_worker_whose_clock_is_wrong_behaves_like_any_other(crew, database, tm
     lost = database.add("doze", "lost", 60.0, queue="right", max_attempts=1)
     until(lambda: database.effects("lost") == 1)
     right.kill()
-    until(lambda: database.states(lost) == ["DEAD"])  # found by the one whose clock is wrong
+    until(lambda: database.states(lost) == ["DEAD"])  # rescued by the worker with the wrong clock
     assert database.history(lost) == ["LOST"]
     assert wrong.stop() == 0
 
 
 @pytest.fixture
 def moved_clock(tmp_path, monkeypatch):
-    """A server whose clock a test can move, with a crew."""
+    """Yield a crew, a database, and a function that moves the clock of the database's server."""
     clock = Path(tempfile.mkstemp(prefix="dhara-clock-")[1])
     clock.write_text("+0\n")
-    clock.chmod(0o644)  # the server has an account of its own
+    clock.chmod(0o644)  # the server runs as another OS user
     for name, value in FAKED.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(clock))

@@ -1,4 +1,4 @@
-"""The management commands as a person meets them: flags, environment, exit codes, words; and what a context tells."""
+"""The flags, environment variables, exit codes and messages of the management commands, and the task context."""
 
 import os
 import signal
@@ -83,7 +83,7 @@ def test_a_burst_of_an_empty_queue_ends_at_once(crew, database):
 
 @pytest.mark.parametrize("flag", ["--burst", "--max-tasks=1", "SIGTERM"])
 def test_a_worker_that_lives_for_seconds_cleans_up(crew, database, flag):
-    """Finished tasks, workers and minutes, each after its time."""
+    """It prunes finished tasks, worker rows and statistics that are past their retention."""
     database.add("add", 1)
     database.rows("UPDATE dhara_task SET state = 'COMPLETED', finished_at = now() - interval '8 days'")
     gone = database.value("""
@@ -125,7 +125,7 @@ def test_a_worker_waits_for_migrations_and_says_so(crew, database):
 
 @pytest.mark.slow
 def test_a_burst_does_not_wait_for_a_database_that_is_away(crew):
-    """Nobody watches a burst, so it fails, and its caller sees the exit code."""
+    """A burst worker runs unattended, so it fails with an exit code that its caller can check."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
     assert burst.ends(40) == 1
     burst.says("a --burst worker does not wait for it")

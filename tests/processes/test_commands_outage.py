@@ -1,5 +1,6 @@
-"""No command meets a database that is away, or that has not our tables, with a traceback: it says one line and what to
-do, and ends with a documented exit code. All commands are walked, so a new one is covered by itself."""
+"""If the database is unreachable or not migrated, every command prints one line of advice instead of a traceback,
+and exits with a documented code. The tests discover the commands, so new ones are covered automatically.
+"""
 
 import psycopg
 import pytest
@@ -7,10 +8,10 @@ from django.core.management import get_commands
 
 from tests.support.processes import free_port, url_of
 
-#: A line that is longer hides what it says.
+#: A longer line would be hard to read.
 LONGEST_LINE = 1000
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_dhara")
-#: So that a command asks the database at all, and ends.
+#: The arguments that make a command query the database and then exit.
 WITH = {
     "dhara_migrate": ["--check"],
     "dhara_pause": ["mail"],
@@ -19,7 +20,7 @@ WITH = {
     "dhara_token": ["list"],
     "dhara_worker": ["--burst", "--no-reload"],
 }
-#: These say it in their own form: a report, a probe's answer, a log; or they ask nothing without a terminal.
+#: These commands use their own format (a report, a probe result or a log), or need a terminal before they connect.
 OF_THEIR_OWN = {
     "dhara_doctor": {"away": (2, "dhara.D001"), "bare": (2, "migrate")},
     "dhara_health": {"away": (1, "does not answer"), "bare": (1, "missing")},
@@ -42,7 +43,7 @@ def bare(database):
 
 @pytest.fixture
 def away():
-    """An address where nobody answers."""
+    """A database URL whose port is closed."""
     return f"postgresql://nobody@127.0.0.1:{free_port()}/none"
 
 
@@ -58,10 +59,10 @@ def test_a_database_that_is_of_no_use_is_one_line_with_what_to_do(crew, request,
     assert command.ends(60) == code, command.log
     assert "Traceback" not in command.log
     assert says in command.log
-    if name not in ("dhara_doctor", "dhara_worker"):  # a report, and a log
+    if name not in ("dhara_doctor", "dhara_worker"):  # these print a report and a log
         [line] = command.log.splitlines()
         assert len(line) <= LONGEST_LINE
-        assert "LINE " not in line  # the statement is ours, and of no use to who reads this
+        assert "LINE " not in line  # our SQL is of no use to the reader
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Workers die, freeze and lose the database: their tasks go on elsewhere, and what a late worker says is refused."""
+"""When workers die, freeze or lose the database, their tasks continue elsewhere, and late writes are rejected."""
 
 import json
 import os
@@ -63,7 +63,7 @@ def test_a_frozen_worker_does_not_disturb_a_run_that_goes_on(crew, database, tmp
         other = crew.start()
         until(lambda: database.task(task)["worker_id"] == crew.id_of(other))
     zombie.says("Lease lost: task")
-    assert zombie.stop() == 0  # its function still runs: it ends with the process
+    assert zombie.stop() == 0  # its function is still running, and ends with the process
     assert database.task(task)["worker_id"] == crew.id_of(other)
     (tmp_path / "go").touch()
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -197,7 +197,7 @@ def test_another_reaper_takes_over_from_one_that_was_killed(crew, database, tmp_
     until(lambda: database.effects("once") == 1)
     held = type(database)(**database.parameters)
     with held.connection.transaction():
-        held.rows("LOCK dhara_attempt IN SHARE MODE")  # whoever rescues waits here, with the task's row locked
+        held.rows("LOCK dhara_attempt IN SHARE MODE")  # the rescue blocks here, holding the task's row lock
         first.kill()
         waits = "SELECT pid FROM pg_stat_activity WHERE application_name = 'dhara reaper' AND wait_event_type = 'Lock'"
         [[waiting]] = until(lambda: database.rows(waits))
@@ -257,7 +257,7 @@ def test_an_outage_of_twice_the_lease_repeats_none_of_three_hundred_runs(server_
 
 
 def test_a_reaper_that_starts_when_an_outage_ends_leaves_the_living_their_tasks(crew, database, proxy, tmp_path):
-    """The server itself never stopped, so its start says nothing."""
+    """The server never stopped, so its start time does not reveal the outage."""
     lease = {"DHARA_LEASE_SECONDS": 6}
     crew.start(**proxy.env, **lease)
     task = database.add("hold", "once", str(tmp_path / "go"))
@@ -276,7 +276,7 @@ def test_a_reaper_that_starts_when_an_outage_ends_leaves_the_living_their_tasks(
 
 @contextmanager
 def slow_renewals(database, seconds):
-    """The change of a running task takes so long."""
+    """Make each update of a running task take `seconds`."""
     database.rows(f"""
         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
         $$ BEGIN PERFORM pg_sleep({seconds}); RETURN NEW; END $$
@@ -293,12 +293,13 @@ def slow_renewals(database, seconds):
 
 @pytest.mark.slow
 def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, database, tmp_path):
-    tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]  # before: claimed together
+    tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]  # added first, for one claim
     worker = crew.start("--concurrency", "60", "--no-reap", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=6)
     until(lambda: database.effects() == 60)
-    with slow_renewals(database, 0.035):  # all of them in 2.1 s; a statement has 1.44 s
+    with slow_renewals(database, 0.035):  # renewing all takes 2.1 s, but a statement times out after 1.44 s
         worker.says("will try again: canceling statement due to statement timeout")
-        # That one costs so much time that some may come late once; without any success all would be over for good.
+        # The failed statement takes so long that some renewals may be late once. If none succeeded, all leases would
+        # stay expired.
         for_as_long_as(12.0, lambda: database.value("SELECT min(lease_until) > now() - interval '2 s' FROM dhara_task"))
     (tmp_path / "go").touch()
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 60)
@@ -309,9 +310,9 @@ def test_a_worker_that_comes_to_renewing_late_loses_nothing(crew, database, tmp_
     worker = crew.start("--concurrency", "60", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=2)
     reaper = crew.run("dhara_reaper", DHARA_LEASE_SECONDS=2)
     until(lambda: database.effects() == 60)
-    with slow_renewals(database, 0.02):  # all of them in 1.2 s; a statement has 0.48 s
+    with slow_renewals(database, 0.02):  # renewing all takes 1.2 s, but a statement times out after 0.48 s
         worker.says("will try again: canceling statement due to statement timeout")
-        until(lambda: database.value("SELECT min(lease_until) < now() FROM dhara_task"))  # there is something to take
+        until(lambda: database.value("SELECT min(lease_until) < now() FROM dhara_task"))  # a lease has expired
         for_as_long_as(6.0, lambda: database.value("SELECT sum(lost) FROM dhara_task") == 0)
     (tmp_path / "go").touch()
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 60)
@@ -335,7 +336,7 @@ def test_a_worker_gives_signs_of_life_while_the_tasks_are_locked(crew, database,
 
 
 def test_a_rescue_that_a_silent_network_delivers_late_takes_nothing(crew, database, proxy):
-    reaper = crew.run("dhara_reaper", **proxy.env)  # it has nothing else to say
+    reaper = crew.run("dhara_reaper", **proxy.env)  # a reaper sends little except rescues
     until(lambda: proxy.passed > 20)
     database.rows(
         "INSERT INTO dhara_task (id, backend, queue, function, payload, state, lease, worker_id, started_at, "
@@ -347,13 +348,13 @@ def test_a_rescue_that_a_silent_network_delivers_late_takes_nothing(crew, databa
     assert proxy.held
     proxy.thaw()
     for_as_long_as(1.0, lambda: database.states() == {"RUNNING"})
-    until(lambda: database.states() == {"PENDING"})  # nobody has renewed
+    until(lambda: database.states() == {"PENDING"})  # the lease was never renewed
     assert reaper.stop() == 0
 
 
 @contextmanager
 def disk_full(database):
-    """No row of a task can be changed, and the server says why; it reads as ever."""
+    """Make every update of a task fail with a disk-full error. Reads still work."""
     database.rows("""
         CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS
         $$ BEGIN RAISE EXCEPTION 'no room' USING ERRCODE = 'disk_full'; END $$
@@ -373,7 +374,7 @@ def test_a_full_disk_is_not_a_death(crew, database, tmp_path):  # A19
     with disk_full(database):
         until(lambda: database.value("SELECT lease_until < now() FROM dhara_task"))
         reaper.says("has lost the database connection: no room")
-        os.kill(owner.pid, signal.SIGSTOP)  # there is room for the reaper first
+        os.kill(owner.pid, signal.SIGSTOP)  # let the reaper write first after the outage
     spared = "SELECT lease_until > now() OR state <> 'RUNNING' FROM dhara_task"
     until(lambda: database.value(spared))
     os.kill(owner.pid, signal.SIGCONT)

@@ -1,6 +1,6 @@
-"""The files in deploy/: each is read by its own linter, and what can be started here is started.
+"""The files in deploy/ pass their linters, and those that can run here are started.
 
-The linters come with `uv pip install --group deploy`, systemd and pgbouncer from Debian.
+Install the linters with `uv pip install --group deploy`, and systemd and pgbouncer from Debian.
 """
 
 import configparser
@@ -24,19 +24,19 @@ from tests.support.processes import Process, until
 DEPLOY = PROJECT / "deploy"
 UNIT = DEPLOY / "systemd/dhara-worker@.service"
 DOCUMENTS = [*DEPLOY.glob("kubernetes/*.yaml"), *DEPLOY.glob("docker/*.yaml")]
-#: After the drain time, for a worker's last words.
+#: The seconds that a worker needs for its final writes after the drain time.
 LAST_WORDS = 4
 
 
 def tool(name):
-    """The path of a program, beside this Python or on the path."""
+    """Find a program next to this Python or on the PATH, or skip the test."""
     places = [str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"]
     found = shutil.which(name, path=os.pathsep.join(places))
     return found or pytest.skip(f"needs {name}: uv pip install --group deploy, or apt-get install {name}")
 
 
 def says(*words, **options):
-    """What a program prints when all is well."""
+    """Run a program, assert that it succeeds, and return its output."""
     ended = subprocess.run([str(word) for word in words], capture_output=True, text=True, cwd=PROJECT, **options)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return ended.stdout + ended.stderr
@@ -49,7 +49,7 @@ def documents(path):
 
 @pytest.fixture
 def units(tmp_path):
-    """The systemd units, with an interpreter that is there."""
+    """Copies of the systemd units that point to an existing interpreter."""
     for path in UNIT.parent.glob("dhara-worker*"):
         text = path.read_text().replace("/srv/shop/.venv/bin/python", sys.executable)
         (tmp_path / path.name).write_text(text)
@@ -83,7 +83,7 @@ def test_kubernetes_would_take_the_manifests(name):
 
 
 def test_keda_is_given_what_it_knows():
-    """Its own schemas come with no package; these names were looked up in its repository."""
+    """No package ships KEDA's schemas, so these names were taken from its repository."""
     known = {"postgresql": {"query", "targetQueryValue", "activationTargetQueryValue"}}
     known["prometheus"] = {"serverAddress", "query", "threshold", "activationThreshold", "ignoreNullValues"}
     for path in DEPLOY.glob("kubernetes/keda-*.yaml"):
@@ -124,7 +124,7 @@ def test_everybody_waits_for_longer_than_a_worker_drains():
 
 
 def commands():
-    """Every command of ours that is called in deploy/, as words."""
+    """Yield the file name and the arguments of each Dhara command that deploy/ calls."""
     for path in [UNIT, DEPLOY / "Procfile", DEPLOY / "docker/Dockerfile", *DOCUMENTS]:
         for line in path.read_text().splitlines():
             if not line.lstrip().startswith("#") and (found := re.search(r"manage\.py\W+(dhara_\w+[^\]#;}]*)", line)):
@@ -214,7 +214,7 @@ def test_the_servers_settings_are_taken(database):
     assert len(lines) >= 5
     database.rows("SELECT pg_reload_conf()")
     for name, value in lines:
-        database.rows(f"ALTER SYSTEM SET {name} = '{value}'")  # refused if there is none, or not of its kind
+        database.rows(f"ALTER SYSTEM SET {name} = '{value}'")  # fails for an unknown name or an invalid value
         database.rows(f"ALTER SYSTEM RESET {name}")
 
 

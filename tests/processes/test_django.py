@@ -1,4 +1,4 @@
-"""Workers beside Django: tests, databases, routers, scripts."""
+"""Workers in Django projects: in tests, with several databases and routers, and with caches."""
 
 from threading import Thread
 
@@ -30,7 +30,7 @@ def test_a_worker_in_a_thread_of_a_test_leaves_no_session_and_the_database_can_b
     worker.stop()
     thread.join(20)
     assert (thread.is_alive(), worker.exit_code) == (False, 0)
-    # Threads close what they have when they end, a moment after the worker has returned at the latest.
+    # Threads close their connections on exit, which can be shortly after the worker has returned.
     until(lambda: database.value(SESSIONS, mine) == 0, 5)
 
 

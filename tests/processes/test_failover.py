@@ -1,4 +1,4 @@
-"""A server that only reads, an answer that never comes to the one who enqueues, a signal to the whole process group."""
+"""Read-only servers, failovers, lost responses to an enqueue, and signals to the whole process group."""
 
 import os
 import signal
@@ -24,7 +24,7 @@ def test_a_worker_leaves_a_server_that_only_reads_and_finds_one_that_writes(crew
         before = database.value(REFUSED)
         assert database.terminate("dhara worker%")
         task = database.add("count", "after")
-        until(lambda: database.value(REFUSED) >= before + 2)  # it comes back, is refused, and leaves again
+        until(lambda: database.value(REFUSED) >= before + 2)  # it reconnects, is refused, and disconnects
         assert database.states(task) == ["PENDING"]
         assert worker.lives
     finally:
@@ -99,7 +99,7 @@ def test_after_a_failover_the_worker_is_with_the_new_primary_and_no_run_is_lost(
 def test_a_worker_before_a_standby_waits_quietly_for_its_promotion(pair, tmp_path):  # B11, B12
     primary, standby = pair
     crew = Crew(tmp_path, primary.database, **between(standby.parameters, primary.parameters))
-    finds = crew.start("--queues", "finds")  # the one that can write, though it stands second and nothing was said
+    finds = crew.start("--queues", "finds")  # it picks the writable host, although that is listed second
     task = primary.database.add("add", 1, 2, queue="finds")
     until(lambda: primary.database.states(task) == ["COMPLETED"])
     assert finds.stop() == 0
@@ -120,7 +120,7 @@ def test_a_worker_before_a_standby_waits_quietly_for_its_promotion(pair, tmp_pat
 
 @pytest.fixture
 def silent():
-    """A port that lets connect and says nothing, as a network that drops packets."""
+    """A port that accepts connections but never responds, like a network that drops packets."""
     with socket.create_server(("127.0.0.1", 0), backlog=500) as listener:
         yield listener.getsockname()
 
@@ -134,7 +134,7 @@ def test_a_way_past_the_pooler_that_leads_nowhere_costs_no_lease(crew, database,
     until(lambda: database.effects("long") == 1)
     for n in range(10):
         other = database.add("count", f"task {n}")
-        until(lambda other=other: database.states(other) == ["COMPLETED"])  # a try to connect would take a minute
+        until(lambda other=other: database.states(other) == ["COMPLETED"])  # connecting would block for a minute
     until(lambda: database.states(task) == ["COMPLETED"], 30)
     assert database.task(task)["lost"] == 0
     worker.says("Not listening for wake-ups yet")

@@ -1,4 +1,4 @@
-"""What operators do to queues and workers, with real processes: pause, resume, drain, ask; and what workers say."""
+"""Operating real workers and queues (pause, resume, drain, stack requests), and what workers report."""
 
 import signal
 from time import monotonic
@@ -127,12 +127,12 @@ def test_a_killed_worker_is_late_then_lost_and_its_row_goes(crew, database):
     until(lambda: [row.status for row in fleet.workers("default")] == [Status.ALIVE])
 
 
-# Tables of the version before, without the column
+# The previous version's tables, which have no memory column
 
 
 @pytest.fixture
 def here(db):
-    """What this process says of itself in a row, each statement in a savepoint as if it were a transaction."""
+    """Return a function that reports this process's memory and counts the statements. Each runs in a savepoint."""
     row = Worker.objects.create(
         backend="default", name="w", host="h", pid=1, version="0", concurrency=1, lease_seconds=2
     )

@@ -15,7 +15,7 @@ from tests.app.steps import echo, find_nothing, give, grow, total
 from tests.app.tasks import hold
 from tests.support.processes import until
 
-#: Only the quick ways are left.
+#: Polls and sweeps are so rare that they cannot be what advances a flow.
 PROMPT = {"DHARA_POLL_SECONDS": 60, "DHARA_SWEEP_SECONDS": 60}
 
 

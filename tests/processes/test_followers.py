@@ -21,7 +21,7 @@ def tell(result):
 
 
 def test_a_follower_starts_at_once(crew, database, tmp_path):
-    """The worker polls every minute, and sweeps as rarely."""
+    """The worker polls and sweeps only once a minute."""
     (tmp_path / "follow.py").write_text(FOLLOW)
     crew.start("--poll-interval", "60", DHARA_SWEEP_SECONDS=60, PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
     database.add("x", function="follow.end_badly", max_attempts=1)

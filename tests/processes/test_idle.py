@@ -1,18 +1,18 @@
-"""Workers that have nothing to do leave the database and the machine alone."""
+"""Idle workers put little load on the database and the machine."""
 
 import psycopg
 import pytest
 
 from tests.support.processes import until
 
-#: As without any setting; the harness has shorter ones.
+#: The default settings. The test harness uses shorter intervals.
 DEFAULTS = {"DHARA_LEASE_SECONDS": 30, "DHARA_SWEEP_SECONDS": 5, "DHARA_POLL_SECONDS": 1}
 SECONDS, WORKERS = 6.0, 4
 
 
 @pytest.fixture
 def calls(database):
-    """How many claims (True) and other statements (False) the server has been told, not counting this test's."""
+    """Count the claims (True) and other statements (False) that the server has run, excluding the test's own."""
     try:
         database.rows("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         database.rows("SELECT count(*) FROM pg_stat_statements")
@@ -37,6 +37,6 @@ def test_idle_workers_say_little_and_compute_less(crew, database, calls):  # K09
     until(lambda: database.value("SELECT extract(epoch FROM clock_timestamp()) > %s", began + SECONDS))
     after, cpu = calls(), sum(worker.cpu_seconds for worker in workers) - cpu
     claims, others = (after[kind] - before[kind] for kind in (True, False))
-    assert 0.5 * WORKERS * SECONDS < claims <= WORKERS * (SECONDS / 0.9 + 2)  # jitter, and the ends of the time
-    assert others <= WORKERS * (SECONDS * (2 / 5 + 1 / 10) + 2)  # a sweep of two in five seconds, a heartbeat in ten
+    assert 0.5 * WORKERS * SECONDS < claims <= WORKERS * (SECONDS / 0.9 + 2)  # allow for jitter and the window's edges
+    assert others <= WORKERS * (SECONDS * (2 / 5 + 1 / 10) + 2)  # two statements per 5 s sweep, one per 10 s heartbeat
     assert cpu < 5 * 0.01 * WORKERS * SECONDS

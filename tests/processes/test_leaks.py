@@ -1,4 +1,4 @@
-"""A run leaves nothing behind: no checkpoint of a rollback, no wrapper, and no thread that writes beside its retry."""
+"""A run leaves nothing behind: no rolled-back checkpoint, no execute wrapper, and no thread that races its retry."""
 
 from uuid import UUID
 

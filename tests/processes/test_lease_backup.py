@@ -1,4 +1,4 @@
-"""While a call in C holds the interpreter, another process renews the leases: for a process that lives, no other."""
+"""While a C call holds the GIL, a backup process renews the leases, unless the worker is frozen or dead."""
 
 import signal
 

@@ -1,4 +1,4 @@
-"""Limits and rates over real workers."""
+"""Limits and rates with real workers."""
 
 from django_dhara import enqueue_many, limits
 from django_dhara.models import Task
@@ -17,9 +17,9 @@ def marks():
 def test_a_limit_holds_for_a_backlog_and_follows_its_number(crew, database, tmp_path):
     go = tmp_path / "go"
     enqueue_many([render.bind("page", str(go))] * 4)
-    for _ in range(4):  # from before the limit
+    for _ in range(4):  # enqueued before the limit existed
         database.add("", "page", str(go), function=render.module_path)
-    # Each has room for all new slots. Tasks that one handed back would wait for the other's poll.
+    # Each worker has capacity for all new slots. Otherwise, tasks that one requeued would wait for the other's poll.
     crew.start(**NO_POLL), crew.start("--processes", "3", **NO_POLL)
     for number in (2, 5):
         until(lambda number=number: database.effects("page") >= number)

@@ -1,7 +1,7 @@
-"""Limits and rates hold over four workers, two of which have an older and larger number, whatever happens to them.
+"""Limits and rates hold under faults across four workers, two of which run older code with a higher limit.
 
-A trigger logs when each run gets and loses its task, and the functions write down when they ran. Both are judged.
-`FAULT_SECONDS` is the duration of the slow test.
+A trigger logs when each run claims and releases its task, and the functions record when they ran. Both are checked.
+`FAULT_SECONDS` sets the duration of the slow test.
 """
 
 import os
@@ -24,7 +24,7 @@ from tests.support.upgrades import connected
 
 SECONDS = float(os.environ.get("FAULT_SECONDS", "600"))
 OLDER, NEWER, RAISED, LOWERED = 6, 3, 5, 2
-#: The number in the code of each worker, in the order of their starts.
+#: The limit in each worker's code, in the order in which the workers start.
 CODES = (OLDER, OLDER, NEWER, NEWER)
 TIMEOUT = 60
 
@@ -46,7 +46,7 @@ CREATE TRIGGER audit AFTER UPDATE ON dhara_task FOR EACH ROW WHEN (OLD.state <> 
 
 
 class Run(NamedTuple):
-    """A row of the log. `asked` is the beginning of the statement that took the task."""
+    """A row of the trigger log. `asked` is the start time of the statement that claimed the task."""
 
     id: str
     lease: int
@@ -60,12 +60,12 @@ class Run(NamedTuple):
 
 
 class Trial:
-    """Each fault waits for the proof that it has hit, and then until all tasks are done."""
+    """Injects faults. Each method waits until its fault has taken effect, and then until all tasks are done."""
 
     def __init__(self, crew, folder):
         self.crew, self.folder, self.records = crew, folder, folder / "records"
         self.names, self.hits, self.codes = count(), Counter(), {}
-        #: Each number, with the earliest and the latest time at which it was in force.
+        #: Each value of the limit, with the earliest and the latest time at which it may have applied.
         self.numbers = [[NEWER, 0, inf]]
         crew.database.rows(AUDIT)
         self.workers = [self.start(place) for place in range(len(CODES))]
@@ -99,7 +99,7 @@ class Trial:
         return self.folder / f"gate {next(self.names)}"
 
     def occupy(self, place, gate):
-        """This worker has a slot until the gate opens."""
+        """Make the given worker occupy a slot until the gate file exists."""
         id_ = occupy.using(queue_name=f"own{place}").enqueue(f"of {place}", str(self.records), str(gate)).id
         self.wait_for("(SELECT state = 'RUNNING' FROM dhara_task WHERE id = %s)", id_)
         return id_
@@ -116,7 +116,7 @@ class Trial:
     # ------------------------------------------------------------------------------------------------------- the faults
 
     def kill_and_freeze(self):
-        """One worker of each version, while both have a slot."""
+        """Kill one worker and freeze another, one of each version, while both occupy a slot."""
         killed, frozen = random.sample([random.choice([0, 1]), random.choice([2, 3])], 2)
         gate = self.gate()
         ids = [self.occupy(place, gate) for place in (killed, frozen)]
@@ -131,7 +131,7 @@ class Trial:
         self.hits.update(["kill -9", "SIGSTOP"])
 
     def raise_and_lower(self):
-        """On a backlog from a paused queue. The number is lowered below that of the tasks that run."""
+        """With a backlog from a paused queue, raise the limit, then lower it below the number of running tasks."""
         gate = self.gate()
         pause("default")
         self.enqueue(gate)
@@ -151,7 +151,7 @@ class Trial:
         self.drain()
 
     def fail_over(self, primary, standby):
-        """While all slots are taken, and the rate has a backlog."""
+        """Fail over while all slots are taken and tasks are waiting for the rate limit."""
         gate = self.gate()
         self.enqueue(gate)
         self.fill(NEWER)
@@ -181,7 +181,7 @@ class Trial:
         print(f"{len(logged)} runs, {lost} lost; {self.hits}; at the limit: {reached}; fullest window: {fullest}")
 
     def recorded(self, logged):
-        """The runs with the times of their functions. One that has lost its task counts until then."""
+        """Yield the runs with the times that their functions recorded. A lost run counts only until its rescue."""
         for id_, lease, began, ended in map(str.split, self.records.read_text().splitlines()):
             run = logged[id_, int(lease)]
             until_ = min(float(ended), run.ended if run.is_lost else inf)
@@ -189,7 +189,7 @@ class Trial:
                 yield run._replace(began=float(began), ended=until_)
 
     def judge_slots(self, runs, logged):
-        """Of runs at the same time, the one that was taken last had room. Returns how often each number was reached."""
+        """Check that the last claim among concurrent runs was within the limit. Count how often limits were reached."""
         active, reached = [], Counter()
         for run in runs:
             active = [*(each for each in active if each.ended > run.began), run]
@@ -206,7 +206,10 @@ def of(function, runs):
 
 
 def judge_rate(logged, recorded):
-    """Returns the most starts in one period. A function may begin late, so it counts if its window has its take too."""
+    """Check the rate, and return the most starts in one period.
+
+    A function may start late, so it counts toward a window only if its claim is in that window, too.
+    """
     times = sorted(run.asked for run in logged)
     most = {}
     for periods in (0.1, 1, 5):
@@ -232,7 +235,7 @@ def test_limits_hold_while_workers_are_killed_and_frozen_and_numbers_change(crew
 
 @pytest.fixture
 def pair_crew(pair, tmp_path, settings, django_db_blocker):
-    """Workers and this process use whichever server writes. The standby has each commit before it is acknowledged."""
+    """Workers and this process use whichever server is writable. Replication is synchronous."""
     primary, standby = pair
     primary.database.rows("ALTER SYSTEM SET synchronous_standby_names = '*'")
     primary.database.rows("SELECT pg_reload_conf()")

@@ -1,4 +1,4 @@
-"""A part of a worker dies: the process ends and says so, instead of living on without it."""
+"""If a part of a worker crashes, the process logs the error and exits instead of running without it."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.processes import until
 
 @pytest.fixture
 def breaks(tmp_path):
-    """Settings of a worker whose parts can be broken: `breaks(part)`."""
+    """Return a function that breaks a part of a worker. Start the worker with `breaks.env`."""
     (tmp_path / "vandalised.py").write_text(
         "from tests.settings import *\n"
         "INSTALLED_APPS = [app if app != 'tests.app' else 'tests.app.vandal.Vandal' for app in INSTALLED_APPS]\n"
@@ -108,7 +108,7 @@ def test_a_handler_of_the_log_that_waits_or_fails_costs_no_lease(crew, database,
     crew.start("--queues", "idle")
     task = database.add("doze", "long", 8.0)
     until(lambda: database.effects("long") == 1)
-    assert database.terminate("dhara worker%")  # each writes a warning
+    assert database.terminate("dhara worker%")  # each lost session logs a warning
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"], 5)
     until(lambda: database.states(task) == ["COMPLETED"])

@@ -1,4 +1,4 @@
-"""What real workers write: one line for each record, in JSON too, and few lines however much goes wrong."""
+"""The logs of real workers: one line per record, also in JSON, and few lines even when much goes wrong."""
 
 import json
 import re
@@ -7,12 +7,12 @@ import pytest
 
 from tests.support.processes import until
 
-#: The log as a project without LOGGING has it: ours in the terminal.
+#: Simulates a project without LOGGING, for which Dhara logs to the terminal.
 SILENT = {"DHARA_TEST_LOGGING": "none"}
 
 
 def told(worker):
-    """What a worker that logs in JSON has written, each line an object."""
+    """Parse a worker's JSON log, which has one object per line."""
     return [json.loads(line) for line in worker.log.splitlines()]
 
 

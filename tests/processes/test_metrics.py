@@ -31,7 +31,7 @@ def fetch(port, what="/metrics", host="127.0.0.1"):
 
 
 def samples(text):
-    """Values by name and the values of some labels."""
+    """Parse the metrics into a dict, keyed by the name and the values of selected labels."""
     found = {}
     for family in text_string_to_metric_families(text):
         for each in family.samples:
@@ -44,7 +44,7 @@ def samples(text):
 
 @pytest.fixture
 def scraped(crew):
-    """Starts a worker, and says what it tells at the moment."""
+    """Return a function that starts a worker with a `scrape()` method for its current metrics."""
 
     def start(*flags, **env):
         port = free_port()
@@ -197,7 +197,7 @@ def test_a_worker_that_drains_says_so_until_its_end(scraped, database):
 
 @pytest.fixture
 def texts(scraped, database, settings):
-    """What a worker tells that has had something to do, and what a site tells."""
+    """The metrics text of a worker that has run a task, and that of the site."""
     worker = scraped()
     database.add("fail", max_attempts=1)
     until(lambda: database.states() == {"DEAD"})
@@ -238,12 +238,12 @@ def test_every_alert_has_a_test():
 
 
 def expressions_of(rules):
-    """The PromQL of a file of rules."""
+    """The PromQL expressions in a rules file."""
     return "\n".join("".join(each) for each in re.findall(r"expr: (?:>\n((?: {10,}.*\n)+)|(.*))", rules))
 
 
 def expressions():
-    """The PromQL of all files that come with us, by what it is in."""
+    """The PromQL in each of the files that Dhara ships, by a description of the file."""
     rules = (DEPLOY / "prometheus/dhara.rules.yml").read_text()
     keda = (DEPLOY / "kubernetes/keda-prometheus.yaml").read_text()
     [query] = re.findall(r"query: \|\n((?: {10,}.*\n)+)", keda)
@@ -263,7 +263,7 @@ def of_the_dashboard():
 
 
 def there(texts):
-    """The families."""
+    """The names of the metric families."""
     return {name for name, _ in typed(texts)}
 
 
@@ -272,13 +272,13 @@ def typed(texts):
 
 
 def series(texts):
-    """The names that an expression can have: of a histogram those of its parts."""
+    """The series names that an expression can use. A histogram has `_bucket`, `_sum` and `_count`."""
     parts = {"histogram": ("_bucket", "_sum", "_count")}
     return {f"{name}{part}" for name, kind in typed(texts) for part in parts.get(kind, ("",))}
 
 
 def labels(texts):
-    """Of each series that has a value, the names of its labels."""
+    """The label names of each series that has a value."""
     found = {}
     for text in texts:
         for name, inner in re.findall(r"^(dhara_\w+)(?:\{(.*)\})? ", text, flags=re.MULTILINE):
@@ -286,7 +286,7 @@ def labels(texts):
     return found
 
 
-#: Of Prometheus itself.
+#: The labels that Prometheus adds.
 ADDED = {"instance", "job"}
 
 

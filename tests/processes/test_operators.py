@@ -1,4 +1,4 @@
-"""Operators cancel and retry while real workers run: every answer is true, and stays true."""
+"""Operators cancel and retry tasks while real workers run. The results of their calls are correct and stay correct."""
 
 import random
 from collections import Counter
@@ -23,7 +23,7 @@ def brief(database, name, obedient):
 
 
 def cancel_at_random_moments(database, tasks):
-    """Each is canceled when about as many others have started as stand before it, a few more or fewer."""
+    """Cancel each task at about the time when it should start, with a random offset."""
     answers = {}
     for place in sorted(range(len(tasks)), key=lambda place: place + random.uniform(-60, 60)):
         until(lambda place=place: database.value(STARTED) >= min(place - 20, len(tasks) - 40), 60)
@@ -39,7 +39,7 @@ def runs_of(database):
 def test_every_answer_to_a_cancel_is_true_in_the_end(crew, database, many):  # G01
     for _ in range(2):
         crew.start("--concurrency", "5")
-    with database.connection.transaction():  # nobody has begun before the first cancel comes
+    with database.connection.transaction():  # commit together, so that no task starts early
         tasks = [brief(database, f"task {n}", bool(n % 2)) for n in range(many)]
     answers = cancel_at_random_moments(database, tasks)
     until(lambda: database.value(UNFINISHED) == 0, 60)

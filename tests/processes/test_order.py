@@ -9,7 +9,7 @@ from tests.support.processes import until
 
 
 def add_in_any_order(database, count):
-    """Tasks of few priorities and few ages, so that each rule decides for some; all are committed at once."""
+    """Add tasks in one transaction, with few distinct priorities and ages, so that every sort key matters."""
     ago = [datetime.now(UTC) - timedelta(seconds=seconds) for seconds in (1000, 2000, 3000)]
     with database.connection.transaction():
         for n in range(count):

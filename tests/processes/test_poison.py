@@ -1,4 +1,4 @@
-"""Functions and rows that kill, hang, exit or flood: they harm themselves, and nobody else."""
+"""Functions and rows that crash, hang, exit or flood affect only their own task."""
 
 import resource
 import signal
@@ -14,7 +14,7 @@ SLOW = pytest.mark.slow
 
 
 def supervise(crew, database, task, *flags, most=12, **env):
-    """Start a worker whenever the last one is dead, until the task is; returns how many died."""
+    """Restart the worker each time it dies, until the task is DEAD. Return the number of worker deaths."""
     for deaths in range(most):
         worker = crew.start(*flags, **env)
         until(lambda worker=worker: not worker.lives or database.states(task) == ["DEAD"], 30)
@@ -28,7 +28,7 @@ def supervise(crew, database, task, *flags, most=12, **env):
     "name", ["die", *(pytest.param(name, marks=SLOW) for name in ("adie", "crash", "exit_at_once"))]
 )
 def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name):  # D01, D07
-    """From then on it has a child process of its own, whose death is its failure."""
+    """After the first crash, the task runs in its own child process, where a crash counts as a failed attempt."""
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(6)]
     killer = database.add(name, *([] if name == "crash" else [name]), max_attempts=2)
     assert supervise(crew, database, killer, DHARA_LEASE_SECONDS=1, DHARA_BACKOFF_BASE_SECONDS=0.1) == 1
@@ -73,7 +73,7 @@ def test_a_function_in_a_child_that_kills_more_than_itself_is_dead_after_its_bud
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "2"), marks=SLOW)], ids=["threads", "processes"])
 def test_a_function_that_takes_all_memory_ends_and_its_neighbours_do_not(crew, database, flags):  # D01
-    """Here it gets a MemoryError. Where the kernel kills instead, what dies is what `die` kills."""
+    """Here the function gets a MemoryError. If the kernel kills it instead, the effect is the same as with `die`."""
     worker = crew.start(*flags)
     neighbour = database.add("nap", "neighbour", 3.0)
     until(lambda: database.effects("neighbour") == 1, 20)
@@ -91,7 +91,7 @@ def test_a_function_that_takes_all_memory_ends_and_its_neighbours_do_not(crew, d
 
 @pytest.mark.slow
 def test_twelve_killers_that_come_one_after_the_other_cost_no_neighbour_its_task(crew, database):  # D01
-    """The first death of each comes without a warning."""
+    """Each killer is a new task, so it is not yet a suspect when it first runs."""
     neighbours = [database.add("nap", f"neighbour {n}", 3.0, max_attempts=2) for n in range(7)]
     for number in range(12):
         killer = database.add("die", f"killer {number}", max_attempts=2)
@@ -274,7 +274,10 @@ def test_memory_stays_where_it_is(crew, database):  # D12
 
 
 def _children(worker):
-    """None while a thread ends that is looked at; an empty list would be waited for."""
+    """The pids of the children, or the worker's own if it has none, because `until` would wait on an empty result.
+
+    Returns None if a thread exits while it is being inspected.
+    """
     try:
         return (*children_of(worker),) or (worker.pid,)
     except FileNotFoundError:
@@ -282,7 +285,7 @@ def _children(worker):
 
 
 def _megabytes(worker):
-    """Of all its processes."""
+    """The total memory of the worker's processes."""
     pids = [worker.pid, *until(lambda: _children(worker))]
     pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
     return sum(pages) * resource.getpagesize() / 1e6
@@ -300,7 +303,7 @@ def _megabytes(worker):
     ],
 )
 def test_the_variables_of_failed_functions_do_not_stay_in_memory(crew, database, tmp_path, name, hears, flags):  # D12
-    """Each has 1 MB of them. The collector of cycles, which may come late, is off."""
+    """Each function has 1 MB of local variables. The cyclic garbage collector, which may run late, is disabled."""
     worker = crew.start(*flags, DHARA_CONCURRENCY=4, DHARA_ASYNC_CONCURRENCY=4)
     path = tmp_path / "hears"
     if hears == "at once":

@@ -1,4 +1,4 @@
-"""PgBouncer in transaction mode between everything and the server: all works, but wake-ups are found by polling."""
+"""Everything works through PgBouncer in transaction mode, except that workers have to poll for new tasks."""
 
 from contextlib import closing
 

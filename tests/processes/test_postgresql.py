@@ -1,4 +1,4 @@
-"""What PostgreSQL does to its clients, and what a queue does to PostgreSQL: sessions, locks, schemas, vacuum."""
+"""How the queue interacts with PostgreSQL: sessions, locks, schemas and vacuum."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -49,7 +49,7 @@ def test_many_who_prune_and_rescue_at_once_do_not_deadlock(database):  # I11
         return done
 
     with ThreadPoolExecutor(8) as threads:
-        done = list(threads.map(work, range(8)))  # what is a deadlock raises here
+        done = list(threads.map(work, range(8)))  # a deadlock would raise here
     assert sum(done) == number
     assert sum(count > 0 for count in done) > 1, "one did it all"
     assert database.rows("SELECT DISTINCT state, lost FROM dhara_task") == [("PENDING", 1)]
@@ -59,7 +59,7 @@ def test_many_who_prune_and_rescue_at_once_do_not_deadlock(database):  # I11
 @pytest.mark.slow
 def test_while_no_connection_is_left_leases_are_kept_and_nobody_exits(server_crew, server):  # I15
     crew, database = server_crew, server.database
-    database.rows("CREATE ROLE many LOGIN")  # a superuser would get the connections that are kept for him
+    database.rows("CREATE ROLE many LOGIN")  # a superuser would get the reserved connections
     for table in ("dhara_task", "dhara_attempt", "dhara_worker", "dhara_command", "dhara_minute", "dhara_queue",
                   "app_effect", "django_migrations"):  # fmt: skip
         database.rows(f"GRANT ALL ON {table} TO many")

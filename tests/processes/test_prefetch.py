@@ -1,4 +1,4 @@
-"""How much a worker claims: many short tasks at once, and no short one behind a long one."""
+"""Prefetching: a worker claims many short tasks at once, but does not keep them waiting behind a long one."""
 
 import pytest
 
@@ -43,7 +43,7 @@ def test_after_many_brief_functions_long_ones_still_get_all_threads(crew, databa
 
 
 def test_what_a_killed_worker_had_claimed_ahead_is_not_dead(crew, database):
-    """Tasks with a single attempt behind one that kills its worker: they never ran, and run elsewhere."""
+    """Single-attempt tasks are prefetched behind one that kills its worker. They have not started, so they run."""
     database.rows(_FILL, [], [])
     worker = crew.start("--concurrency", "1")
     until(lambda: database.states() == {"COMPLETED"}, 30)
@@ -113,7 +113,7 @@ def test_room_for_coroutines_limits_a_claim_only_where_there_are_some():
     assert mix.fitting(500, 100) == 100
     mix.brought(0, 100)
     assert mix.fitting(500, 100) == 500
-    mix.brought(50, 100)  # a quarter, by the last two
+    mix.brought(50, 100)  # a quarter, averaged over the last two claims
     assert mix.fitting(500, 100) == 400
     for _ in range(12):
         mix.brought(100, 100)

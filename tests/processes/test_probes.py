@@ -1,4 +1,4 @@
-"""Probes of real workers: an idle one is well, one that stands still is not, and an outage is nobody's death."""
+"""Health probes: an idle worker is healthy, a frozen one is not, and a database outage does not fail liveness."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def ask(crew, *flags, **env):
 
 
 def is_fresh(path, seconds):
-    """The probe of a container that has a shell, as the documentation has it."""
+    """Run the documented probe for containers that have a shell."""
     script = f"test $(( $(date +%s) - $(stat -c %Y {path}) )) -lt {seconds}"
     return subprocess.run(["sh", "-c", script], stderr=subprocess.DEVNULL).returncode == 0
 
@@ -48,7 +48,7 @@ def test_an_idle_worker_is_well_and_one_that_stands_still_is_not(crew, database,
     worker = crew.start("--name", "w1", "--heartbeat-file", str(file), DHARA_LEASE_SECONDS=3)
     until(lambda: json.loads(file.read_text()) == {"pid": worker.pid})
     before = file.stat().st_mtime
-    until(lambda: file.stat().st_mtime > before + 1)  # it has nothing to do, and turns
+    until(lambda: file.stat().st_mtime > before + 1)  # the control loop runs even when idle
     who = ("--worker", f"{os.uname().nodename}:{worker.pid}")
     assert ask(crew, *who)[0] == ask(crew, "--worker", "w1", "--queue", "any")[0] == 0
     assert ask(crew, "--heartbeat-file", str(file), "--max-age", "3")[0] == 0
@@ -96,7 +96,7 @@ def test_a_relative_heartbeat_file_stays_where_it_was_when_a_function_changes_th
 
 
 def test_a_restart_for_new_code_begins_where_the_worker_did(tmp_path, monkeypatch):
-    """Its command line has the relative path of manage.py."""
+    """The worker's command line has a relative path to manage.py."""
     monkeypatch.setattr(Reloader, "_watch", lambda self: None)
     monkeypatch.setattr(os, "execv", lambda *command: places.append(Path.cwd()))
     monkeypatch.setattr(sys, "argv", [str(PROJECT / "manage.py")])

@@ -1,4 +1,4 @@
-"""Guarantees of docs/guarantees.md that show without any fault."""
+"""The guarantees in docs/guarantees.md that can be tested without injecting a fault."""
 
 import pytest
 

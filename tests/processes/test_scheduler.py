@@ -1,4 +1,4 @@
-"""Schedules beside workers that die, and a database that is cut off: each slot once."""
+"""Each slot of a schedule runs once, even when workers die or the database connection is cut."""
 
 import random
 from datetime import timedelta
@@ -17,7 +17,7 @@ TENTH = timedelta(seconds=0.1)
 
 
 def each_tenth_of_a_second():
-    """More often than `every()` allows. Missed slots are made up for, so every single one has to run."""
+    """Create a schedule that is faster than `every()` allows. It catches up on missed slots, so each one must run."""
     schedule = schedules.set("often", every(seconds=1, missed="all"), add.bind(1))
     Schedule.objects.filter(id=schedule.id).update(every_seconds=0.1, revision=2)
 

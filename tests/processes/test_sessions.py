@@ -50,7 +50,7 @@ def test_sessions_do_not_pile_up(crew, database, age, tasks):  # J01
     assert most - before <= 20
     if age == 0:
         until(lambda: database.value(OTHERS) <= before)
-    clerks = len(database.sessions("dhara settle%"))  # under load there is one
+    clerks = len(database.sessions("dhara settle%"))  # the settle thread connects only under load
     assert clerks <= 1
     assert len(database.sessions("dhara %")) == 2 + clerks
 
@@ -186,7 +186,7 @@ def test_a_listener_that_hears_nothing_any_more_is_replaced(database):
         until(lambda: ears.heard() == [] and ears.hears)
         session = ears._session.raw
         assert session.info.get_parameters()["keepalives_idle"] == "30"
-        session.execute("UNLISTEN *")  # as if something in between had forgotten the connection
+        session.execute("UNLISTEN *")  # as if a proxy had silently dropped the connection
         ears._listener.test_at = 0.0
         until(lambda: ears.open(other) or ears.heard())
         assert ears._session.raw is not session

@@ -1,4 +1,4 @@
-"""Under load a worker settles on a second session; whatever happens to that, each task runs once and ends once."""
+"""Under load, a worker settles on a second session. Each task runs and ends once, even if that session fails."""
 
 import pytest
 
@@ -12,9 +12,9 @@ INSERT = """
     SELECT gen_random_uuid(), 'default', 'default', 'tests.app.tasks.add', '{"args": [1], "kwargs": {}}'
     FROM generate_series(1, %s)
 """
-#: What became of all tasks.
+#: The distinct outcomes of all tasks.
 ENDED = "SELECT DISTINCT state, failures + lost + interrupted FROM dhara_task"
-#: The settles of one statement are of one transaction.
+#: The size of the largest settle. Tasks settled by one statement have the same transaction id.
 MAX_AT_ONCE = "SELECT max(n) FROM (SELECT count(*) AS n FROM dhara_task GROUP BY xmin::text) AS batch"
 
 END_A_SETTLE = """
@@ -30,7 +30,7 @@ def load(database):
 
 
 def all_completed_once(database, worker):
-    """Wait until all have ended; the worker says of each that it has settled it."""
+    """Wait until all tasks have completed, and check that the worker logged each one once."""
     until(lambda: not left(database), 60)
     assert database.rows(ENDED) == [("COMPLETED", 0)]
     count = database.value("SELECT count(*) FROM dhara_task")
@@ -48,13 +48,13 @@ def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, dat
         database.add("", str(gate), function="tests.app.hooked.wait_for")
     worker = crew.start("--concurrency", "120", DHARA_LEASE_SECONDS=60)
     until(lambda: worker.log.count("state=RUNNING") >= 120, 60)
-    with database.connection.transaction():  # no run can be settled, so they gather
+    with database.connection.transaction():  # block settles, so that outcomes pile up
         database.rows("SELECT FROM dhara_task FOR UPDATE")
         gate.touch()
         until(lambda: database.rows("SELECT pg_stat_clear_snapshot()") and database.sessions("dhara settle%"))
     all_completed_once(database, worker)
     assert len(database.sessions("dhara settle%")) == 1
-    assert database.value(MAX_AT_ONCE) >= 50  # the locks may end in the middle of a statement
+    assert database.value(MAX_AT_ONCE) >= 50  # the locks may be released in the middle of a statement
     assert worker.stop() == 0
     until(lambda: not database.sessions("dhara settle%"))
     quiet = crew.start()

@@ -1,4 +1,4 @@
-"""How runs end is written once, whatever happens to the connection, the server or the value."""
+"""The outcome of a run is saved exactly once, despite faults in the connection, the server or the value."""
 
 import time
 
@@ -31,7 +31,7 @@ CREATE TRIGGER refuse BEFORE UPDATE OF state ON dhara_task FOR EACH ROW
 
 @pytest.fixture
 def refuse(database):
-    """Lets the next settles fail; answers how often one was tried."""
+    """Make the next settles fail. The fixture's function returns another that counts the attempts."""
 
     def refuse(code, times):
         database.rows(REFUSE.format(code=code, times=times))
@@ -147,7 +147,7 @@ def test_a_function_that_closes_its_socket_harms_only_itself(crew, database):  #
 
 
 def pickup(database, name):
-    """Seconds from an enqueue with a wake-up to the begin of the function."""
+    """The seconds from an enqueue with a notification until the task has completed."""
     begun = time.monotonic()
     task = database.add("count", name)
     until(lambda: database.states(task) == ["COMPLETED"], 30)
@@ -189,7 +189,7 @@ def test_a_hundred_ends_of_the_listener_delay_no_task(crew, database):  # B08
 
 @pytest.mark.parametrize("times", [8, pytest.param(50, marks=pytest.mark.slow)])
 def test_a_worker_survives_the_end_of_all_sessions_again_and_again(crew, database, times):  # B09
-    connections.close_all()  # not ours
+    connections.close_all()  # the test's own connections must not be terminated
     worker, ended = crew.start(), 0
     for number in range(times):
         tasks = [database.add("count", f"task {number}") for _ in range(3)]
@@ -207,7 +207,7 @@ def test_a_worker_survives_the_end_of_all_sessions_again_and_again(crew, databas
     until(lambda: database.states(last) == ["COMPLETED"], 10)
     until(lambda: not {"PENDING", "RUNNING"} & database.states(), 60)
     assert worker.stop() == 0
-    assert ended > 1  # it had come back before it was cut off again
+    assert ended > 1  # the worker reconnected between terminations
     assert "has lost the database" in worker.log
 
 

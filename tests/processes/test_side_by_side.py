@@ -1,4 +1,4 @@
-"""After a first loss, suspects run side by side in children of their own. A run that ends normally clears its task."""
+"""After a first loss, suspects run concurrently in separate child processes. A normal end clears the suspicion."""
 
 from uuid import UUID
 
@@ -21,7 +21,7 @@ def running(database):
 
 
 def pass_by(database):
-    """An ordinary task gets through, so the worker has claimed since the suspects were added."""
+    """Run an ordinary task, which proves that the worker has made a claim since the suspects were added."""
     task = database.add("count", "ordinary")
     until(lambda: database.states(task) == ["COMPLETED"], 30)
 

@@ -1,4 +1,4 @@
-"""What a run does right now: its worker tells, without its control loop waiting for anything."""
+"""A worker reports the current stack of a run, without blocking its control loop."""
 
 import json
 import re
@@ -15,7 +15,7 @@ PROCESSES = ("--processes", "1")
 
 
 def begun(database, name, function, *arguments):
-    """A task whose function has left its mark."""
+    """Add a task and wait until its function has started."""
     task = database.add(function, name, *arguments)
     until(lambda: database.effects(name) == 1)
     return task
@@ -90,11 +90,11 @@ def test_a_child_that_cannot_answer_is_told_of_and_holds_up_nobody(crew, databas
     crew.start("--processes", "2")
     held = begun(database, "held", "hold_interpreter", 4.0)
     assert ask(database, held) == {"problem": "silent"}
-    assert database.states(held) == ["RUNNING"]  # that was the fault: it could not answer while it ran
+    assert database.states(held) == ["RUNNING"]  # the child held the GIL, so it could not answer
     after = database.add("count", "after")
     until(lambda: database.states(after) == ["COMPLETED"], 5)
     until(lambda: database.states(held) == ["COMPLETED"], 20)
-    # The late answer was nobody's: the same child goes on with another one's.
+    # The late answer is discarded, and the same child answers the next request correctly.
     again = begun(database, "again", "nap", 2.0)
     assert "time.sleep(seconds)" in ask(database, again)["stack"]
 
@@ -114,7 +114,7 @@ def test_many_questions_at_once_are_all_answered(crew, database):
 
 
 def test_an_operator_sees_what_a_task_does(crew, database):
-    """From the button to the page, with a real worker: asked by one process, answered by another."""
+    """Click the admin's button, and see the stack that a real worker in another process returns."""
     client = a_client("view_task", "view_stacks")
     crew.start()
     task = begun(database, "here", "nap", 4.0)

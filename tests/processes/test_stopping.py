@@ -1,4 +1,4 @@
-"""Signals, deploys and burst runs: nothing is stranded, no attempt is spent, and the exit code is the truth."""
+"""Signals, deploys and burst runs strand no task, use up no attempt, and give the correct exit code."""
 
 import os
 import random
@@ -60,7 +60,7 @@ def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server)
     until(lambda: server.database.sessions("dhara listen%"))
     server.stop()
     worker.says("has lost the database")
-    for_as_long_as(1.5, lambda: worker.lives)  # pauses between its tries grow
+    for_as_long_as(1.5, lambda: worker.lives)  # let the reconnect delay grow
     begun = time.monotonic()
     assert worker.stop(5) == 0
     assert time.monotonic() - begun < 2
@@ -332,7 +332,7 @@ def test_a_worker_with_all_slots_full_takes_the_next_task_at_once(crew, database
     until(lambda: database.effects("nap 0") == 1, 10)
     begun = time.monotonic()
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 8, 60)
-    assert time.monotonic() - begun < 5.5  # 2.4 s of work; a poll missed would be 5 s more
+    assert time.monotonic() - begun < 5.5  # 2.4 s of work; waiting for a poll would add 5 s
 
 
 @pytest.mark.slow

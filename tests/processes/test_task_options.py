@@ -1,4 +1,4 @@
-"""Soft timeouts, at most one run, and the signals of a worker's life, in real workers."""
+"""Soft timeouts, at-most-once runs and lifecycle signals, with real workers."""
 
 import re
 from uuid import UUID

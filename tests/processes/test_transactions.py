@@ -1,4 +1,4 @@
-"""Tasks and the rows beside them, while real workers look for tasks all the time: committed or never seen."""
+"""Workers that poll constantly see a task and its business rows only after their transaction commits."""
 
 import random
 from collections import Counter
@@ -80,7 +80,7 @@ WAYS = [
 
 
 def many_orders(customer, number):
-    """Places orders in all ways, each with a name of its own, and returns those that must be there."""
+    """Place uniquely named orders in all ways. Return those that must exist, and the number of lost sessions."""
     kept, lost = [], 0
     for n in range(number):
         place, how, stays = random.choice(WAYS) if n % 50 else (by_lost_session, "", False)
@@ -109,7 +109,7 @@ def test_workers_see_what_was_committed_and_nothing_else(crew, database, setting
     kept = sorted(text for texts, _ in done for text in texts)
     until(lambda: database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'") == 0, 60)
     seen = Counter(text for (text,) in database.rows("SELECT task FROM app_effect"))
-    assert sorted(seen) == kept  # "without its row" would stand here of a task that started too early
+    assert sorted(seen) == kept  # a task that started too early would add "without its row"
     assert set(seen.values()) == {1}
     assert sum(lost for _, lost in done) == 4 * each / 50, "no session was lost"
     assert len(kept) < 4 * each, "nothing was rolled back"

@@ -9,13 +9,13 @@ import pytest
 from django_dhara.tasks import task
 from tests.support.processes import until
 
-#: Each durable write, such as a heartbeat, would save the claim before it.
+#: Heartbeats and sweeps must be rare, because any durable write would also flush the claim before it.
 QUIET = {"DHARA_DURABLE_CLAIMS": 0, "DHARA_LEASE_SECONDS": 120, "DHARA_SWEEP_SECONDS": 30}
 
 
 @task
 def wait_for_file(folder):
-    """Returns the number of its start once the file of that number exists. It writes nothing to the database."""
+    """On the nth start, wait for the file "end n" and return n. This writes nothing to the database."""
     number = len(list(Path(folder).glob("start *"))) + 1
     Path(folder, f"start {number}").touch()
     while not Path(folder, f"end {number}").exists():
@@ -34,7 +34,7 @@ def lazy_server(server):
 
 @contextmanager
 def undone_claim(server, crew, worker, base):
-    """A task that is PENDING although it runs in the worker, which is frozen meanwhile; and the task's folder."""
+    """Yield the id and folder of a task that is PENDING again, although it is running in the frozen worker."""
     for trial in range(5):
         folder = base / str(trial)
         folder.mkdir()
@@ -81,7 +81,7 @@ def test_if_another_worker_is_first_only_its_run_counts(lazy_server, server_crew
     assert outcome(crew.database, id_) == (2, 1, crew.id_of(other))
 
 
-#: It runs at the commit of a claim, and stores whether that waits for the disk.
+#: A trigger that records, when a claim commits, whether the commit waits for the disk.
 WITNESS = """
 CREATE FUNCTION witness() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     UPDATE dhara_task SET progress = to_jsonb(current_setting('synchronous_commit')) WHERE id = NEW.id;

@@ -1,4 +1,4 @@
-"""dhara_stats and dhara_top: what they say, and a real terminal that is given back as it was."""
+"""The output of dhara_stats and dhara_top, and how dhara_top restores a real terminal."""
 
 import errno
 import fcntl
@@ -146,7 +146,7 @@ class Screen:
         self._reader.start()
 
     def _own(self):
-        # Whoever runs the tests in the background has it ignored, and so would we.
+        # SIGINT is ignored if the tests run in the background, and the child would inherit that.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         fcntl.ioctl(self._slave, termios.TIOCSCTTY, 0)
 
@@ -167,7 +167,7 @@ class Screen:
 
     @property
     def frames(self):
-        """Each picture as lines, without its colours; the last may not be complete."""
+        """Each frame as a list of lines, without colors. The last frame may be incomplete."""
         pictures = self.written.split("\x1b[H")[1:]
         return [re.sub(r"\r|\x1b\[[\d;?]*[a-zA-Z]", "", picture).split("\n") for picture in pictures]
 

@@ -1,1 +1,1 @@
-"""Upgrades: `dhara_migrate`, and this version beside the one before it."""
+"""Tests of upgrades: `dhara_migrate`, and running this version alongside the previous one."""

@@ -1,4 +1,4 @@
-"""Databases of a test's own, empty or with the tables of one version, and a project whose migrations it writes."""
+"""Fixtures for per-test databases, empty or migrated to one version, and a project with generated migrations."""
 
 from uuid import uuid4
 
@@ -13,7 +13,7 @@ from tests.upgrades.versions import NAMES, Version
 
 
 class Databases:
-    """Empty databases on the server of the tests, or copies of one that was made here; all dropped at the end."""
+    """Creates databases on the test server, empty or from a template, and drops them all at the end."""
 
     def __init__(self):
         self._where = test_database()
@@ -35,7 +35,7 @@ class Databases:
 
 @pytest.fixture(scope="session")
 def _server(django_db_setup, django_db_blocker):
-    """The server of the tests is up, and known by its address."""
+    """Make sure that the test server is running and that its address is known."""
     with django_db_blocker.unblock():
         connections["default"].ensure_connection()
 
@@ -49,13 +49,13 @@ def databases(_server):
 
 @pytest.fixture
 def database(databases):
-    """One of them."""
+    """A new, empty database."""
     return databases.make()
 
 
 @pytest.fixture
 def garden(database, tmp_path):
-    """A project on it whose migrations are still to be written."""
+    """A project that uses `database` and has no migrations yet."""
     garden = Garden(tmp_path, {"default": database.parameters})
     yield garden
     garden.end()
@@ -63,7 +63,7 @@ def garden(database, tmp_path):
 
 @pytest.fixture(scope="session")
 def folders(tmp_path_factory):
-    """Where the code of each version lies."""
+    """The source folder of each version."""
     return {"previous": checked_out(versions.previous(), tmp_path_factory), "present": versions.PROJECT}
 
 
@@ -75,7 +75,7 @@ def both(folders, database, tmp_path):
 
 @pytest.fixture
 def crews(both):
-    """Workers of each version, by its name."""
+    """A crew of workers for each version, by version name."""
     crews = {version.name: version.crew() for version in both}
     yield crews
     for crew in crews.values():
@@ -84,7 +84,7 @@ def crews(both):
 
 @pytest.fixture
 def make_tables(both):
-    """Makes the tables of the version with this name, which are seen to be that version's."""
+    """Return a function that creates the tables of the named version, and checks their newest migration."""
 
     def make(name):
         version = both[NAMES.index(name)]

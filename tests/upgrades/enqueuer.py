@@ -1,4 +1,4 @@
-"""Enqueues a bit of everything with the django_dhara that it finds; prints the ids by how their tasks must end.
+"""Enqueue many kinds of tasks with the django_dhara on the path, and print their ids by expected final state.
 
 python enqueuer.py QUEUE
 """

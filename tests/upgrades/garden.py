@@ -1,4 +1,4 @@
-"""A project of its own in a temporary folder: an app `garden`, whose migrations a test writes, changes and deletes."""
+"""A temporary project with an app `garden`, whose migrations a test writes, changes and deletes."""
 
 import json
 import sys
@@ -52,7 +52,7 @@ class Garden:
         self._last = []
 
     def write(self, name, operation, *, after=None, replaces=(), atomic=True):
-        """A migration; `operation` is SQL, or Python from its bracket on. It comes after the one written before."""
+        """Write a migration, by default after the previous one. `operation` is SQL or the source of an operation."""
         if operation.isupper() or " " in operation.split("(")[0]:
             operation = f"migrations.RunSQL({operation!r}, migrations.RunSQL.noop)"
         dependencies = [("garden", other) for other in (self._last[-1:] if after is None else after)]
@@ -70,7 +70,7 @@ class Garden:
         self.path(name).write_text(source.replace(old, new))
 
     def start(self, *words, **env):
-        """Start `dhara_migrate` with these words; or `migrate`, where it is the first of them."""
+        """Start `dhara_migrate` with these arguments, or `migrate` if that is the first argument."""
         if not words or words[0] not in ("dhara_migrate", "migrate"):
             words = ("dhara_migrate", *words)
         env = {"GARDEN_DATABASES": json.dumps(self.databases), "PYTHONDONTWRITEBYTECODE": 1, **env}
@@ -85,7 +85,7 @@ class Garden:
         return process
 
     def run(self, *words, code=0, **env):
-        """The same, to its end; what it wrote."""
+        """Like `start`, but wait for the process, check its exit code and return its output."""
         process = self.start(*words, **env)
         assert process.ends(60) == code, process.log
         return process.log

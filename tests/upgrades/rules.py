@@ -1,7 +1,7 @@
-"""What an operation of our migrations may be, so that it holds up no enqueue and no worker on a table of any size.
+"""Rules for the operations in our migrations, so that they never block enqueues or workers, however large the table.
 
-On a table that is there already: no rewrite, no check of all rows under a lock that stops writes, and nobody waits for
-a lock for long while everybody else queues up behind. On a table that the same migration makes, anything.
+On an existing table, an operation must not rewrite it, scan it under a lock that blocks writes, or wait long for a lock
+while other sessions queue behind it. Anything is allowed on a table that the same migration creates.
 """
 
 import re
@@ -20,13 +20,13 @@ from django.db.models.functions import Now
 
 from django_dhara.migrations._operations import AddTimesCheck, KeepHeldTasks, ReplaceCheck, RunDeferredSQL
 
-#: They touch no row and take no lock that stops reads or writes; ValidateConstraint reads beside both. What a migration
-#: defers are the indexes and constraints of the tables that it makes, and of added fields, which are looked at below.
+#: These change no rows and take no lock that blocks reads or writes. ValidateConstraint scans without blocking either.
+#: Deferred SQL only creates the indexes and constraints of new tables, and of added fields, which are checked below.
 HARMLESS = (
     AddIndexConcurrently,
     RemoveIndexConcurrently,
-    AddTimesCheck,  # it waits for its lock for three seconds, by itself
-    ReplaceCheck,  # the same
+    AddTimesCheck,  # sets its own lock timeout of three seconds
+    ReplaceCheck,  # also sets its own lock timeout
     KeepHeldTasks,
     RunDeferredSQL,
     ValidateConstraint,
@@ -34,7 +34,7 @@ HARMLESS = (
     migrations.AlterModelOptions,
     migrations.CreateModel,
 )
-#: They need ACCESS EXCLUSIVE for a moment, and so must not wait for it for long: LOCK_TIMEOUT comes before them.
+#: These briefly need an ACCESS EXCLUSIVE lock, so LOCK_TIMEOUT must come before them to keep the wait short.
 BRIEF = (
     AddConstraintNotValid,
     migrations.AddField,
@@ -42,16 +42,16 @@ BRIEF = (
     migrations.RemoveConstraint,
     migrations.RemoveField,
 )
-#: Against a reader who does not end: after so long the migration gives up, and can be tried again.
+#: If a long transaction holds a lock, the migration gives up after this timeout and can be run again.
 LOCK_TIMEOUT = re.compile(r"\s*SET LOCAL lock_timeout = '[1-3]s';?\s*", re.IGNORECASE)
 #: These storage parameters need only SHARE UPDATE EXCLUSIVE.
 TUNING = re.compile(r"ALTER TABLE \w+ SET \(((fillfactor|autovacuum_\w+) = [\d.]+(, )?)+\)")
-#: Does what it says once, for all rows: Django's Now() is PostgreSQL's STATEMENT_TIMESTAMP(), which is not volatile.
+#: Defaults that are evaluated once for all rows. Django's Now() is STATEMENT_TIMESTAMP(), which is not volatile.
 CONSTANT = (Value, Now)
 
 
 def faults(migration: migrations.Migration) -> Iterator[str]:
-    """Each operation of a migration that would hold somebody up, and why."""
+    """Yield a message for each operation of the migration that would block other sessions."""
     new, patient = set[str](), True
     for operation in migration.operations:
         model = getattr(operation, "model_name", getattr(operation, "name", "")).lower()

@@ -1,4 +1,4 @@
-"""The digest of a migration: the same for every form of it, another one for everything that it does otherwise."""
+"""The digest of a migration ignores formatting, but changes with anything that the migration does differently."""
 
 import ast
 
@@ -28,7 +28,7 @@ class Migration(migrations.Migration):
         migrations.RunSQL("SELECT 1" " + 1", reverse_sql=None),
     ]
 '''
-#: Of SOURCE, on every Python: a digest that was kept on one of them is compared on the next.
+#: The digest of SOURCE. It must be the same on every Python version, because stored digests outlive upgrades.
 PINNED = "1:bcc5ef14f2fa8bb3840981ee29f2884ed77125deccf4e1c498eef6ea46206397"
 
 FORMS = {
@@ -87,7 +87,7 @@ def test_a_change_is_another_migration(change):
 
 
 def test_what_python_prints_of_its_tree_is_the_same_migration():
-    """As strong a formatter as there is: all layout, all comments and all quotes are its own."""
+    """`ast.unparse` is the most thorough formatter there is: it replaces all layout, comments and quotes."""
     assert digest_of(ast.unparse(ast.parse(SOURCE))) == digest_of(SOURCE)
     for path in (PROJECT / "django_dhara/migrations").glob("0*.py"):
         source = path.read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Held tasks during an upgrade: beside workers of the first release, on its tables, and on the way back."""
+"""Held tasks during an upgrade: with workers of the first release, on its tables, and when reversing migrations."""
 
 import pytest
 from django.core.management import CommandError
@@ -23,7 +23,7 @@ def folders(tmp_path_factory):
 
 @pytest.fixture
 def connection(database, settings, django_db_blocker):
-    """This process enqueues in the database of both versions."""
+    """Make this process enqueue in the database that both versions use."""
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "upgraded"}}}
     with django_db_blocker.unblock(), connected("upgraded", {"NAME": database.parameters["dbname"]}) as connection:
         yield connection
@@ -35,7 +35,7 @@ def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews,
     after, limited = count.using(after=first).enqueue("after"), render.enqueue("limited")
     old = crews["previous"].start()
     assert first.wait(30) == 3
-    assert add.using(priority=-1).enqueue(2).wait(30) == 4  # it has passed over the others
+    assert add.using(priority=-1).enqueue(2).wait(30) == 4  # so the worker has skipped the held tasks
     assert database.rows("SELECT state, lease FROM dhara_task WHERE finished_at IS NULL") == [("HELD", 0)] * 2
     crews["present"].start()
     assert (after.wait(30), limited.wait(30)) == (None, "limited")
@@ -46,7 +46,7 @@ def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews,
 def test_a_new_worker_waits_for_the_tables_and_then_keeps_limits(crews, database, make_tables, connection, tmp_path):
     make_tables("previous")
     worker, go = crews["present"].run("dhara_worker"), tmp_path / "go"
-    older = database.add("", "page", str(go), function=render.module_path)  # the first release knows no limits
+    older = database.add("", "page", str(go), function=render.module_path)  # the first release has no limits
     until(lambda: "Waiting for migrations" in worker.log, 30)
     migrate(connection)
     last = echo.enqueue(enqueue_many([render.bind("page", str(go))] * 3))

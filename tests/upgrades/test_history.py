@@ -1,4 +1,4 @@
-"""`dhara_migrate` applies nothing when an applied migration was renamed, deleted or changed since, and says which."""
+"""`dhara_migrate` applies nothing if an applied migration was renamed, deleted or changed, and names it."""
 
 import ast
 import os
@@ -15,7 +15,7 @@ RELEASED = "36add36a08f84050d141edcb0ed3b89f2f11345d"
 
 @pytest.fixture
 def planted(garden):
-    """Two migrations that are applied and kept, and a third one that is new."""
+    """A project with two applied migrations whose digests are stored, and a third that is not applied."""
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.write("0002_size", "ALTER TABLE bed ADD size int")
     garden.run()
@@ -33,7 +33,7 @@ def kept(database):
 
 
 def only_line(log):
-    """A refusal is one line."""
+    """Assert that the log has a single line, and return it."""
     [line] = log.splitlines()
     return line
 
@@ -60,7 +60,7 @@ def test_a_changed_migration_is_refused_until_a_person_accepts_it(planted, datab
     assert "Applying garden.0003_name... OK" in planted.run("--accept", "garden.0002_size")
     assert "No migrations to apply." in planted.run()
     assert database.rows("SELECT name FROM dhara_migration WHERE accepted_at IS NOT NULL") == [("0002_size",)]
-    planted.change("0002_size", "size bigint", "size int")  # what was accepted is the new text, not any text
+    planted.change("0002_size", "size bigint", "size int")  # accepting one change does not accept later ones
     planted.run(code=1)
 
 
@@ -112,7 +112,7 @@ def test_several_troubles_are_told_at_once(planted):
 def test_what_plain_migrate_has_applied_is_the_baseline(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.run("migrate")
-    garden.change("0001_initial", "id int", "id bigint")  # nobody has looked at it yet
+    garden.change("0001_initial", "id int", "id bigint")  # no digest is stored yet
     assert kept(database) == {}
     garden.run()
     assert set(kept(database)) == {"0001_initial"}
@@ -132,26 +132,26 @@ def test_what_was_unapplied_is_forgotten(planted, database):
 def test_a_squash_is_understood_at_each_of_its_steps(planted, database):
     planted.run()
     before = kept(database)
-    # 1. The squashed migration stands beside those that it replaces.
+    # 1. The squashed migration exists alongside those that it replaces.
     planted.write("0001_squashed_0002", "CREATE TABLE bed (id int, size int)", after=[])
     replaced = [("garden", "0001_initial"), ("garden", "0002_size")]
     planted.change("0001_squashed_0002", "replaces = []", f"replaces = {replaced}")
     planted.run()
     assert set(kept(database)) == {*before, "0001_squashed_0002"}
-    # 2. These go, and what depended on them depends on the squashed one.
+    # 2. The replaced migrations are deleted, and their dependents now depend on the squashed one.
     planted.path("0001_initial").unlink()
     planted.path("0002_size").unlink()
     planted.change("0003_name", "0002_size", "0001_squashed_0002")
     planted.run("--check")
     assert "No migrations to apply." in planted.run()
-    # 3. And so does the list of what it replaces; Django still remembers their names.
+    # 3. The `replaces` list is deleted, too. Django's table still has the old names.
     source = planted.path("0001_squashed_0002").read_text()
     planted.path("0001_squashed_0002").write_text(
         "\n".join(line for line in source.splitlines() if "replaces" not in line)
     )
     planted.run("--check")
     assert "No migrations to apply." in planted.run()
-    # What it does is looked after like what any other does.
+    # Changes to the squashed migration are detected like any others.
     planted.change("0001_squashed_0002", "size int", "size bigint")
     assert "garden.0001_squashed_0002 was changed" in planted.run(code=1)
 
@@ -166,7 +166,7 @@ def test_a_squash_on_an_empty_database_is_understood(garden, database):
 
 def test_migrations_of_an_app_that_left_the_project_are_not_missing(planted, database):
     database.rows("INSERT INTO django_migrations (app, name, applied) VALUES ('pond', '0001_initial', now())")
-    planted.run("--check", code=1)  # of the new one
+    planted.run("--check", code=1)  # 0003_name is not applied yet
     planted.run()
     planted.run("--check")
 
@@ -182,7 +182,7 @@ def test_code_that_is_older_than_the_tables_may_be_let_pass(planted, database):
     assert "Applied by a newer version of the code: garden.0002_size, garden.0003_name." in planted.run("--allow-newer")
     planted.run("--check", DHARA_MIGRATE_ALLOW_NEWER="1")
     assert set(kept(database)) == {"0001_initial", "0002_size", "0003_name"}
-    # Not if it has something to apply, nor if something older is missing.
+    # --allow-newer does not help if there are migrations to apply, or if an older one is missing.
     planted.write("0002_other", "SELECT 1", after=["0001_initial"])
     assert "garden.0002_size was applied and is now gone" in only_line(planted.run("--allow-newer", code=1))
     planted.path("0002_other").unlink()
@@ -206,7 +206,7 @@ def test_ours_that_were_written_anew_are_those_that_were_released(garden, databa
     after = database.rows(digests)
     assert after[: len(before)] == before
     garden.run("--check", "--allow-newer", **old)
-    # Back, on tables that today's version has made.
+    # Run the old release on tables that the current version has created.
     garden.run("dhara", "zero")
     garden.run()
     assert database.rows(digests) == after

@@ -1,4 +1,4 @@
-"""Our migrations go on when they are run again, wherever they were cut; and databases of other kinds take them."""
+"""Our migrations resume after an interruption at any point, and also run on other kinds of database."""
 
 import psycopg
 import pytest
@@ -10,7 +10,7 @@ from tests.support.upgrades import ZERO, connected, migrate, migrate_with_cuts, 
 
 @pytest.fixture
 def connection(database, django_db_blocker):
-    """Django's, to an empty database."""
+    """A Django connection to an empty database."""
     with django_db_blocker.unblock(), connected("empty", {"NAME": database.parameters["dbname"]}) as connection:
         yield connection
 
@@ -86,7 +86,7 @@ def test_sqlite_takes_our_migrations_there_and_back(sqlite):
 
 
 class Elsewhere:
-    """A router that has the tables of the queue in another database, and asks for the model."""
+    """A router that keeps Dhara's tables out of this database, and decides by the model name."""
 
     def allow_migrate(self, db, app_label, model_name=None, **hints):
         return app_label != "dhara" or model_name is None
@@ -94,7 +94,8 @@ class Elsewhere:
 
 @pytest.mark.parametrize("kind", ["connection", "sqlite"])
 def test_a_database_without_the_queue_gets_nothing(kind, request, monkeypatch):
-    elsewhere = request.getfixturevalue(kind)  # first: the database of all tests may be made for it, with all tables
+    # Create this before setting the router: it may create the main test database, which needs all tables.
+    elsewhere = request.getfixturevalue(kind)
     monkeypatch.setattr(router, "routers", [Elsewhere()])
     migrate(elsewhere)
     assert tables(elsewhere) == set()

@@ -1,4 +1,4 @@
-"""The newer migrations on a table of a million rows, while workers of the version before go on."""
+"""Applying the newer migrations to a million rows, while workers of the previous version keep running."""
 
 from contextlib import contextmanager
 from threading import Event, Thread
@@ -12,7 +12,7 @@ from tests.upgrades import versions
 pytestmark = pytest.mark.slow
 
 ROWS = 1_000_000
-#: What "a moment" is: nobody notices an enqueue that takes so long.
+#: The longest acceptable delay of an enqueue, in seconds.
 MOMENT = 0.5
 FILL = f"""
 INSERT INTO dhara_task (id, backend, queue, function, payload, state, run_at, finished_at, lease)
@@ -30,13 +30,13 @@ WHERE relation = ANY(ARRAY(SELECT oid FROM pg_class WHERE relname LIKE 'dhara\\_
 
 
 class Watch:
-    """Looks every few milliseconds for locks that stop writes, on tables and indexes that are there at its start."""
+    """Polls every few milliseconds for locks that block writes, on the tables and indexes that exist at its start."""
 
     def __init__(self, parameters):
         self._database = Database(**parameters)
         self._newest = self._database.value("SELECT max(oid::bigint) + 1 FROM pg_class")
         self._end, self._thread = Event(), Thread(target=self._look, daemon=True)
-        #: For how long such a lock was held or waited for without a break; how often it was looked.
+        #: The longest continuous time for which such a lock was held or awaited, and the number of polls.
         self.longest, self.looks = 0.0, 0
 
     def _look(self):
@@ -61,7 +61,7 @@ class Watch:
 
 @pytest.fixture
 def filled(both, make_tables, database):
-    """A million rows on the tables of the version before."""
+    """A million rows in the tables of the previous version."""
     make_tables("previous")
     database.rows(FILL)
     database.rows("VACUUM ANALYZE dhara_task")
@@ -71,7 +71,7 @@ def filled(both, make_tables, database):
 
 @contextmanager
 def traffic(database):
-    """Somebody enqueues all the time; yields the times that this took, in seconds."""
+    """Enqueue continuously in a thread, and yield a list of the durations in seconds."""
     other, took, end = Database(**database.parameters), [], Event()
 
     def enqueue():
@@ -116,7 +116,7 @@ def test_newer_migrations_hold_up_nobody_on_a_million_rows(filled, both, crews):
 
 @pytest.mark.timeout(300)
 def test_the_watch_sees_an_index_that_is_built_under_a_lock(filled):
-    """What the test above would say of a bad migration: on this machine a million rows take longer than a moment."""
+    """Show that the test above would catch a bad migration: indexing a million rows takes longer than MOMENT."""
     with traffic(filled) as took, Watch(filled.parameters) as watch:
         before = len(took)
         filled.rows("CREATE INDEX some_index ON dhara_task (md5(function || queue || id::text))")

@@ -1,4 +1,4 @@
-"""Two deploys cannot migrate at once: one of them works, the others wait, and then find nothing to do."""
+"""Two deploys cannot migrate at once: one migrates, while the others wait and then find nothing to do."""
 
 import os
 import shutil
@@ -35,7 +35,7 @@ def closed_gate(database):
 
 
 def stands_at_the_gate(database):
-    """The session of a dhara_migrate that is in the middle of its migration."""
+    """Wait until a migration blocks on GATE, and return the pid of its session."""
     waiting = """SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)
                  WHERE locktype = 'advisory' AND objid = %s AND NOT granted AND datname = current_database()"""
     return until(lambda: database.rows(waiting, GATE))[0][0]
@@ -47,7 +47,7 @@ def applied(database):
 
 @pytest.fixture
 def gated(garden):
-    """A migration that is slow, and one after it."""
+    """A project whose first migration blocks on GATE, followed by a second one."""
     garden.write("0001_initial", f"{HOLD}; CREATE TABLE bed (id int)")
     garden.write("0002_size", "ALTER TABLE bed ADD size int")
     return garden
@@ -97,7 +97,7 @@ def test_kill_9_frees_the_lock_when_the_server_has_ended_what_was_under_way(gate
         second.says(AT_WORK)
         first.kill()
         assert first.popen.returncode == -signal.SIGKILL
-        # The server does not know yet. Its session still stands in the migration: nobody else may begin.
+        # The server has not noticed the kill yet. The session is still in the migration, so no other may start.
         for_as_long_as(1.2, lambda: [found for found, _ in database.rows(LOCKS)] == [pid] and second.lives)
     assert second.ends(20) == 0
     assert "Applying garden.0001_initial... OK" in second.log
@@ -155,12 +155,12 @@ def test_a_migration_that_closes_the_connection_is_the_last_one(garden, database
     assert applied(database) == ["0001_initial"]
     assert "Applying garden.0002_table... OK" in garden.run()
     garden.write("0003_again", "migrations.RunPython(lambda apps, editor: editor.connection.close())", atomic=False)
-    assert "has lost its lock" in garden.run(code=1)  # after the last one, too
+    assert "has lost its lock" in garden.run(code=1)  # also detected after the last migration
 
 
 @pytest.mark.slow
 def test_who_waits_does_not_hold_up_a_concurrent_index(garden, database):
-    """`pg_advisory_lock` would be a statement with a snapshot, for which the index waits, and it for the index."""
+    """A blocking `pg_advisory_lock` would hold a snapshot. The index build would wait for it, and deadlock."""
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.write("0002_index", "CREATE INDEX CONCURRENTLY bed_id ON bed (id)", atomic=False)
     garden.run("garden", "0001")
@@ -208,7 +208,7 @@ def test_a_database_that_is_not_ours_is_refused(garden):
 
 
 class Pooler:
-    """PgBouncer in transaction mode before the garden's database, and `garden` behind it."""
+    """Starts PgBouncer in transaction mode, and points `garden` at it."""
 
     def __init__(self, folder, garden):
         where = garden.databases["default"]
@@ -223,10 +223,10 @@ class Pooler:
             "pool_mode = transaction\ndefault_pool_size = 2\n"
         )
         ini.chmod(0o644)
-        # It refuses to run as root; and the server's socket is for the account that the server runs under.
+        # PgBouncer refuses to run as root, and the server's socket belongs to the server's OS user.
         owner = Path(where["HOST"]).stat() if os.geteuid() == 0 else None
         account = {"user": owner.st_uid, "group": owner.st_gid} if owner else {}
-        with ini.open() as file:  # whose folder that account may not enter
+        with ini.open() as file:  # pass a descriptor, because that user cannot enter the folder
             self._process = subprocess.Popen(
                 [shutil.which("pgbouncer") or "/usr/sbin/pgbouncer", "-q", f"/dev/fd/{file.fileno()}"],
                 pass_fds=[file.fileno()], stdin=subprocess.DEVNULL, cwd="/", **account,
@@ -255,7 +255,7 @@ def pooler(garden, tmp_path):
 
 def test_a_pooler_is_refused_and_a_direct_way_past_it_is_taken(garden, pooler, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
-    garden.run("dhara_migrate", "--check", code=1)  # asks through it, which does no harm
+    garden.run("dhara_migrate", "--check", code=1)  # --check is safe through a pooler
     [line] = garden.run(code=1).splitlines()
     assert line.startswith("CommandError: The connection to DATABASES['default'] goes through a pooler (")
     assert "--dsn" in line

@@ -1,4 +1,4 @@
-"""None of our migrations after the first holds up a queue in production; and the rules would notice one that did."""
+"""None of our migrations after the first blocks a production queue, and the rules would catch one that did."""
 
 import pytest
 from django.contrib.postgres import operations as postgres

@@ -1,7 +1,7 @@
-"""What was written against a release finds its modules, names and arguments.
+"""Code written for a release still finds its modules, names and arguments.
 
-`surface.json` has every module of commit 36add36 with its public names: a function with its arguments, a class with its
-members. `surface_dc27481.json` has the same for that commit. Such a list is never edited.
+`surface.json` lists the public names in every module of commit 36add36, with the arguments of functions and the members
+of classes. `surface_dc27481.json` does the same for that commit. Never edit these files.
 """
 
 import inspect
@@ -21,7 +21,7 @@ SURFACES = {
     release: json.loads(Path(__file__).with_name(name).read_text(encoding="utf-8"))
     for release, name in (("36add36", "surface.json"), ("dc27481", "surface_dc27481.json"))
 }
-#: What nobody calls but the worker itself, and has to be told more than it was.
+#: Only the worker calls these, and they now need more arguments than in the release.
 INTERNAL = {
     "django_dhara.worker.hand.Hand",
     "django_dhara.news.of_settled",
@@ -30,7 +30,7 @@ INTERNAL = {
 
 
 def takes(function, arguments):
-    """Can it still be called with these?"""
+    """Can the function still be called with these arguments?"""
     parameters = inspect.signature(function).parameters
     kinds = {parameter.kind for parameter in parameters.values()}
     names = [name.rstrip("=") for name in arguments if not name.startswith("*")]
@@ -44,7 +44,7 @@ def takes(function, arguments):
 
 
 def missing(thing, was, path):
-    """What a released name no longer has."""
+    """Yield the members and signatures that a released object no longer has."""
     if path in INTERNAL:
         return
     if isinstance(was, list) and not takes(thing, was):
@@ -54,7 +54,7 @@ def missing(thing, was, path):
             *getattr(thing, "base_fields", ()),
             *getattr(thing, "__annotations__", ()),
         }:
-            continue  # Django takes it out of the class; or a field of a dataclass that has no default
+            continue  # Django removes it from the class, or it is a dataclass field without a default
         if not hasattr(thing, name):
             yield f"{path}.{name}"
         elif isinstance(arguments, list):
@@ -92,7 +92,7 @@ assert old is new is rules and new.__name__ == "django_dhara.limits.rules"
 
 
 def functions_of(release):
-    """The path under which the release has defined each of its functions and classes, and what that is now."""
+    """Yield the module path of each function and class in the release, with the current object."""
     for path, names in SURFACES[release].items():
         for name, was in names.items():
             thing = inspect.unwrap(getattr(import_module(path), name))

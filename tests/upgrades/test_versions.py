@@ -1,4 +1,4 @@
-"""This version beside the one before it, on the tables of both: a deploy replaces neither all at once."""
+"""This version and the previous one work together on the tables of either, as they must during a deploy."""
 
 import signal
 
@@ -34,7 +34,7 @@ def test_both_versions_enqueue_and_run_on_the_tables_of_either(both, crews, data
 
 
 def ends(database, ids):
-    """How these tasks ended and which worker ran them, once all have."""
+    """Wait for these tasks to end, and return their final states and the names of their workers."""
     statement = """
         SELECT state, worker.name FROM dhara_task AS task LEFT JOIN dhara_worker AS worker ON worker.id = worker_id
         WHERE task.id::text = ANY(%s) AND finished_at IS NOT NULL
@@ -53,7 +53,7 @@ def ends(database, ids):
     ],
 )
 def test_either_version_takes_over_from_the_other(both, crews, database, killed, tables, make_tables, tmp_path):
-    """What a killed worker had is rescued by the other version, and what a stopped one had is handed over."""
+    """The other version rescues the task of a killed worker, and takes over that of a stopped worker."""
     make_tables(tables)
     [heir] = [name for name in NAMES if name != killed]
     first = crews[killed].start("--drain-timeout", "0.1")
@@ -75,7 +75,7 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
 
 @pytest.mark.slow
 def test_a_deploy_with_traffic(both, crews, database, make_tables):
-    """Tables first, then workers one by one; enqueuers of both go on all the time."""
+    """Migrate first, then replace the workers one by one, while both versions keep enqueueing."""
     previous, present = both
     make_tables("previous")
     old = crews["previous"].start()
@@ -92,7 +92,7 @@ def test_a_deploy_with_traffic(both, crews, database, make_tables):
     for answer in answers:
         assert {state for state, _ in ends(database, answer["COMPLETED"])} == {"COMPLETED"}
     assert database.value("SELECT count(*) FROM dhara_task WHERE lost + interrupted > 0") == 0
-    # And back, with the new tables.
+    # Roll the code back, but keep the new tables.
     old = crews["previous"].start()
     assert new.stop(30) == 0
     back = previous.enqueue("six")

@@ -1,4 +1,4 @@
-"""The version before this one, taken from the history of the repository, and how to run either."""
+"""Checks out the previous version from the repository's history, and runs either version."""
 
 import io
 import json
@@ -15,12 +15,12 @@ from tests.support.processes import Crew, Process
 HERE = Path(__file__).parent
 
 NAMES = ("previous", "present")
-#: The first release. Its data opens in every later version.
+#: The first release. Every later version can read its data.
 FIRST = "36add36a08f84050d141edcb0ed3b89f2f11345d"
 
 
 class NoHistory(Exception):
-    """The commit of the version before is not here: a shallow clone, or a source package."""
+    """The previous version's commit is unavailable, as in a shallow clone or a source package."""
 
 
 def previous():
@@ -31,7 +31,7 @@ def previous():
 
 
 def files_of(commit, folder):
-    """Put everything that `commit` holds into a folder."""
+    """Extract the files of `commit` into a folder."""
     archive = subprocess.run(["git", "archive", "--format=tar", commit], cwd=PROJECT, capture_output=True)
     if archive.returncode:
         raise NoHistory(archive.stderr.decode().strip())
@@ -68,7 +68,7 @@ class Version:
         assert migrate.ends(60) == 0, migrate.log
 
     def enqueue(self, queue):
-        """Have this version enqueue a bit of everything, see enqueuer.py."""
+        """Run enqueuer.py with this version, and return the ids that it prints."""
         enqueuer = self._start(str(HERE / "enqueuer.py"), queue)
         assert enqueuer.ends(30) == 0, enqueuer.log
         answer = json.loads(enqueuer.log.splitlines()[-1])

@@ -1,1 +1,1 @@
-"""The functions that run under faults, and what their worker writes down."""
+"""The functions that run under faults, and the code that records what their workers do."""

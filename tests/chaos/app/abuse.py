@@ -1,4 +1,4 @@
-"""Functions that abuse their worker: what they raise, what they return, what they leave behind, how they kill it."""
+"""Functions that misbehave: they raise or return unusual values, leave state behind, or kill their process."""
 
 import asyncio
 import os
@@ -52,7 +52,7 @@ def _ask(statement):
 
 
 def _shut(descriptor):
-    """Not `os.close`: its number would be given to another thread's connection, and two sessions share a socket."""
+    """Shut a socket down. After `os.close`, another thread could reuse the descriptor while it is still in use."""
     with socket.socket(fileno=os.dup(descriptor)) as same:
         same.shutdown(socket.SHUT_RDWR)
 
@@ -83,7 +83,7 @@ def abuses(context, uid, how):
 
 @task(takes_context=True, max_attempts=2)
 def kills(context, uid, how):
-    """Its process, each time: DEAD after its budget."""
+    """Kill the process on every run, until the task has no retries left and is DEAD."""
     with recorded(context, uid):
         recording.ledger.write("witness", code="F18", how=how)
         recording.ledger.write("fault", kind="kill by poison", pids=[os.getpid()])

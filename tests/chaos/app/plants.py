@@ -1,7 +1,7 @@
-"""Bugs to plant: each patches this process, never the product's files, and a run must find it.
+"""Deliberate bugs that a run must find. Each one patches the current process, never the source files.
 
-A chaos run that finds nothing proves something only if it would have found these. `FOUND_BY` says by which profile and
-under which rules.
+A chaos run that finds nothing proves something only if it would have found these. `FOUND_BY` lists the profile and the
+rules that find each bug.
 """
 
 import os
@@ -13,7 +13,7 @@ from threading import BoundedSemaphore
 from tests.chaos.mixed.plants import PLANTS as MIXED
 from tests.chaos.plan import Plan
 
-#: name: (profile, rules one of which must be broken)
+#: Maps a bug to the profile that finds it and a set of rules, at least one of which must be violated.
 FOUND_BY = {
     "settle by state": ("A", {"I5", "I6", "I20"}),
     "attempt counted late": ("A", {"I7"}),
@@ -45,7 +45,7 @@ def plant():
 
 
 def _settle_by_state():
-    settle = import_module("django_dhara.lifecycle.settle")  # not the function of that name
+    settle = import_module("django_dhara.lifecycle.settle")  # the package has a function of the same name
 
     for name in ("_SETTLE", "_COMPLETE"):
         for guard in (
@@ -58,7 +58,7 @@ def _settle_by_state():
 
 
 def _settle_by_any_worker():
-    """The number of the lease is the only guard."""
+    """Guard settles only by the lease number, not by the worker."""
     for module, name, guard, instead in (
         ("settle", "_SETTLE", "AND task.worker_id = %(worker)s", ""),
         ("settle", "_COMPLETE", "AND task.worker_id = %(worker)s", ""),
@@ -70,8 +70,8 @@ def _settle_by_any_worker():
 
 
 def _attempt_counted_late():
-    """A loss is not counted when the task is taken back: nobody is left to count it later."""
-    rescue = import_module("django_dhara.lifecycle.rescue")  # not the function of that name
+    """Do not count the loss when a task is rescued. Its worker is dead, so the loss is never counted."""
+    rescue = import_module("django_dhara.lifecycle.rescue")  # the package has a function of the same name
 
     assert "lost = task.lost + 1 - held.free," in rescue._RESCUE
     rescue._RESCUE = rescue._RESCUE.replace("lost = task.lost + 1 - held.free,", "")
@@ -121,7 +121,7 @@ def _any_order():
 
 
 def _renewals_from_the_pool():
-    """Functions and renewals share four connections; a renewal that gets none in time is left out."""
+    """Make functions and renewals share four connections. A renewal is skipped if none is free."""
     from django_dhara import lifecycle
     from django_dhara.run import executors
 
@@ -146,7 +146,7 @@ def _renewals_from_the_pool():
 
 
 def _lease_by_worker_clock():
-    """Leases end at a time that the worker has read from its own clock."""
+    """Compute the end of a lease from the worker's clock instead of the database's."""
     from django_dhara import lifecycle
 
     def by_own_clock(function):
@@ -161,7 +161,7 @@ def _lease_by_worker_clock():
 
 
 def _select_then_insert():
-    """The index that makes keys unique is dropped by `server.prepare`."""
+    """Look up keys before inserting. `server.prepare` drops the unique index for this bug."""
     from django_dhara.enqueue import general
     from django_dhara.lifecycle import insert as statements
 

@@ -1,4 +1,4 @@
-"""What a worker writes into the history: starts and ends of functions, answers to settles, lost leases."""
+"""Records a worker's events in the history: starts and ends of functions, results of settles, and lost leases."""
 
 import os
 import time
@@ -22,7 +22,7 @@ ledger = None
 
 @contextmanager
 def recorded(context, uid):
-    """The first and the last line of a function."""
+    """Record the start and the end of a function."""
     run = {"id": context.task_result.id, "lease": context.lease}
     ledger.write("start", uid=uid, n=context.attempt, lang=translation.get_language(), **run)
     try:
@@ -39,7 +39,7 @@ def start():
     if "CHAOS" not in os.environ:
         return
     if "FAKETIME" in os.environ:
-        # That of the standard library fails under libfaketime.
+        # `time.sleep` fails under libfaketime.
         time.sleep = process_executor.sleep = child_main.sleep = lambda seconds: Event().wait(seconds)
     ledger = Ledger(Plan.here().folder, os.environ.get("CHAOS_ROLE", "tool"))
     lifecycle.claim = _claiming(lifecycle.claim)
@@ -51,7 +51,7 @@ def start():
 
 
 def _claiming(claim):
-    """A crash that undoes a claim takes its line in the trigger log with it."""
+    """Record non-durable claims, because a crash that undoes a claim also undoes its row in the trigger log."""
 
     @wraps(claim)
     def claims(execute, alias, wanted, worker, *, durable=True, **options):
@@ -97,7 +97,7 @@ def _answered(ending, answer):
 
 
 def _settling_in_transaction(settle):
-    """Of its commit the trigger log tells, if it came to that."""
+    """Record the settle of an atomic run. Only the trigger log shows whether it was committed."""
 
     @wraps(settle)
     def settles(execute, worker, ending):
@@ -109,7 +109,7 @@ def _settling_in_transaction(settle):
 
 
 def _starting(start):
-    """A clerk's job, which is a settle on a session of its own."""
+    """Record each job of the settle thread, which uses its own session."""
 
     @wraps(start)
     def starts(self, job):

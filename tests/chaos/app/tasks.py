@@ -1,4 +1,4 @@
-"""The functions of a run. Each writes its start and its end, with its lease."""
+"""The task functions of a chaos run. Each records its start and its end, with its lease number."""
 
 import asyncio
 from threading import Event
@@ -30,7 +30,7 @@ __all__ = [
 
 
 def pause(seconds):
-    """What `time.sleep` does; that fails under libfaketime."""
+    """Replace `time.sleep`, which fails under libfaketime."""
     Event().wait(seconds)
 
 
@@ -54,7 +54,7 @@ async def awork(context, uid, seconds=0.0):
 
 @task(takes_context=True, atomic=True, max_attempts=50)
 def effect(context, uid, seconds=0.0):
-    """One row, in the transaction that settles the task. An outage ends that transaction: a failure, and so many."""
+    """Write one row in the transaction that settles the task. Each outage costs an attempt, so there are many."""
     with recorded(context, uid):
         Effect.objects.create(task_id=context.task_result.id, lease=context.lease)
         pause(seconds)
@@ -62,7 +62,7 @@ def effect(context, uid, seconds=0.0):
 
 @task(takes_context=True, atomic=True, max_attempts=2)
 def long_effect(context, uid):
-    """Outlasts a renewal of its lease, which changes its row: above READ COMMITTED its transaction cannot settle it."""
+    """Run past a lease renewal. That updates the task's row, so the settle fails above READ COMMITTED."""
     with recorded(context, uid):
         Effect.objects.create(task_id=context.task_result.id, lease=context.lease)
         pause(1.2)
@@ -78,7 +78,7 @@ def flaky(context, uid, failures=1):
 
 @task(takes_context=True)
 def snoozing(context, uid, times=1):
-    """Asks to run later, and knows by its checkpoint how often it has."""
+    """Snooze `times` times, counting in the checkpoint."""
     with recorded(context, uid):
         done = context.checkpoint or 0
         if done < times:
@@ -88,14 +88,14 @@ def snoozing(context, uid, times=1):
 
 @task(takes_context=True)
 def speaks(context, uid):
-    """Leaves a language behind."""
+    """Activate a language and leave it active."""
     with recorded(context, uid):
         translation.activate("fr")
 
 
 @task(takes_context=True)
 def keyed(context, uid):
-    """Enqueued with a key: `uid` is the key, since all racers must give the same arguments."""
+    """A task with an idempotency key. `uid` is the key, because all racing callers must pass the same arguments."""
     with recorded(context, uid):
         pass
 
@@ -108,7 +108,7 @@ def dies(context, uid):
 
 @task(takes_context=True, max_attempts=50)
 def grows(context, uid):
-    """Adds parts that outlast it. They have keys, so each run adds the same."""
+    """Add parts that outlast this run. They have idempotency keys, so a rerun adds no new ones."""
     with recorded(context, uid):
         parts = [f"{uid} part {number}" for number in range(3)]
         for part in parts:

@@ -1,4 +1,4 @@
-"""The checker: the history, the trigger log and the last rows of a run against the promises. It is pure."""
+"""Checks the history, the trigger log and the final rows of a run against the guarantees. It has no side effects."""
 
 from tests.chaos.checker.evidence import Attempt, Change, Evidence, Row, Violation
 from tests.chaos.checker.verdict import Verdict, check

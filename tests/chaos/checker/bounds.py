@@ -1,21 +1,21 @@
-"""What is measured and counted beside the tasks: sessions, memory, and the statistics that workers write."""
+"""Rules for sessions, memory and the statistics that workers write."""
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
 
 from tests.chaos.checker.evidence import Violation
 
-#: Memory may grow by so many megabytes an hour over the last half of a run, if that half lasts for so many seconds.
-#: In a shorter run caches still fill: it may grow by so many megabytes in all.
+#: If the second half of a run lasts at least LONG seconds, memory may grow by SLOPE megabytes per hour. Caches are
+#: still filling in a shorter run, so it may grow by SHORT_GROWTH megabytes in total.
 SLOPE, LONG, SHORT_GROWTH = 5.0, 900.0, 30.0
-#: Of less than so many seconds, in which a process may just have started, nothing is said.
+#: Memory is not checked over periods shorter than this many seconds, because the process may have just started.
 START = 45.0
-#: Workers write their statistics that often, in seconds, with some time to get to it.
+#: How often workers write their statistics, in seconds, plus a margin.
 WRITTEN_EVERY = 10.0 + 2.0
 
 
 def sessions(e):
-    """I18: no more sessions than the processes may have."""
+    """I18: the number of sessions stays within the limit."""
     for sample in e.of("sample"):
         if sample["sessions"] > e.limits.sessions:
             yield Violation("I18", f"{sample['sessions']} sessions, more than {e.limits.sessions}", (sample,))
@@ -31,7 +31,7 @@ def memory(e):
 
 
 def growths(e):
-    """By pid: how much it grew in the last half of the load, by the line that fits its samples best."""
+    """The memory growth of each worker in the second half of the load, by pid, estimated by linear regression."""
     begins, ends = e.load
     middle, found = (begins + ends) / 2, defaultdict(list)
     for sample in e.of("sample"):
@@ -48,17 +48,17 @@ def _growth(points):
 
 
 def _slope(points):
-    """Of the straight line through these, by least squares."""
+    """The slope of the least-squares line through the points."""
     x = sum(t for t, _ in points) / len(points)
     y = sum(value for _, value in points) / len(points)
     return sum((t - x) * (value - y) for t, value in points) / sum((t - x) ** 2 for t, _ in points)
 
 
 def statistics(e):
-    """I2: the table of minutes counts as many completed runs of a function as the log of changes.
+    """I2: the per-minute statistics and the trigger log agree on the number of completed runs of each function.
 
-    What a killed worker had not yet written is missing. What was written on a session that broke may be there twice,
-    because nobody knows whether it was.
+    Counts that a killed worker had not yet written may be missing. Counts written on a session that broke may appear
+    twice, because the worker cannot know whether they were committed.
     """
     if e.minutes is None:
         return
@@ -79,13 +79,13 @@ def statistics(e):
 
 
 def _was_lost(e, change):
-    """Was the worker killed before it had to write the statistics of this run? A disturbance delays them."""
+    """Was the worker killed before it had to write the statistics of this run? A database fault delays the write."""
     until = change.t + WRITTEN_EVERY * (2 if _comes_before(e, change.t) else 1)
     return any(change.t - 1 <= at <= until for at in e.deaths_of(change.id, change.lease))
 
 
 def _comes_before(e, t):
-    """Was the database disturbed before a worker had to have written what it settled then?"""
+    """Did a database fault begin between a settle at time `t` and the deadline for writing its statistics?"""
     begins = e.disturbed_since
     place = bisect_left(begins, t - 1)
     return place < len(begins) and begins[place] <= t + WRITTEN_EVERY

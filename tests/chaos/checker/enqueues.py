@@ -1,4 +1,4 @@
-"""What callers were promised: committed means queued, rolled back means never existed, one row for a key."""
+"""Rules for enqueueing: a committed task exists, a rolled-back task does not, and each key has one row."""
 
 from collections import Counter, defaultdict
 
@@ -11,7 +11,7 @@ def made(event):
 
 
 def lost(e):
-    """I1: what was acknowledged is a row, and what its caller wrote beside it is there."""
+    """I1: every acknowledged task exists, and so does the row that its caller wrote in the same transaction."""
     for ack in e.of("ack"):
         for uid, id_, _ in made(ack):
             if id_ not in e.row:
@@ -21,12 +21,12 @@ def lost(e):
 
 
 def _wrote(e, ack):
-    """Autocommitted enqueues write nothing beside themselves."""
+    """Did the caller write a row of its own? Enqueues in autocommit mode do not."""
     return e.modes.get(ack["op"]) != "autocommit"
 
 
 def phantoms(e):
-    """I3: what was rolled back, or ended quietly without a commit, never runs, and is no row."""
+    """I3: a task whose transaction was rolled back, with or without an exception, never runs and has no row."""
     acked = {uid for ack in e.of("ack") for uid, _, _ in made(ack)}
     started = {event["uid"] for event in e.of("start")}
     rows = {row.uid for row in e.rows}
@@ -42,7 +42,7 @@ def phantoms(e):
 
 
 def strangers(e):
-    """I1: nothing runs that nobody has tried to enqueue."""
+    """I1: every task was enqueued by one of the callers."""
     tried = {event["uid"] for event in e.of("try")}
     for row in e.rows:
         if row.uid not in tried:
@@ -50,7 +50,7 @@ def strangers(e):
 
 
 def too_early(e):
-    """I4: none starts before its caller was about to commit."""
+    """I4: no task starts before its caller begins to commit."""
     precommits = {}
     for event in e.of("precommit"):
         precommits.setdefault(event["op"], event["t"])
@@ -65,7 +65,7 @@ def too_early(e):
 
 
 def keys(e):
-    """I9: one row for a key; all who were acknowledged got its id, and all but one were told that it is a duplicate."""
+    """I9: each key has one row. Every acknowledged caller gets its id, and at most one is told that it is new."""
     per_key = Counter(row.key for row in e.rows if row.key is not None)
     for key, count in per_key.items():
         if count > 1:

@@ -1,4 +1,4 @@
-"""What the rules look at, and the questions that several of them ask."""
+"""The data that the rules check, and the queries that they share."""
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
@@ -9,9 +9,9 @@ from typing import NamedTuple
 FINAL = {"COMPLETED", "DEAD", "CANCELED"}
 #: The verbs that give a task to a worker.
 CLAIMS = {"claim", "reclaim"}
-#: By which the clocks of the log and of the history may differ after minutes, in seconds.
+#: The maximum drift between the clocks of the trigger log and the history over several minutes, in seconds.
 SLACK = 0.1
-#: Within so many seconds of what is said of a step it may have happened.
+#: The maximum time between a clock jump and the event that records it, in seconds.
 AT_A_STEP = 1.0
 
 
@@ -28,7 +28,7 @@ ATOMIC = (".effect", ".long_effect")
 
 
 class Row(NamedTuple):
-    """A task at the end."""
+    """The final state of a task."""
 
     id: str
     uid: str
@@ -50,9 +50,10 @@ class Row(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A line of the trigger log. `t` is on the history's clock; `run_at` is what it was before, on the same clock.
+    """A row of the trigger log.
 
-    `worker` is whose the task is after it.
+    `t` is the time of the change, and `run_at` the value before it, both on the history's clock. `worker` is the owner
+    of the task after the change.
     """
 
     n: int
@@ -83,19 +84,19 @@ class Attempt(NamedTuple):
 
 @dataclass(frozen=True)
 class Limits:
-    """What the run was set to, and what is asked of it; in seconds where nothing else is said.
+    """The settings of a run and the bounds that it must meet. Times are in seconds.
 
     Args:
-        recovery: from a worker's death until its tasks may start again, beyond lease and sweep: where all were killed
-            the start of a process, and what a busy machine takes.
-        pickup: from the acknowledgement to the start; None: not asked.
-        pickup_in_faults: not only in quiet times.
-        order: a task that waits for so long is not overtaken by one behind it; None: more than one slot, not asked.
-        poison: tasks that kill their workers are among the others, and nothing else does.
-        throughput: within which it is back after a fault of the database; None: not asked.
-        handover: from the return of a task by a worker that stops until another one claims it.
-        few: of the processes that run functions fewer are too few to compare waits.
-        calm_share: so many times longer than without poison its neighbours may wait, with poison, in 99 of 100 cases.
+        recovery: the time allowed, beyond the lease and the sweep, until a dead worker's tasks can start again. It
+            covers a busy machine, and the start of a new process if all were killed.
+        pickup: the time allowed from the acknowledgement to the start. None disables the check.
+        pickup_in_faults: whether `pickup` also applies during faults.
+        order: a task that has waited this long must not be overtaken. None, for several slots, disables the check.
+        poison: whether the load has tasks that kill their workers. No other fault then kills workers.
+        throughput: the time allowed for throughput to recover from a database fault. None disables the check.
+        handover: the time allowed until a task that a stopping worker has requeued is claimed again.
+        few: waits are not compared while fewer processes than this run functions.
+        calm_share: the factor by which poison tasks may increase the p99 wait of other tasks.
     """
 
     lease: float = 2.0
@@ -118,10 +119,10 @@ class Limits:
 
 @dataclass
 class Evidence:
-    """One run. `events` are in the order of their time, `changes` in the order of the log.
+    """The data of one run. `events` are sorted by time, and `changes` are in log order.
 
     Args:
-        minutes: (function, completed) of each row of the statistics; None: not looked at.
+        minutes: (function, completed) for each statistics row. None disables the check.
     """
 
     events: list = field(default_factory=list)
@@ -141,7 +142,7 @@ class Evidence:
         return found
 
     def of(self, *names):
-        """Events of these names, by time."""
+        """The events with these names, sorted by time."""
         if len(names) == 1:
             return self._by_name.get(names[0], [])
         return sorted((event for name in names for event in self._by_name.get(name, ())), key=lambda e: e["t"])
@@ -157,7 +158,7 @@ class Evidence:
 
     @cached_property
     def waits(self):
-        """By the id of a task that comes after others: the event that says after which, and when."""
+        """For each task that waits for others, by id: the event with its upstreams and its `when`."""
         asked = {event["uid"]: event for event in self.of("waits")}
         return {row.id: asked[row.uid] for row in self.rows if row.uid in asked}
 
@@ -167,7 +168,7 @@ class Evidence:
 
     @cached_property
     def starts_of(self):
-        """By the id of the task."""
+        """The start events of each task, by id."""
         return _grouped(self.of("start"), lambda event: event["id"])
 
     @cached_property
@@ -180,12 +181,12 @@ class Evidence:
 
     @cached_property
     def parents(self):
-        """Child processes, and the worker of each."""
+        """Maps the pid of each child process to that of its worker."""
         return {event["p"]: event["parent"] for event in self.of("hello")}
 
     @cached_property
     def _harms(self):
-        """For each process: the times of what was done to it, from and to."""
+        """(start, end, kind) of the faults applied to each process, by pid."""
         found = defaultdict(list)
         heals = _grouped(self.of("heal"), lambda event: tuple(event.get("pids", ())))
         for event in self.of("fault"):
@@ -203,12 +204,12 @@ class Evidence:
 
     @cached_property
     def start_of(self):
-        """By the id of the task and the lease."""
+        """The start event of each run, by task id and lease number."""
         return {(start["id"], start["lease"]): start for start in self.of("start")}
 
     @cached_property
     def undone(self):
-        """By the id of the task and the lease: the claims that a worker got and that are not in the log."""
+        """The claims that a worker received but that are missing from the log, by task id and lease number."""
         found = defaultdict(list)
         for claim in self.of("claimed"):
             for id_, lease in claim["runs"]:
@@ -235,23 +236,23 @@ class Evidence:
 
     @cached_property
     def outages(self):
-        """From and to: times in which nobody could reach the database."""
+        """(start, end) of each period in which the database was unreachable."""
         return [
             (begins, ends) for begins, ends, event in self._spans if event.get("down") or event.get("through_proxy")
         ]
 
     @cached_property
     def poisoned_since(self):
-        """When poison began to be enqueued; None: never, or always."""
+        """When the first poison tasks were enqueued. None if the run had no poison, or had it from the start."""
         return max((event["t"] for event in self.of("poison")), default=None)
 
     @cached_property
     def starvations(self):
-        """From and to: some worker was starved."""
+        """(start, end) of each period in which a worker was starved of CPU time."""
         return sorted((begins, ends) for begins, ends, event in self._spans if event["kind"] == "starve")
 
     def undermanned(self, least):
-        """From and to: fewer processes than before lived that run functions and had begun to, fewer than `least`."""
+        """(start, end) of each period in which fewer than `least` of the processes that had run a task were left."""
         begun = {}
         for start in self.of("start"):
             begun.setdefault(start["p"], start["t"])
@@ -265,7 +266,7 @@ class Evidence:
         return spans
 
     def _end_of(self, pid):
-        """When it was killed, or was gone, or its worker."""
+        """When the process was killed or exited, or when its worker exited."""
         kills = [begins for begins, _, kind in self._harms.get(pid, ()) if kind.startswith("kill")]
         exits = [self._exits[each] for each in (pid, self.parents.get(pid)) if each in self._exits]
         return min([*kills, *exits], default=float("inf"))
@@ -276,23 +277,23 @@ class Evidence:
 
     @cached_property
     def crashes(self):
-        """From and to: the server was gone, and started anew."""
+        """(start, end) of each period from a server crash to the restart."""
         return [(begins, ends) for begins, ends, event in self._spans if event["kind"] == "crash"]
 
     @cached_property
     def disturbances(self):
-        """From and to: every fault that is not one of a process."""
+        """(start, end) of each fault that does not target a process."""
         return [(begins, ends) for begins, ends, event in self._spans if "pids" not in event]
 
     def was_stepped(self, since, until):
-        """Did the clock of the server step in that time?"""
+        """Did the server's clock jump in this period?"""
         return any(
             event["kind"].startswith("clock") and begins <= until and ends >= since
             for begins, ends, event in self._spans
         )
 
     def is_at_a_step(self, t):
-        """Was the clock of the server stepping just then?"""
+        """Did the server's clock jump at about this time?"""
         edges = [
             edge for begins, ends, event in self._spans if event["kind"].startswith("clock") for edge in (begins, ends)
         ]
@@ -300,7 +301,7 @@ class Evidence:
 
     @cached_property
     def disturbed_since(self):
-        """When these began, by time."""
+        """The start times of the `disturbances`, sorted."""
         return sorted(begins for begins, _ in self.disturbances)
 
     @cached_property
@@ -314,13 +315,13 @@ class Evidence:
         return spans
 
     def was_quiet(self, since, until):
-        """Did no fault of any kind touch that time?"""
+        """Was this period free of faults?"""
         place = bisect_right(self._troubles, (until, float("inf")))
         return place == 0 or self._troubles[place - 1][1] < since
 
     @cached_property
     def _troubles(self):
-        """From and to: times with any fault, each merged with those that it touches."""
+        """(start, end) of the periods with any fault. Overlapping periods are merged."""
         merged = []
         for begins, ends, _ in sorted(self._spans, key=lambda span: span[:2]):
             if merged and begins <= merged[-1][1]:
@@ -330,7 +331,7 @@ class Evidence:
         return merged
 
     def was_disturbed(self, since, until):
-        """Did any fault touch that time that is not one of a process?"""
+        """Does this period overlap a fault that does not target a process?"""
         return any(begins <= until and ends >= since for begins, ends in self.disturbances)
 
     def was_up(self, since, until):
@@ -339,7 +340,7 @@ class Evidence:
 
     @cached_property
     def load(self):
-        """From and to: the time in which tasks were enqueued."""
+        """(start, end) of the period in which tasks were enqueued."""
         marks = {event["phase"]: event["t"] for event in self.of("phase")}
         return marks.get("load", 0.0), marks.get("heal", float("inf"))
 

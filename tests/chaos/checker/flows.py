@@ -1,4 +1,4 @@
-"""Tasks after other tasks, judged by what their callers asked for and not by the links. Nobody revives them here."""
+"""Rules for tasks that wait for others, based on the callers' requests instead of the links. None is revived."""
 
 from math import inf
 
@@ -6,7 +6,7 @@ from tests.chaos.checker.evidence import FINAL, SLACK, Violation
 
 
 def _allowances(e):
-    """For each task that waits: the change after which it may start, or None; and whether all upstreams have ended."""
+    """For each waiting task: its id, the change that allows it to start or None, and whether all upstreams ended."""
     parts = {event["id"]: event["parts"] for event in e.of("parts")}
     end_of = {change.id: change for change in reversed(e.changes) if change.state in FINAL}
     for id_, asked in e.waits.items():
@@ -24,7 +24,7 @@ def _releases(e, id_):
 
 
 def started_before_allowed(e):
-    """I21: neither the release in the log nor the start of the function comes before the end that allows it."""
+    """I21: a task is neither released nor started before its upstreams allow it."""
     for id_, allowance, _ in _allowances(e):
         n, t = (allowance.n, allowance.t) if allowance else (inf, inf)
         early = [change for change in _releases(e, id_) if change.n < n]
@@ -34,7 +34,7 @@ def started_before_allowed(e):
 
 
 def never_released(e):
-    """I22: a task that may start is released, and none is left held after all its upstreams."""
+    """I22: a task that may start is released, and no task stays HELD after all its upstreams have ended."""
     for id_, allowance, have_ended in _allowances(e):
         state = e.row[id_].state
         if (allowance and not _releases(e, id_)) or (have_ended and state == "HELD"):

@@ -1,4 +1,4 @@
-"""What the operator was told, against what happened."""
+"""Rules that compare the results of cancel and revive calls with what really happened."""
 
 from collections import Counter
 
@@ -6,7 +6,7 @@ from tests.chaos.checker.evidence import FINAL, SLACK, Violation
 
 
 def cancels(e):
-    """I10: `canceled` never starts, `requested` never starts again, `finished` had ended; until somebody revives it."""
+    """I10: after `canceled` or `requested`, a task is not claimed until revived. `finished` means that it had ended."""
     for event in e.of("cancel"):
         changes = e.changes_of.get(event["id"], [])
         match event["answer"]:
@@ -19,7 +19,7 @@ def cancels(e):
 
 
 def _is_final(event, changes, is_cancel):
-    """After the cancel, which is in the log before the answer, nobody claims the task before it is revived."""
+    """Check that the log has the cancel before the call returned, and no later claim without a revival."""
     done = [place for place, c in enumerate(changes) if is_cancel(c) and c.t <= event["t"] + SLACK]
     if not done:
         text = f"task {event['id']}: the answer was {event['answer']!r}, and no cancel is in the log"
@@ -34,7 +34,7 @@ def _is_final(event, changes, is_cancel):
 
 
 def _had_ended(event, changes):
-    """At some moment between the question and the answer it was in a final state."""
+    """Check that the task was in a final state at some point during the call."""
     times = [change.t for change in changes[1:]] + [float("inf")]
     for change, until in zip(changes, times, strict=False):
         if change.state in FINAL and change.t <= event["t"] + SLACK and until >= event["began"] - SLACK:
@@ -43,14 +43,14 @@ def _had_ended(event, changes):
 
 
 def asked_to_stop(e):
-    """I10: of a run that was asked to stop, only a success and CANCELED come."""
+    """I10: a run that was asked to stop ends as COMPLETED or CANCELED."""
     for change in e.changes:
         if change.asked and change.was == "RUNNING" and change.state in ("PENDING", "DEAD"):
             yield Violation("I10", f"task {change.id} was asked to stop and is {change.state}", (change,))
 
 
 def revivals(e):
-    """I11: as many tasks were put back as answers said yes, no more and no fewer, and the rows of attempts stay."""
+    """I11: each task was revived as often as `revive` returned True. A call with an unknown result may count, too."""
     said, unclear = Counter(), Counter()
     for event in e.of("revive"):
         said[event["id"]] += event["answer"] is True

@@ -1,4 +1,4 @@
-"""Who is claimed before whom, where one worker has one slot."""
+"""The rule for the order of claims, with one worker that has one slot."""
 
 from typing import NamedTuple
 
@@ -6,7 +6,7 @@ from tests.chaos.checker.evidence import Violation
 
 
 class Wait(NamedTuple):
-    """A time in which a task was ready, up to the claim that ended it."""
+    """A period from when a task became ready until it was claimed."""
 
     since: float
     place: tuple
@@ -14,10 +14,10 @@ class Wait(NamedTuple):
 
 
 def overtaken(e):
-    """I12: what is claimed comes first of all that have waited for a moment, by priority, due time and id.
+    """I12: tasks that have waited for a moment are claimed in order of priority, due time and id.
 
-    What was committed or became due just now may be behind a place that the worker has passed, until its next whole
-    look. Suspects stand in a line of their own.
+    A task that was just committed or just became due may be missed until the worker's next full scan. Suspects are
+    ordered separately.
     """
     if e.limits.order is None:
         return
@@ -36,7 +36,7 @@ def overtaken(e):
 
 
 def _waits(e):
-    """Of tasks that were never lost."""
+    """The waits of tasks that had not lost a run."""
     acked = {id_: ack["t"] for ack in e.of("ack") for _, id_, _ in ack["made"]}
     for id_, changes in e.changes_of.items():
         since = acked.get(id_)

@@ -1,4 +1,4 @@
-"""Runs that were alive when the server crashed: their processes live on, so nobody may take their tasks from them."""
+"""Rules for runs that were active when the server crashed. Their processes survive, so they must keep their tasks."""
 
 from bisect import bisect_right
 from typing import NamedTuple
@@ -7,11 +7,11 @@ from tests.chaos.checker.evidence import Violation
 
 
 class Lived(NamedTuple):
-    """A run that was at work when the server was gone, in a process that nothing happened to.
+    """A run that was active during a server crash, in a process that no fault affected.
 
     Args:
-        is_long: the server was away for two leases or more.
-        rescue: the change that took its task away; None: it kept it.
+        is_long: whether the server was down for at least two leases.
+        rescue: the change that rescued its task, or None if the run kept it.
     """
 
     start: dict
@@ -20,7 +20,7 @@ class Lived(NamedTuple):
 
 
 def lived(e):
-    """Every run over every crash; see `Lived`."""
+    """Yield a `Lived` for each run that was active during a crash."""
     ended = {(event["id"], event["lease"]): event["t"] for event in e.of("end")}
     starts = sorted(e.of("start"), key=lambda start: start["t"])
     times = [start["t"] for start in starts]
@@ -28,12 +28,12 @@ def lived(e):
         for start in starts[bisect_right(times, begins - LONGEST) : bisect_right(times, begins)]:
             ends = ended.get((start["id"], start["lease"]), float("inf"))
             rescue = _rescue(e, start)
-            until = rescue.t if rescue else min(ends, back + 3 * e.limits.lease)  # who has ended has yet to settle
+            until = rescue.t if rescue else min(ends, back + 3 * e.limits.lease)  # an ended run has yet to settle
             if ends > begins and not e.was_harmed(start["p"], start["t"], until):
                 yield Lived(start, back - begins >= 2 * e.limits.lease, rescue)
 
 
-#: No function of a run takes longer, in seconds.
+#: The maximum run time of a function, in seconds.
 LONGEST = 30.0
 
 
@@ -43,7 +43,7 @@ def _rescue(e, start):
 
 
 def taken_from_the_living(e):
-    """I8: no crash of the server, however long, makes anybody take a task from a worker that lives."""
+    """I8: a server crash, however long, never causes the task of a live worker to be rescued."""
     for run in lived(e):
         if run.rescue is not None:
             text = f"task {run.start['id']} was taken from a run that lived through a crash of the server"
@@ -51,7 +51,7 @@ def taken_from_the_living(e):
 
 
 def needless_rescues(e):
-    """I8: no task is taken from a run whose process is well while the database can be reached."""
+    """I8: the task of a healthy process is not rescued while the database is reachable."""
     for change in e.changes:
         if change.verb != "rescue":
             continue

@@ -1,4 +1,4 @@
-"""Tasks that kill their worker, and those beside them."""
+"""Rules for poison tasks, which kill their worker, and for the tasks that run next to them."""
 
 from bisect import bisect_right
 from collections import defaultdict
@@ -6,12 +6,13 @@ from collections import defaultdict
 from tests.chaos.checker.evidence import Violation
 from tests.chaos.checker.recovery import percentile
 
-#: Below so many harmless tasks on either side their waits say nothing; what is within so many seconds is no difference.
+#: Waits are compared only if there are at least LEAST harmless tasks both with and without poison. Differences of up to
+#: NO_DIFFERENCE seconds are ignored.
 LEAST, NO_DIFFERENCE = 100, 0.5
 
 
 def neighbours(e):
-    """poison: tasks that kill their worker end DEAD after their budget, and cost each neighbour two runs at most."""
+    """poison: a task that kills its worker ends as DEAD, and makes each other task lose at most two runs."""
     if not e.limits.poison:
         return
     victims = _victims(e)
@@ -29,7 +30,7 @@ def neighbours(e):
 
 
 def _victims(e):
-    """By worker: the tasks that were lost with it."""
+    """The ids of the tasks that were lost with each worker."""
     owner = {(c.id, c.lease): c.worker for c in e.changes if c.verb == "claim"}
     found = defaultdict(set)
     for change in e.changes:
@@ -39,10 +40,10 @@ def _victims(e):
 
 
 def waits(e, *, poisoned):
-    """From the acknowledgement to the start of harmless tasks, before there was poison or since, in seconds.
+    """The seconds from acknowledgement to start for harmless tasks, either before or after the poison began.
 
-    Not of those that were lost with their worker, which wait for its lease to end, nor while a worker is starved or
-    hardly any process has come back yet: how long one takes to start is not the queue's.
+    Tasks that were lost with their worker are left out, because they wait for the lease to expire. So are periods in
+    which a worker is starved or too few processes are up, because the queue does not control their startup time.
     """
     begins = e.poisoned_since
     if begins is None:
@@ -60,7 +61,7 @@ def waits(e, *, poisoned):
 
 
 def _is_without(e, short, since, until):
-    """Then, or in the moments before, of which what had piled up is still being worked off."""
+    """Were workers starved or missing in this period, or so shortly before it that a backlog may remain?"""
     return any(_touches(spans, since - 3 * e.limits.lease, until) for spans in (e.starvations, short))
 
 
@@ -70,7 +71,7 @@ def _touches(spans, since, until):
 
 
 def held_up(e):
-    """I15: harmless tasks start about as soon with poison beside them as without."""
+    """I15: harmless tasks start about as quickly with poison tasks as without them."""
     before, since = waits(e, poisoned=False), waits(e, poisoned=True)
     if min(len(before), len(since)) < LEAST:
         return

@@ -1,4 +1,4 @@
-"""How fast it is back: after the death of a worker, after a fault of the database, and when it is told to stop."""
+"""Rules for how quickly the queue recovers from a worker's death, a database fault or a worker shutdown."""
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
@@ -8,14 +8,14 @@ from signal import SIGTERM
 
 from tests.chaos.checker.evidence import Violation
 
-#: Throughput is counted in windows of so many seconds; before a fault over more of them.
+#: Throughput is measured over WINDOW seconds, and the baseline before a fault over BEFORE seconds.
 WINDOW, BEFORE = 2.0, 8.0
-#: Below so many tasks a second the count says nothing.
+#: Below this many tasks per second, throughput is too low to compare.
 LEAST_RATE = 3.0
 
 
 def percentile(values, share):
-    """The value below which this share of them lies; None of nothing."""
+    """The value below which this fraction of the values lies, or None if there are no values."""
     ordered = sorted(values)
     return ordered[min(int(len(ordered) * share), len(ordered) - 1)] if ordered else None
 
@@ -35,9 +35,9 @@ class Recovery:
         self.handed_back = list(self._handed_back())
 
     def _deaths(self):
-        """From the death of a worker with running functions until each of its tasks may start again, or has ended.
+        """The time from a worker's death until each of its running tasks can start again or has ended.
 
-        (seconds, whether only process faults were going on, the start that was lost)
+        Yields (seconds, whether only process faults were active, the start event of the lost run).
         """
         ended = {(event["id"], event["lease"]) for event in self._e.of("end")}
         starts = defaultdict(list)
@@ -58,7 +58,7 @@ class Recovery:
             yield back - fault["t"], is_alone, start
 
     def _outages(self):
-        """From the server's return to the first claim, where somebody was waiting for it."""
+        """The time from the server's return to the first claim, if a task was waiting."""
         for _, back in self._e.outages:
             later = bisect_right(self._claims, (back,))
             if back < self._e.load[1] and any(
@@ -67,10 +67,10 @@ class Recovery:
                 yield self._claims[later][0] - back, back
 
     def _throughput(self):
-        """From the end of a fault of the database until a window begins in which 90 % as much is done as before it.
+        """The time from the end of a database fault until throughput is back at 90% of its earlier level.
 
-        (seconds, when the fault was over, seconds until the next fault or the end of the load); None instead of the
-        first: that came too early.
+        Yields (seconds, the end of the fault, seconds until the next fault or the end of the load). The first item is
+        None if throughput had not recovered by then.
         """
         faults = [(b, e) for b, e in self._e.disturbances if self._e.load[0] + BEFORE < b < self._e.load[1]]
         for begins, back in faults:
@@ -92,7 +92,7 @@ class Recovery:
         return (bisect_left(self._done, until) - bisect_left(self._done, since)) / (until - since)
 
     def _pickups(self):
-        """From the acknowledgement to the start, of tasks without a delay; as a rule in times without faults."""
+        """The time from acknowledgement to start for tasks without a delay. By default, only outside faults."""
         acked = {id_: ack["t"] for ack in self._e.of("ack") for _, id_, duplicate in ack["made"] if not duplicate}
         ahead = {event["uid"] for event in self._e.of("try") if event["mode"] == "ahead"}
         always = self._e.limits.pickup_in_faults
@@ -103,9 +103,9 @@ class Recovery:
                 yield max(starts[0]["t"] - acked[id_], 0.0), id_
 
     def _handed_back(self):
-        """From the moment in which a worker that was told to stop gave a task back until another one claims it.
+        """The time from when a stopping worker requeued a task until another worker claimed it.
 
-        (seconds, the id of the task); what is given back after the load nobody is left to take.
+        Yields (seconds, task id). Tasks requeued after the load are skipped, because no worker is left to claim them.
         """
         stops = {fault["pids"][0]: fault["t"] for fault in self._e.of("fault") if fault["kind"] == "term"}
         for event in self._e.of("settle"):
@@ -118,7 +118,7 @@ class Recovery:
 
 
 def slow_handovers(e, recovery):
-    """I19: what a worker gave back when it was told to stop, another one has soon."""
+    """I19: a task that a stopping worker has requeued is soon claimed by another worker."""
     for seconds, id_ in recovery.handed_back:
         if seconds > e.limits.handover:
             yield Violation("I19", f"task {id_} was given back, and claimed {seconds:.1f} s later")
@@ -142,7 +142,7 @@ def slow_recoveries(e, recovery):
 
 
 def slow_throughput(e, recovery):
-    """throughput: 90 % of what was done before a fault of the database is done again soon after it."""
+    """throughput: soon after a database fault, throughput is back at 90% of its earlier level."""
     allowed = e.limits.throughput
     for seconds, back, quiet in recovery.throughput if allowed else ():
         if (seconds is None and quiet > allowed + WINDOW) or (seconds is not None and seconds > allowed):
@@ -150,7 +150,7 @@ def slow_throughput(e, recovery):
 
 
 def unasked_exits(e):
-    """I15: no process ends that nobody has killed or told to stop, and no worker that was told to fails to."""
+    """I15: no process exits unless it was killed or told to stop."""
     asked = {pid for fault in e.of("fault") for pid in fault.get("pids", ()) if not _only_a_child(fault)}
     for event in e.of("exit"):
         if event["pid"] not in asked:
@@ -162,7 +162,7 @@ def _only_a_child(fault):
 
 
 def bad_stops(e):
-    """I19: a worker that gets SIGTERM leaves in time with 0, and starts nothing more."""
+    """I19: after SIGTERM, a worker starts no more tasks and exits in time with code 0."""
     began = {event["p"] for event in e.of("start", "settle")}
     stops = {f["pids"][0]: f["t"] for f in e.of("fault") if f["kind"] == "term"}
     for event in e.of("exit"):
@@ -170,7 +170,7 @@ def bad_stops(e):
         if stop is None or not event["slot"].startswith("worker"):
             continue
         is_harmed = e.was_harmed(event["pid"], 0, event["t"], ("kill", "freeze", "starve"))
-        is_early = event["code"] == -SIGTERM and event["pid"] not in began  # not yet in the worker's code
+        is_early = event["code"] == -SIGTERM and event["pid"] not in began  # killed during startup
         if not is_harmed and not is_early and e.was_up(stop, event["t"]):
             yield from _bad_stop(e, event, stop)
     for event in e.of("stuck"):

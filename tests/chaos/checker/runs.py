@@ -1,4 +1,4 @@
-"""What happens to tasks: who may settle, how often they run, and that all of them end."""
+"""Rules for runs: which run may settle a task, how often a task runs, and that every task ends."""
 
 from collections import Counter
 from itertools import pairwise
@@ -18,7 +18,7 @@ EDGES = {
 
 
 def unfinished(e):
-    """I2: when all is healed and drained, every task that was due has ended."""
+    """I2: once all faults are healed and the queue is drained, every task that was due has ended."""
     for row in e.rows:
         if row.state not in FINAL and row.is_due:
             shown = tuple(e.starts_of.get(row.id, ())[-3:])
@@ -26,9 +26,9 @@ def unfinished(e):
 
 
 def false_starts(e):
-    """I5: a run starts under a lease that was claimed before, no two under the same, a later one under a later.
+    """I5: each run starts after its claim, runs do not share a lease number, and later runs have higher numbers.
 
-    Each claim that a crash has undone allows one run, too.
+    Each claim that a crash has undone also allows one run.
     """
     claimed = {(c.id, c.lease): c.t for c in e.changes if c.verb == "claim"}
     for id_, starts in e.starts_of.items():
@@ -48,7 +48,7 @@ def false_starts(e):
 
 
 def stale_settles(e):
-    """I5: a settle that changed a row is that of its newest lease."""
+    """I5: only the run with the newest lease can settle a task."""
     for event in e.of("settle"):
         for id_, lease, _, answer in event["runs"]:
             if answer not in (None, "refused"):
@@ -59,7 +59,7 @@ def stale_settles(e):
 
 
 def wrong_edges(e):
-    """I6: every change of state is an arrow, made with the newest lease, and follows from the one before."""
+    """I6: every state change is an allowed transition, uses the newest lease, and continues from the previous state."""
     for id_, changes in e.changes_of.items():
         state, lease = "HELD" if id_ in e.waits else "PENDING", 0
         for change in changes:
@@ -73,7 +73,7 @@ def wrong_edges(e):
 
 
 def attempts(e):
-    """I7: each run that failed or was lost is counted once, has a row, and no budget is overdrawn."""
+    """I7: each failed or lost run is counted once and has a row, and no task exceeds its retry limits."""
     for row in e.rows:
         changes = e.changes_of.get(row.id, [])
         losses = [c for c in changes if c.verb == "rescue"]
@@ -93,7 +93,7 @@ def attempts(e):
 
 
 def _accounts(row, changes):
-    """Since the last revival, every claim is accounted for by what became of it."""
+    """Check that each claim since the last revival has an outcome, and that the task's counters match."""
     claims, outcomes, before = 0, Counter(), None
     for change in changes:
         if change.verb == "revive":
@@ -112,7 +112,7 @@ def _accounts(row, changes):
 
 
 def _became(before, change):
-    """Which counter the end of a run went to; all others went to none."""
+    """The counter that the end of a run incremented, or "free" if it incremented none."""
     if change.verb == "rescue":
         return "lost"
     for name in ("failures", "interrupted", "snoozed"):
@@ -122,11 +122,11 @@ def _became(before, change):
 
 
 def repeats(e):
-    """I8: a body that ended well is not run again, unless its process was killed, frozen or stopped meanwhile.
+    """I8: a function that succeeded does not run again, unless its process was killed, frozen or stopped meanwhile.
 
-    Nothing else explains one but a step of the server's clock, by which leases are measured: not an outage of any
-    length, not ended sessions. An atomic run ends with its transaction, not with its body, so its repeats are looked at
-    by I20. A run whose claim was undone and not repeated does not count.
+    The only other valid cause is a jump of the server's clock, which measures leases. Outages of any length and
+    terminated sessions are not valid causes. An atomic run ends with its transaction, not with its function, so I20
+    checks its reruns. A run whose claim was undone and not repeated does not count.
     """
     atomic = {row.id for row in e.rows if row.is_atomic}
     for id_, ends in e.ends_of.items():
@@ -145,9 +145,9 @@ def repeats(e):
 
 
 def early_claims(e):
-    """I13: nothing is claimed before its time, by the database's clock.
+    """I13: no task is claimed before it is due, according to the database's clock.
 
-    A statement goes by the time of its beginning; while that clock steps, the log of it may have another hour.
+    A statement uses the time at which it began, so during a clock jump its logged time may be off by an hour.
     """
     for change in e.changes:
         if change.verb in CLAIMS and change.t < change.run_at - 0.001 and not e.is_at_a_step(change.t):
@@ -155,7 +155,7 @@ def early_claims(e):
 
 
 def effects(e):
-    """I20: one effect of an atomic function for each task of it that is COMPLETED, by the run that settled it."""
+    """I20: an atomic task has one effect if it is COMPLETED, written by the run that settled it, and otherwise none."""
     found = Counter(id_ for id_, _ in e.effects)
     lease_of = dict(e.effects)
     for row in e.rows:
@@ -170,7 +170,7 @@ def effects(e):
 
 
 def language(e):
-    """clean: no run finds the language that another one has left."""
+    """clean: no run starts with a language that another run has activated."""
     for start in e.of("start"):
         if start.get("lang", "en-us") != "en-us":
             yield Violation("clean", f"a run of {start['uid']} began in the language {start['lang']}", (start,))

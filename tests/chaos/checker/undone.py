@@ -4,7 +4,7 @@ from collections import Counter
 
 from tests.chaos.checker.evidence import CLAIMS, Violation
 
-#: A claim is on disk after so many seconds, since each heartbeat flushes it.
+#: A claim reaches the disk within this many seconds, because each heartbeat flushes the WAL.
 FLUSHED = 5.0
 
 
@@ -21,7 +21,7 @@ def unexplained(e):
 
 
 def foreign_settles(e):
-    """I24: of the runs with one lease, only that of the row's owner is told that it has settled."""
+    """I24: if several runs have the same lease number, only the settle of the task's current owner is accepted."""
     owner = {(c.id, c.lease): c.worker for c in e.changes if c.verb in CLAIMS}
     accepted = [(event, (event["id"], event["lease"])) for event in e.of("settle in transaction")]
     for event in e.of("settle"):
@@ -42,7 +42,7 @@ def second_starts(e):
 
 
 def hits(e):
-    """How many claims were undone, and what came of them."""
+    """Count the undone claims and their consequences."""
     found = Counter(reclaimed=sum(change.verb == "reclaim" for change in e.changes))
     for (id_, lease), claims in e.undone.items():
         row, starts = e.row.get(id_), [start for start in e.starts_of.get(id_, ()) if start["lease"] >= lease]

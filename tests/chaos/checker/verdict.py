@@ -1,4 +1,4 @@
-"""All rules over one run, and whether its faults hit often enough for the answer to mean anything."""
+"""Applies all rules to a run, and checks that its faults took effect often enough for the result to be meaningful."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -9,11 +9,11 @@ from tests.chaos.checker.evidence import Violation
 
 @dataclass
 class Verdict:
-    """What a run came to.
+    """The result of a run.
 
     Args:
-        hits: how often each fault hit.
-        floors: how often it had to.
+        hits: how often each fault took effect.
+        floors: the minimum number of hits for each fault.
     """
 
     violations: list[Violation]
@@ -34,10 +34,10 @@ class Verdict:
 
 
 def check(evidence, floors=None):
-    """Every rule over the evidence.
+    """Apply every rule to the evidence.
 
     Args:
-        floors: the least number of hits of each fault.
+        floors: the minimum number of hits for each fault.
     """
     plain = (
         *enqueues.RULES,
@@ -58,7 +58,7 @@ def check(evidence, floors=None):
 
 
 def hits(e):
-    """How often each fault did harm that can be seen."""
+    """Count how often each fault had a visible effect."""
     found = Counter(event["code"] for event in e.of("witness"))
     ended = {(event["id"], event["lease"]) for event in e.of("end")}
     cut_off = {s["p"] for s in e.of("start") if (s["id"], s["lease"]) not in ended}
@@ -86,7 +86,7 @@ def _skews(e):
 
 
 def _refused(e):
-    """Runs of a frozen process that wrote something, or were about to renew, when the task was no longer theirs."""
+    """The runs that tried to write or renew after they had lost their task, as happens to a frozen process."""
     refused = {(event["id"], event["lease"]) for event in e.of("lease lost")}
     refused |= {(id_, lease) for event in e.of("settle") for id_, lease, _, said in event["runs"] if said == "refused"}
     return refused
@@ -125,13 +125,13 @@ def figures(e, times):
 
 
 def _lived(e):
-    """Runs at work when the server was gone for two leases or more, and of how many the task was taken."""
+    """Count the runs that were active during an outage of at least two leases, and how many of them were rescued."""
     long = [run for run in outages.lived(e) if run.is_long]
     return {"n": len(long), "taken": sum(run.rescue is not None for run in long)}
 
 
 def _spread(values):
-    """n, p50, p95 and the largest, in seconds."""
+    """The count, p50, p95, p99 and maximum of times in seconds."""
     if not values:
         return None
     found = [recovery.percentile(values, share) for share in (0.5, 0.95, 0.99, 1.0)]

@@ -1,8 +1,8 @@
-"""What goes wrong, how it is put right again, and what proves that it happened.
+"""The faults: how each is injected and healed, and what proves that it took effect.
 
-A fault is called by its name in `FAULTS`: it writes `fault`, does its harm, and writes `heal`. Where the proof is to be
-had at once it writes `witness` with the code of the fault; of others the history itself is the proof (F1: a run that
-never ended; F2: a write that was refused).
+`FAULTS` maps names to functions. Each records a `fault` event, injects the fault, and records a `heal` event. If proof
+is available at once, it also records a `witness` event with the fault's code. For the other faults, the history itself
+is the proof (F1: a run that never ended; F2: a write that was refused).
 """
 
 from tests.chaos.faults import network, pressure, processes, server

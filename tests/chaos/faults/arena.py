@@ -1,4 +1,4 @@
-"""What faults act upon, and how they say what they did."""
+"""The objects that faults act on, and the helpers with which they record what they did."""
 
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ FAULTS = {}
 
 
 def fault(name):
-    """Make a function of an `Arena` and a random generator known under a name."""
+    """Register a fault under a name. The function takes an `Arena` and a random generator."""
 
     def named(function):
         FAULTS[name] = function
@@ -20,11 +20,11 @@ def fault(name):
 
 @dataclass
 class Arena:
-    """The run, as a fault sees it.
+    """The parts of a run that a fault can use.
 
     Args:
-        ledger: where faults say what they did.
-        ends: set when the load is over: faults that last look at it.
+        ledger: records the events of faults.
+        ends: set when the load is over, so that long faults can stop early.
         pair: the server and its standby.
     """
 
@@ -39,11 +39,11 @@ class Arena:
 
     @contextmanager
     def during(self, kind, **fields):
-        """The time of a fault.
+        """Record the start and the end of a fault.
 
         Args:
-            down: nobody can reach the database.
-            through_proxy: nobody who goes through the proxy can.
+            down: the database is unreachable for all processes.
+            through_proxy: the database is unreachable through the proxy.
         """
         self.ledger.write("fault", kind=kind, **fields)
         try:
@@ -52,9 +52,9 @@ class Arena:
             self.ledger.write("heal", kind=kind, **fields)
 
     def witness(self, code, **proof):
-        """It did harm, and this is how one knows."""
+        """Record proof that a fault took effect."""
         self.ledger.write("witness", code=code, **proof)
 
     def pause(self, seconds):
-        """Let a fault last, but not beyond the load."""
+        """Sleep during a fault, but stop early when the load ends."""
         self.ends.wait(seconds)

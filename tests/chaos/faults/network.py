@@ -1,4 +1,4 @@
-"""The network between the processes and the server: cut, slow, refusing, silent; and the pooler in it."""
+"""Network faults (reset, slow, refused and frozen connections) and pooler faults."""
 
 from tests.chaos.faults.arena import fault
 
@@ -14,7 +14,7 @@ def cut(arena, draw):
 
 @fault("slow network")
 def slow_network(arena, draw):
-    """Each packet takes longer, for some seconds."""
+    """Delay every packet for a few seconds."""
     with arena.during("slow network"):
         arena.proxy.delay = draw.uniform(0.005, 0.1)
         before = arena.proxy.passed
@@ -26,7 +26,7 @@ def slow_network(arena, draw):
 
 @fault("refuse")
 def refuse(arena, draw):
-    """Nobody gets through, and everybody is told."""
+    """Reset all connections and refuse new ones."""
     with arena.during("refuse", through_proxy=True):
         arena.proxy.refuses = True
         cut = arena.proxy.cut()
@@ -38,7 +38,7 @@ def refuse(arena, draw):
 
 @fault("silence")
 def silence(arena, draw):
-    """Half open: nothing arrives any more, and nobody is told."""
+    """Make connections half-open: no data gets through, and neither side gets an error."""
     with arena.during("silence", through_proxy=True):
         arena.proxy.freeze()
         arena.pause(draw.uniform(0.5, 2) * arena.plan.lease)
@@ -50,7 +50,7 @@ def silence(arena, draw):
 
 @fault("restart pooler")
 def restart_pooler(arena, draw):
-    """PgBouncer is killed, and back after a moment: all sessions through it are gone."""
+    """Kill PgBouncer, which ends all its sessions, and restart it after a moment."""
     waiting = arena.pooler.waiting()
     with arena.during("restart pooler", down=True):
         arena.pooler.stop()
@@ -61,7 +61,7 @@ def restart_pooler(arena, draw):
 
 @fault("pause pooler")
 def pause_pooler(arena, draw):
-    """PAUSE and RESUME, as before a switch of servers: statements wait."""
+    """Pause and resume PgBouncer, as during a switchover. Statements wait in the meantime."""
     with arena.during("pause pooler", down=True):
         arena.pooler.ask("SUSPEND" if draw.random() < 0.2 else "PAUSE")
         arena.pause(draw.uniform(0.3, 1) * arena.plan.lease)

@@ -1,4 +1,4 @@
-"""What makes the server slow or full: a held snapshot, slow writes, checkpoints, a deaf listener, a full disk."""
+"""Faults that slow down or fill up the server: old snapshots, slow writes, a stuck listener and a full disk."""
 
 import os
 from contextlib import closing, suppress
@@ -8,13 +8,13 @@ import psycopg
 from tests.chaos.faults.arena import fault
 from tests.support.processes import until
 
-#: Bytes of one file of PostgreSQL's log of writes.
+#: The size of a WAL segment in bytes.
 SEGMENT = 16 * 1024 * 1024
 
 
 @fault("hold snapshot")
 def hold_snapshot(arena, draw):
-    """A transaction that reads, for some seconds: dead rows and index entries stay."""
+    """Hold a snapshot for a few seconds, so that dead rows and index entries cannot be removed."""
     dead = "SELECT n_dead_tup FROM pg_stat_user_tables WHERE relname = 'dhara_task'"
     with arena.during("hold snapshot"), arena.server.connect() as connection:
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
@@ -28,7 +28,7 @@ def hold_snapshot(arena, draw):
 
 @fault("prepared transaction")
 def prepared_transaction(arena, draw):
-    """Half of a commit in two phases, whose other half comes late: what is dead since then stays."""
+    """Leave a prepared transaction open for a while, so that dead rows cannot be removed."""
     held = "SELECT age(transaction) FROM pg_prepared_xacts WHERE gid = 'chaos'"
     with arena.during("prepared transaction"):
         try:
@@ -46,7 +46,7 @@ def prepared_transaction(arena, draw):
 
 @fault("unused slot")
 def unused_slot(arena, draw):
-    """A replication slot that nobody reads: the log of writes stays, up to the limit that the server has."""
+    """Create a replication slot that is never read, so that WAL is retained up to the server's limit."""
     kept = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn), wal_status FROM pg_replication_slots"
     with arena.during("unused slot"):
         try:
@@ -60,11 +60,11 @@ def unused_slot(arena, draw):
 
 
 def _again(call):
-    """What must be put right is, as soon as the server answers: another fault may have taken it down."""
+    """Retry a cleanup until the server responds, because another fault may have stopped it."""
 
     def succeeds():
         with suppress(psycopg.OperationalError):
-            with suppress(psycopg.errors.UndefinedObject):  # it never came to that
+            with suppress(psycopg.errors.UndefinedObject):  # the object was never created
                 call()
             return True
 
@@ -73,7 +73,7 @@ def _again(call):
 
 @fault("slow writes")
 def slow_writes(arena, draw):
-    """A trigger that sleeps at one write of a hundred, and checkpoints without end."""
+    """Enable a trigger that delays one write in a hundred, and force frequent checkpoints."""
     slept = "SELECT last_value FROM chaos_slept"
     with arena.during("slow writes"):
         before = arena.server.value(slept)
@@ -88,12 +88,12 @@ def slow_writes(arena, draw):
 
 @fault("deaf listener")
 def deaf_listener(arena, draw):
-    """A session that listens and then stays in a transaction: the queue of notifications cannot be emptied."""
+    """Keep a listening session in a transaction, so that the notification queue cannot be emptied."""
     with arena.during("deaf listener"), closing(arena.server.connect()) as connection:
         connection.execute("LISTEN dhara_default")
         connection.execute("BEGIN")
         connection.execute("SELECT 1")
-        for _ in range(20):  # what others say to each other takes pages too, and usage is counted in pages
+        for _ in range(20):  # usage is counted in pages, and notifications on other channels fill them too
             arena.server.ask("SELECT pg_notify('chaos', repeat('x', 7000))")
         arena.pause(draw.uniform(2, 4) * arena.plan.lease)
         if (usage := arena.server.value("SELECT pg_notification_queue_usage()")) > 0:
@@ -102,7 +102,7 @@ def deaf_listener(arena, draw):
 
 @fault("fill disk")
 def fill_disk(arena, draw):
-    """No space is left where the cluster lies; after some seconds there is, and the server is started if it gave up."""
+    """Fill the cluster's disk for a few seconds, then restart the server if it has shut down."""
     before = arena.server.log_lines("No space left on device")
     filler = arena.server.folder / "filler"
     with arena.during("fill disk", down=True):
@@ -115,7 +115,7 @@ def fill_disk(arena, draw):
 
 
 def _fill(path):
-    """With pieces that get smaller, to the last page."""
+    """Fill the disk to the last page, in chunks of decreasing size."""
     with path.open("wb") as file:
         for size in (16_000_000, 1_000_000, 4096):
             with suppress(OSError):
@@ -124,7 +124,7 @@ def _fill(path):
 
 
 def _is_up(server):
-    """It may be recovering by itself, or have given that up."""
+    """Does the server respond? If not, try to start it, because its own recovery may have failed."""
     try:
         return server.value("SELECT 1")
     except (psycopg.Error, OSError):

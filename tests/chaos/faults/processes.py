@@ -20,14 +20,14 @@ def _kill(arena, kind, pids):
 
 @fault("kill worker")
 def kill_worker(arena, draw):
-    """SIGKILL; its child processes end with it, as the kernel promises them."""
+    """Kill a worker with SIGKILL. The kernel then kills its child processes."""
     slot = draw.choice(arena.fleet.workers)
     _kill(arena, "kill", [slot.pid, *slot.children])
 
 
 @fault("kill child")
 def kill_child(arena, draw):
-    """A child process alone, as when memory is short."""
+    """Kill a single child process, as the OOM killer would."""
     if children := [pid for slot in arena.fleet.workers for pid in slot.children]:
         _kill(arena, "kill child", [draw.choice(children)])
 
@@ -39,7 +39,7 @@ def kill_all(arena, draw):
 
 
 def _busy_slot(arena, draw):
-    """A worker that runs something; any if none does, or if nobody can be asked."""
+    """Choose a worker that is running a task, or any worker if none is or the server is down."""
     owners = "SELECT pid FROM dhara_worker WHERE id IN (SELECT worker_id FROM dhara_task WHERE state = 'RUNNING')"
     busy = set()
     with suppress(psycopg.Error):
@@ -49,14 +49,14 @@ def _busy_slot(arena, draw):
 
 @fault("kill busy worker")
 def kill_busy_worker(arena, draw):
-    """Where most functions are short, a worker that is chosen at random is often idle."""
+    """Kill a busy worker. When most functions are short, a randomly chosen worker is often idle."""
     slot = _busy_slot(arena, draw)
     _kill(arena, "kill", [slot.pid, *slot.children])
 
 
 @fault("freeze")
 def freeze(arena, draw):
-    """SIGSTOP for one to three leases, then SIGCONT: what wakes up believes that nothing has happened."""
+    """Stop a worker with SIGSTOP for one to three leases. It then resumes, unaware that it may have lost its tasks."""
     slot = _busy_slot(arena, draw)
     process, pids = slot.process, [slot.pid, *slot.children]
     with arena.during("freeze", pids=pids):
@@ -76,7 +76,7 @@ _IS_UP = "SELECT 1 FROM dhara_worker WHERE pid = %s AND stopped_at IS NULL"
 
 @fault("stop and start")
 def stop_and_start(arena, draw):
-    """SIGTERM, and the supervisor starts it anew: one step of a rolling deploy, which waits for the new one."""
+    """Perform one step of a rolling deploy: send SIGTERM to a worker and wait for its replacement."""
     slot = draw.choice(arena.fleet.workers)
     with arena.during("term", pids=[slot.pid, *slot.children]):
         process = slot.process
@@ -91,7 +91,7 @@ def stop_and_start(arena, draw):
 
 @fault("starve")
 def starve(arena, draw):
-    """Stopped and continued, half of the time, for some leases."""
+    """Stop and resume a worker repeatedly for three leases, so that it runs only half of the time."""
     slot = draw.choice(arena.fleet.workers)
     pids = [slot.pid, *slot.children]
     with arena.during("starve", pids=pids):

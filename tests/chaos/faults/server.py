@@ -1,4 +1,4 @@
-"""The server: crashed, failed over, its sessions ended, its slots used up, its limits made small."""
+"""Server faults: crashes, failovers, terminated sessions, exhausted connection slots and short timeouts."""
 
 import os
 import signal
@@ -25,13 +25,13 @@ def _crash(arena, seconds, before=None):
 
 @fault("crash")
 def crash(arena, draw):
-    """Gone at once, and back within a lease."""
+    """Crash the server and restart it within one lease."""
     _crash(arena, draw.uniform(0, 0.7) * arena.plan.lease)
 
 
 @fault("crash long")
 def crash_long(arena, draw):
-    """Gone for twice a lease: no live run may be given away."""
+    """Keep the server down for at least two leases. No live run may lose its task."""
     _crash(arena, draw.uniform(2.0, 2.5) * arena.plan.lease)
 
 
@@ -54,7 +54,7 @@ def crash_after_claim(arena, draw):
 
 @fault("crash backend")
 def crash_backend(arena, draw):
-    """One server process dies: PostgreSQL ends all others and recovers."""
+    """Kill one backend, which makes PostgreSQL terminate all others and recover."""
     with arena.during("crash backend", down=True), suppress(psycopg.OperationalError):
         connection = arena.server.connect()
         chosen = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
@@ -62,7 +62,7 @@ def crash_backend(arena, draw):
         if pids:
             os.kill(draw.choice(pids), signal.SIGKILL)
         with suppress(psycopg.OperationalError):
-            until(lambda: connection.execute("SELECT 1").fetchone() is None, 10)  # it is ended with all others
+            until(lambda: connection.execute("SELECT 1").fetchone() is None, 10)  # wait for the termination
         arena.witness("F4", backend=True)
         until(lambda: _answers(arena.server), 30)
 
@@ -76,13 +76,13 @@ def _answers(server):
 
 @fault("end sessions")
 def end_sessions(arena, draw):
-    """All sessions at once."""
+    """Terminate all sessions at once."""
     _end(arena, "true", "all")
 
 
 @fault("end some sessions")
 def end_some_sessions(arena, draw):
-    """Those of one kind, by who has them or by what they last did."""
+    """Terminate the sessions of one kind, chosen by their owner or by their last statement."""
     kinds = {
         "loops": "application_name LIKE 'dhara worker%'",
         "listeners": "application_name LIKE 'dhara listen%'",
@@ -98,7 +98,7 @@ def end_some_sessions(arena, draw):
 
 @fault("end listeners")
 def end_listeners(arena, draw):
-    """The sessions that hear of new tasks; none of the others."""
+    """Terminate only the sessions that listen for new tasks."""
     _end(arena, "application_name LIKE 'dhara listen%'", "listeners")
 
 
@@ -110,7 +110,7 @@ WHERE application_name LIKE 'dhara settle%' AND state = 'active' AND query LIKE 
 
 @fault("end clerks")
 def end_clerks(arena, draw):
-    """The second session of a worker, while it settles; whether that came to a commit only the server knows."""
+    """Terminate the session of a settle thread in mid-statement, so that the worker cannot know if it committed."""
     with arena.during("end sessions", what="clerks"), arena.server.connect() as connection:
         ends, found = monotonic() + 2.0, []
         while not found and monotonic() < ends and not arena.ends.is_set():
@@ -128,7 +128,7 @@ def _end(arena, where, what):
 
 @fault("fail over")
 def fail_over(arena, draw):
-    """The primary is gone, and its synchronous standby takes over; then it gets a standby of its own."""
+    """Crash the primary, promote its synchronous standby, and attach a new standby."""
     before = arena.pair.timeline
     with arena.during("fail over", down=True):
         arena.pair.fail_over()
@@ -141,14 +141,14 @@ def fail_over(arena, draw):
 
 @fault("clock forward")
 def clock_forward(arena, draw):
-    """The server's clock is an hour further from one moment to the next: every lease is over."""
+    """Move the server's clock forward by an hour, so that every lease expires."""
     with arena.during("clock forward"):
         _step_clock(arena, STEP)
 
 
 @fault("clock back")
 def clock_back(arena, draw):
-    """... an hour behind, for some seconds: nothing that was due is."""
+    """Move the server's clock back by an hour for a few seconds, so that ready tasks are no longer due."""
     with arena.during("clock back"):
         _step_clock(arena, -STEP)
         arena.pause(draw.uniform(0.5, 2) * arena.plan.lease)
@@ -165,7 +165,7 @@ def _step_clock(arena, seconds):
 
 @fault("no slots")
 def no_slots(arena, draw):
-    """Somebody opens sessions until no more are to be had; whoever has to connect anew does not get in."""
+    """Use up all connection slots, so that no process can reconnect."""
     with arena.during("no slots", down=True), ExitStack() as held:
         refused = _take_all_slots(arena.server, held)
         arena.server.terminate("application_name LIKE 'dhara worker%' OR application_name LIKE 'chaos%'")
@@ -176,7 +176,7 @@ def no_slots(arena, draw):
 
 
 def _take_all_slots(server, held):
-    """Until SQLSTATE 53300, twice in a row."""
+    """Open connections until two have been refused with SQLSTATE 53300."""
     refused = 0
     while refused < 2:
         try:
@@ -188,7 +188,7 @@ def _take_all_slots(server, held):
 
 @fault("small timeouts")
 def small_timeouts(arena, draw):
-    """The limits of the role are made small for some seconds, and somebody locks the table now and then."""
+    """Give the role short timeouts for a few seconds, and lock the task table repeatedly."""
     server, texts = (
         arena.server,
         ("due to statement timeout", "due to lock timeout", "due to idle-in-transaction timeout"),
@@ -216,7 +216,7 @@ def _lock_table(server, seconds, arena):
 
 @fault("lock table")
 def lock_table(arena, draw):
-    """As a careless migration does, for longer than a statement's deadline, at times for longer than a lease."""
+    """Lock the task table as a careless migration would: past the statement deadline, and sometimes past a lease."""
     waits = "SELECT count(*) FROM pg_locks WHERE NOT granted"
     with arena.during("lock table", down=True), arena.server.connect() as connection, connection.transaction():
         connection.execute("LOCK TABLE dhara_task IN ACCESS EXCLUSIVE MODE")

@@ -17,7 +17,7 @@ from tests.chaos.mixed.records import described, event
 from tests.chaos.plan import Plan
 from tests.chaos.profiles import PROFILES
 
-#: Users wait while so many tasks have not ended. Behind a long backlog, little would happen before the faults are over.
+#: Users pause while more tasks than this are unfinished. With a long backlog, little would happen during the faults.
 BACKLOG = 200
 
 
@@ -51,7 +51,7 @@ class Actor:
 
     @contextmanager
     def transaction(self):
-        """A transaction that sometimes stays open for a while, and sometimes rolls back. That ends the action."""
+        """A transaction that sometimes stays open for a while, and sometimes rolls back, which ends the action."""
         with transaction.atomic():
             yield
             sleep(self.draw.choices([0, 0.05, 0.4], [6, 3, 1])[0])
@@ -62,7 +62,7 @@ class Actor:
         return self.transaction() if self.draw.random() < 0.5 else nullcontext()
 
     def serve(self, role, rate):
-        """Each action once, so that a short run has them all, and then by their weights."""
+        """Perform each action once, so that even a short run covers them all, then choose actions by weight."""
         signal.signal(signal.SIGTERM, self._stop)
         weights = catalog.ACTIONS[role]
         firsts = self.draw.sample(list(weights), len(weights))

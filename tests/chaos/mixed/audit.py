@@ -8,10 +8,10 @@ import json
 import sys
 from dataclasses import dataclass, field, fields
 
-#: What the server needs for this, and for `errors`.
+#: The server settings that the triggers and `errors` need.
 SETTINGS = {"track_commit_timestamp": "on", "logging_collector": "on", "log_destination": "jsonlog"}
 
-#: A trigger function would get a new snapshot. Its WHEN still has that of the statement, and hands it over.
+#: A trigger function gets a new snapshot. The WHEN clause still has the statement's snapshot, so it passes it on.
 _WITH_SNAPSHOT = "set_config('chaos.snapshot', pg_current_snapshot()::text, true) IS NOT NULL"
 _STAMP = """
     n bigint DEFAULT nextval('chaos_order'), at timestamptz DEFAULT clock_timestamp(),
@@ -52,13 +52,13 @@ CREATE TRIGGER chaos_note AFTER INSERT ON dhara_slot FOR EACH ROW WHEN ({_WITH_S
 
 @dataclass(slots=True, eq=False)
 class Stamp:
-    """When something was written.
+    """The time and transaction of a write.
 
     Args:
-        n: its place in the order of all writes.
+        n: its position in the order of all writes.
         stated: when its statement began.
-        committed: nobody else could see it before this time.
-        snapshot: of its statement, as PostgreSQL prints it.
+        committed: when it became visible to other transactions, at the earliest.
+        snapshot: the snapshot of its statement, in PostgreSQL's text format.
     """
 
     n: int
@@ -154,7 +154,7 @@ def _column(name):
 
 
 def save(connection, folder):
-    """Write the copies beside the history, for a person who investigates a violation when the server is gone."""
+    """Save the audit tables next to the history, so that a violation can be investigated after the server is gone."""
     for table in ("chaos_version", "chaos_note"):
         statement = f"COPY (SELECT pg_xact_commit_timestamp(xmin) AS committed, * FROM {table}) TO STDOUT CSV HEADER"
         with connection.cursor().copy(statement) as rows, (folder / f"{table}.csv").open("wb") as file:
@@ -162,7 +162,7 @@ def save(connection, folder):
 
 
 def errors(folder):
-    """The errors in the log of the server with this data folder, whether or not a client has let them show."""
+    """The errors in the log of the server with this data folder, including those that clients handled silently."""
     for path in sorted(folder.glob("log/*.json")):
         with path.open(errors="replace") as file:
             yield from (json.loads(line) for line in file if '"error_severity":"ERROR"' in line and line[-1] == "\n")

@@ -1,7 +1,7 @@
-"""The decorators with which a module of `capabilities/` joins the profile, and all that they have registered.
+"""The decorators that the modules in `capabilities/` use to join the profile, and the registries that they fill.
 
-The checker imports these modules for their rules, also in the process of pytest. So functions become tasks only in the
-processes of a run: elsewhere their schedules and followers would change other tests.
+The checker also imports those modules in the pytest process, for their rules. Functions therefore become tasks only in
+the processes of a run. Elsewhere, their schedules and followers would affect other tests.
 """
 
 import os
@@ -19,14 +19,14 @@ RETENTION = {"COMPLETED": 1, "CANCELED": 3, "DEAD": 3, "KEYED": 3}
 
 #: The options of each function, by its path. The rules for limits and `atomic` apply to every function that has them.
 OPTIONS = {}
-#: By role: the weight of each action.
+#: The weight of each action, by role.
 ACTIONS = defaultdict(dict)
-#: By phase: the functions to call.
+#: The functions to call in each phase.
 HOOKS = defaultdict(list)
 #: The name of each rule, by its function.
 RULES = {}
 CAUSES = []
-#: By name: the function that counts it, and how often it is expected in a minute.
+#: For each occurrence, by name: the function that counts it, and the expected count per minute.
 OCCURRENCES = {}
 
 
@@ -60,28 +60,28 @@ def on(*what):
 
 
 def action(role, weight):
-    """Something that a "user" or an "operator" does again and again. The function takes an `Actor`."""
+    """Register an action that a "user" or an "operator" performs repeatedly. The function takes an `Actor`."""
     return _registering(lambda act: ACTIONS[role].update({act: weight}))
 
 
 def hook(phase):
-    """Something to do once: at the "close" of the load, so that all tasks can end, or at the "end" of the run."""
+    """Register a function to call once: at the load's "close", so that all tasks can end, or at the run's "end"."""
     return _registering(HOOKS[phase].append)
 
 
 def rule(name):
-    """A function of the evidence that yields a tuple for each violation: a text, and the records that show it."""
+    """Register a rule. It takes the evidence, and yields a message and the relevant records for each violation."""
     return _registering(lambda check: RULES.update({check: name}))
 
 
 def cause(explains):
-    """A function of the evidence and of a version: is there a good reason why this run failed or task was canceled?"""
+    """Register a valid cause. It takes the evidence and a version, and says if it explains the failure or cancel."""
     CAUSES.append(explains)
     return explains
 
 
 def occurrence(name, floor):
-    """A function of the evidence that counts how often something happened. `floor`: how often it must in a minute."""
+    """Register a function that counts an occurrence in the evidence. `floor` is the expected count per minute."""
     return _registering(lambda count: OCCURRENCES.update({name: (count, floor)}))
 
 

@@ -1,4 +1,4 @@
-"""What the rules of the mixed profile look at: the history of the processes, and what `audit.py` has copied."""
+"""The data that the mixed profile's rules check: the history of the processes, and the copies made by `audit.py`."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ class Life(list):
 
     @property
     def options(self):
-        """Those of its function."""
+        """The options of the task's function."""
         return OPTIONS[self[0].function]
 
     @property
@@ -31,7 +31,7 @@ class Life(list):
 
     @property
     def ends(self):
-        """It ends again after each revival."""
+        """The versions in which the task ended. There can be several if it was revived."""
         return [version for version in self if version.state in FINAL and version.was not in FINAL]
 
     @property
@@ -62,7 +62,7 @@ class MixedEvidence(Evidence):
 
     @cached_property
     def lives(self):
-        """By the id of the task."""
+        """The `Life` of each task, by id."""
         return grouped(self.versions, lambda version: version.id, Life)
 
     @cached_property
@@ -74,7 +74,7 @@ class MixedEvidence(Evidence):
 
     @cached_property
     def named(self):
-        """The tasks with an argument `uid`, by that."""
+        """The tasks that have a `uid` argument, by uid."""
         return {life.kwargs["uid"]: life for life in self.lives.values() if "uid" in life.kwargs}
 
     @cached_property

@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-#: name: (the function that plants it, rules one of which must be broken)
+#: Maps a bug to the function that plants it and a set of rules, at least one of which must be violated.
 PLANTS = {}
 
 
@@ -11,7 +11,7 @@ def plant(name, *rules):
 
 
 def _module(path):
-    """Some packages have a function with the name of a module."""
+    """Import a module by its path, because some packages have a function with the same name as a module."""
     return import_module(f"django_dhara.{path}")
 
 

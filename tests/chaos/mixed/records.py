@@ -1,4 +1,4 @@
-"""What functions, users and operators write down: events, which always stay, and notes, which can roll back."""
+"""The records of functions, users and operators: events, which are permanent, and notes, which can be rolled back."""
 
 import json
 import os
@@ -33,7 +33,7 @@ def run_of(context):
 
 
 def recorded(body, *, is_atomic):
-    """The function with events for its start and its end. An atomic one also writes a note, as its effect."""
+    """Wrap a function to record its start and its end. An atomic function also writes a note as its effect."""
 
     @wraps(body)
     def runs(context, *args, **kwargs):
@@ -52,7 +52,7 @@ def recorded(body, *, is_atomic):
 
 
 def described(error):
-    """The fields of an exception. `is_outage`: it says that the connection is gone, or could not be made."""
+    """Describe an exception. `is_outage` is true if the connection was lost or could not be opened."""
     return {"error": type(error).__name__, "message": str(error)[:300], "is_outage": _is_outage(error)}
 
 

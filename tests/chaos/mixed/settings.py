@@ -1,4 +1,4 @@
-"""Settings of the mixed profile: no app but its own, and finished tasks are kept for seconds."""
+"""Settings of the mixed profile. It omits the shop and contrib apps, and keeps finished tasks for only seconds."""
 
 from tests.chaos.mixed.catalog import RETENTION
 from tests.chaos.settings import *  # noqa: F403

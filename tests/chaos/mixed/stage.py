@@ -1,4 +1,4 @@
-"""One run of the mixed profile: its processes, how long the load lasts, and what is read in the end."""
+"""One run of the mixed profile: its processes, the duration of its load, and how its evidence is collected."""
 
 import sys
 from time import monotonic, sleep
@@ -14,9 +14,9 @@ from tests.chaos.stage import Stage
 from tests.support.processes import Process
 
 ACTOR = ("-m", "tests.chaos.mixed.actor")
-#: A shorter load goes on, up to so many seconds in all, until everything has occurred.
+#: A short load is extended, up to this many seconds in total, until every expected event has occurred.
 OVERTIME = 150.0
-#: The drain is given up when no task has changed for so many seconds.
+#: Draining stops if no task has changed for this many seconds.
 STALLED = 30.0
 
 _LEFT = """
@@ -43,14 +43,14 @@ class MixedStage(Stage):
             audit.save(connection, self.folder)
 
     def _load(self, seconds):
-        """So a busy machine makes a short run longer, and not VACUOUS."""
+        """Extend the load if necessary, so that a busy machine makes a short run longer instead of VACUOUS."""
         ends = monotonic() + OVERTIME
         super()._load(seconds)
         while monotonic() < ends and not self._has_seen_enough():
             sleep(2)
 
     def _has_seen_enough(self):
-        """Everything has occurred, or the planted bug has shown."""
+        """Has every expected event occurred, or has the planted bug been found?"""
         try:
             e = self.evidence(self.limits())
         except psycopg.OperationalError:  # the server is down
@@ -61,7 +61,7 @@ class MixedStage(Stage):
         return any(any(rule(e)) for rule, name in catalog.RULES.items() if name in broken)
 
     def _drain(self, seconds):
-        """Until all tasks have ended and the workers have pruned them."""
+        """Wait until all tasks have ended and the workers have pruned them."""
         self._call_hooks("close")
         ends, changed, last = monotonic() + seconds, monotonic(), None
         while monotonic() < min(ends, changed + STALLED):
@@ -81,7 +81,7 @@ class MixedStage(Stage):
             process.kill()
 
     def evidence(self, limits):
-        events = history.read(self.folder)  # first, so that the copies have every task that an event names
+        events = history.read(self.folder)  # read first, so that the audit has every task that an event names
         with self.server.connect() as connection:
             connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             versions, notes = audit.read(connection)

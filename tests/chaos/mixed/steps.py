@@ -15,7 +15,7 @@ from time import sleep
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.records import event, run_of
 
-#: The weight of each function; the weight and the function of each behavior, by its name.
+#: The step functions with their weights, and each behavior's function and weight by name.
 FUNCTIONS, BEHAVIORS = [], {}
 KEYS = ("a", "b", "c")
 
@@ -32,7 +32,7 @@ def step(weight, **options):
 
 
 def behavior(weight):
-    """How a step ends. The function takes the context and the step's arguments, and may return another result."""
+    """Register a way for a step to end. It takes the context and the step's arguments, and may return a result."""
 
     def declare(body):
         BEHAVIORS[body.__name__] = (body, weight)

@@ -1,4 +1,4 @@
-"""All rules of all capabilities over one run, and whether each feature and each fault has really occurred in it."""
+"""Applies the rules of all capabilities to a run, and checks that each feature and each fault really occurred."""
 
 from collections import Counter
 
@@ -27,7 +27,7 @@ def hits(e):
 
 
 def _figures(e):
-    """Those of the other profiles. Recovery times are not measured: limits and pauses delay tasks on purpose."""
+    """The same figures as in other profiles, except for recovery times: limits and pauses delay tasks on purpose."""
     return verdict.figures(e, recovery.Recovery(type(e)())) | {
         "tasks": len(e.lives),
         "changes": len(e.versions),

@@ -1,4 +1,4 @@
-"""What holds for every task: it is not lost, its states follow the arrows, and it fails only for a reason."""
+"""Rules for every task: it is not lost, it makes only allowed transitions, and it fails only for a valid reason."""
 
 from collections import Counter
 from itertools import chain
@@ -12,14 +12,14 @@ from tests.chaos.mixed.evidence import grouped
 from tests.chaos.mixed.steps import behavior, drawn, perform, step
 
 EDGES = {(arrow.source.value, arrow.target.value) for arrow in ARROWS}
-#: How a function ends because it was told to.
+#: The exceptions that functions raise on purpose.
 ON_PURPOSE = {"Planned", "Retry", "Snooze", "Discard", "Cancel"}
-#: How it ends because an operator has canceled it, or because it has lost its task.
+#: The exceptions raised when an operator cancels a run, or when a run has lost its task.
 STOPPED = {"TaskCanceled", "CancelledError", "QueryInterrupted", "LeaseLost"}
-#: What a fault can make a run fail with. A commit or a child process fails outside the function.
+#: The exceptions that a fault can cause. A commit or a child process can fail outside the function.
 HARMED = {"OperationalError", "InterfaceError", "ChildDied", "WorkerLost", "LeaseLost"}
-#: The errors of the server that the manual names: their code, and a part of their statement. A worker gives up a
-#: statement that is too slow (and the server a vacuum), and does not wait for a user's transaction at a slot.
+#: The documented server errors, as (SQLSTATE, part of the statement). Workers cancel slow statements, the server
+#: cancels vacuums, and the scheduler does not wait for a lock held by a user's transaction.
 NAMED = (("57014", ""), ("55P03", "dhara:tick"))
 
 
@@ -56,7 +56,7 @@ def snoozes(context, call):
 
 @behavior(9)
 def dies(context, call):
-    """It succeeds if it is revived."""
+    """Fail permanently on the first run, and succeed after a revival."""
     if context.lease == 1:
         raise Discard("on purpose")
 
@@ -126,7 +126,7 @@ def effects_happen_once(e):
 
 @rule("cause")
 def failures_have_a_cause(e):
-    """Work is also lost if a task is canceled, or fails, for no reason that the manual gives."""
+    """A task that fails or is canceled without a documented reason also counts as lost work."""
     failures = (version for version in e.versions if version.before and version.failures > version.before.failures)
     ends = (end for life in e.lives.values() for end in life.ends if end.state != "COMPLETED")
     for version in dict.fromkeys(chain(failures, ends)):
@@ -142,13 +142,13 @@ def raised_by_the_function(e, version):
 
 @cause
 def harmed_by_a_fault(e, version):
-    """The rule `error` makes sure that errors of the database are only lost connections."""
+    """The `error` rule separately checks that the only database errors are lost connections."""
     return version.was == "RUNNING" and (version.error_class or "").rpartition(".")[2] in HARMED
 
 
 @rule("error")
 def no_unexpected_exceptions(e):
-    """Users, operators and functions meet no error but a lost connection, and those that their own code expects."""
+    """Users, operators and functions see no errors except lost connections and those that their own code expects."""
     for event in e.of("unknown", "end"):
         if "error" in event and not event["is_outage"] and event["error"] not in ON_PURPOSE | STOPPED:
             who = event.get("action") or f"task {event['id']}"

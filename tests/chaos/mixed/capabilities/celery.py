@@ -16,7 +16,7 @@ KEYS = ["zebra", "b", "apple"]
 
 
 class Recorded(Task):
-    """The class of all tasks of the app, so also of the one that calls errbacks."""
+    """The base class of all tasks of the app, including the one that calls errbacks."""
 
     acks_late = reject_on_worker_lost = True
 

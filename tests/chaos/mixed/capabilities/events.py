@@ -1,4 +1,4 @@
-"""Events: each subscriber gets one task for each event, also a subscriber that one of the publishers does not know."""
+"""Events: each subscriber gets one task per event, even a subscriber that one of the publishers does not know."""
 
 import os
 from collections import Counter
@@ -30,7 +30,7 @@ def count(context, event):
     pass
 
 
-if os.environ.get("CHAOS_ROLE") != "enqueuer 0":  # that user still has the release before this subscriber
+if os.environ.get("CHAOS_ROLE") != "enqueuer 0":  # that user runs an older release without this subscriber
     on(PLACED)(count)
 
 

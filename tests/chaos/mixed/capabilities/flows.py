@@ -1,4 +1,4 @@
-"""Tasks after other tasks: random graphs, chains and batches, parts, and results as arguments."""
+"""Tasks that wait for other tasks: random graphs, chains and batches, parts, and results as arguments."""
 
 import random
 from collections import deque
@@ -36,7 +36,7 @@ def returns_no_json(context, call):
 
 
 def _after(draw, uid, upstreams, when=None, **given):
-    """A step that waits for these, and may take some of their results."""
+    """Build a step that waits for `upstreams`, and may take some of their results as arguments."""
     if not upstreams:
         return drawn(draw, uid, **given)
     when = when or draw.choices(WHEN, [5, 3, 2])[0]
@@ -72,7 +72,7 @@ def enqueue_graph(user):
 
 @action("user", 1)
 def enqueue_batch(user):
-    """Sometimes with so many members that they become a set."""
+    """Enqueue a batch, sometimes with enough members to be stored as a set."""
     members = [drawn(user.draw, _new(user)) for _ in range(user.draw.choice([3, 12]))]
     when = user.draw.choice(WHEN)
     closing = drawn(user.draw, _new(user), after=_uids(members), when=when)
@@ -82,7 +82,7 @@ def enqueue_batch(user):
 
 @action("user", 1)
 def enqueue_with_handlers(user):
-    """A step that dies and one that grows, and a task after both for each `when`. Random graphs rarely have this."""
+    """Enqueue a step that dies, one that adds parts, and a dependent task for each `when`. Random graphs rarely do."""
     with user.transaction():
         steps = enqueue_many(drawn(user.draw, _new(user), does=does) for does in ("dies", "grows"))
         enqueue_many(_after(user.draw, _new(user), steps, when) for when in WHEN)
@@ -103,28 +103,28 @@ def _waiters(e):
 
 
 def _parts(e):
-    """By the uid of their step."""
+    """The parts of each step, by the step's uid."""
     if "parts" not in vars(e):
         e.parts = grouped(e.named.values(), lambda life: life.kwargs.get("part_of"))
     return e.parts
 
 
 def _awaited(e, decision):
-    """The upstreams of a waiting task and all their parts, each with the version that a decision about it has seen."""
+    """Yield the upstreams of a waiting task and all their parts, each with the version that `decision` could see."""
     found = [e.named[uid] for uid in decision.kwargs["after"]]
     for life in found:
         seen = life.seen_by(decision)
         yield life, seen
-        # The parts of a step that was deleted before it succeeded belong to nothing.
+        # Ignore the parts of a step that was deleted before it succeeded.
         if seen and not (seen.is_deleted and decision.kwargs["when"] != "succeeded"):
             found += [part for part in _parts(e).get(life.kwargs["uid"], ()) if decision.saw(part[0])]
 
 
 def _is_optional(e, life, decision):
-    """Is this a part, or below a part, for which a decision need not wait?
+    """Is this a part, or a descendant of a part, that the decision does not have to wait for?
 
-    A handler that was not needed counts as done, even if it is revived later. And a run that has lost its task may
-    commit parts when a later run has completed the step.
+    A handler that was not needed counts as done, even if it is revived later. Also, a run that has lost its task may
+    commit parts after a later run has completed the step.
     """
     if life.kwargs["uid"] in decision.kwargs["after"]:
         return False
@@ -196,7 +196,7 @@ def _is_a_missed_death(e, decision, seen):
 
 @rule("input")
 def inputs_are_the_results_of_their_tasks(e):
-    """A step returns its uid. With another `when`, the function gets the result itself."""
+    """With `when="succeeded"`, an input is the upstream's return value, its uid. Otherwise it is the result object."""
     for event in e.of("inputs"):
         life = e.lives[event["id"]]
         for uid, got in zip(life.kwargs["takes"], event["got"], strict=True):

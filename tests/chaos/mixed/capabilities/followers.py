@@ -1,4 +1,4 @@
-"""Followers: each end of a task enqueues them once, whichever statement ends it, and they can read its result."""
+"""Followers: they are enqueued once each time a task ends, whichever statement ends it, and can read its result."""
 
 from django_dhara import Limit
 from tests.chaos.mixed.catalog import function, occurrence, on, rule

@@ -57,7 +57,7 @@ def limits_of(life):
 
 
 def _by_key(e, wanted):
-    """The tasks of each key of the limits for which `wanted` is true."""
+    """The tasks for each limit and key, for the limits that `wanted` selects."""
     found = defaultdict(list)
     for life in e.lives.values():
         for limit in filter(wanted, limits_of(life)):
@@ -66,7 +66,7 @@ def _by_key(e, wanted):
 
 
 def _starts(e, lives):
-    """A claim of a PENDING task whose function did not start has only given the task its keys."""
+    """The claims that count as starts. A claim of a PENDING task that did not start only assigned its limit keys."""
     claims = (claim for life in lives for claim in life.claims)
     return sorted((c for c in claims if c.was == "HELD" or (c.id, c.lease) in e.start_of), key=lambda claim: claim.at)
 
@@ -90,7 +90,7 @@ def no_task_starts_above_a_limit(e):
 
 
 def _windows(e, more):
-    """The windows of a rate's length that have its number of claims and `more(rate)` further ones."""
+    """Yield the windows of one rate period that contain `rate.number + more(rate)` claims."""
     for (rate, _), lives in _by_key(e, lambda limit: limit.seconds):
         claims = sorted(_starts(e, lives), key=lambda claim: claim.stated)
         for first, last in zip(claims, claims[rate.number + more(rate) - 1 :], strict=False):
@@ -120,7 +120,7 @@ def _lines(e):
 
 
 def _is_in_line(seen, claim):
-    """A task that waits for other tasks holds up nobody, and an expired one need not."""
+    """A task that waits for other tasks does not block later ones, and an expired task may be skipped."""
     if seen is None or seen.state in FINAL or seen.awaits is not None:
         return False
     return seen.expires_at is None or seen.expires_at > claim.at or seen.started_at is not None

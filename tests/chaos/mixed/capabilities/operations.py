@@ -1,4 +1,4 @@
-"""Operators who cancel, revive, delete and prune at the same time, single tasks and whole flows."""
+"""Operators who concurrently cancel, revive, delete and prune single tasks and whole flows."""
 
 from contextlib import contextmanager, suppress
 from io import StringIO
@@ -39,7 +39,7 @@ def revive_task(operator):
 
 @action("operator", 3)
 def delete_tasks(operator):
-    """As the admin and the API do."""
+    """Delete tasks in the same way as the admin and the API."""
     with _picking(operator, operator.draw.choice([["DEAD"], FINAL]), operator.draw.choice([1, 5])) as ids:
         tally = change("delete", ids, database="default", wait=len(ids) == 1)
         note("delete", count=len(tally.changed.get("deleted", ())))
@@ -54,7 +54,7 @@ def revive_flow(operator):
 
 @action("operator", 3)
 def cancel_flow(operator):
-    """Most flows would be pruned before another operator finds them, so this one may also revive or delete it."""
+    """Cancel a flow, then maybe revive or delete it. Most would be pruned before another operator found them."""
     with suppress(ValueError), _picking(operator, ["HELD"], awaits__isnull=False) as ids:
         for flow in map(Flow, ids):
             note("flow", verb="cancel", count=flow.cancel())
@@ -121,7 +121,7 @@ def pruned(e):
 
 @occurrence("kept past its retention", 10)
 def kept(e):
-    """Somebody needed it, or the server was down."""
+    """Count the tasks kept past their retention, because they were still needed or the server was down."""
     gone = (life for life in e.lives.values() if life[-1].is_deleted and life.ends)
     return sum(life[-1].at - life.ends[-1].at > RETENTION[life[-1].state] + 2 for life in gone)
 

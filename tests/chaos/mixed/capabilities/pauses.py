@@ -1,4 +1,4 @@
-"""Pauses of a queue, a function and a limit: no claim that can see one starts a task."""
+"""Pausing a queue, a function or a limit: a claim that can see the pause starts no affected task."""
 
 from bisect import bisect_left
 from time import sleep
@@ -12,7 +12,7 @@ from tests.chaos.mixed.capabilities.limits import POOL, limits_of
 from tests.chaos.mixed.catalog import action, hook, occurrence, path_of, rule
 from tests.chaos.mixed.records import note
 
-#: By name: the module that pauses it, what is paused, and whether that holds up a task.
+#: Maps a name to the module that has `pause()`, the object to pause, and a test for whether a task is affected.
 SUBJECTS = {
     "queue": (django_dhara, "other", lambda life: life[0].queue == "other"),
     "function": (options, plain, lambda life: life[0].function == path_of(plain)),
@@ -23,7 +23,7 @@ SUBJECTS = {
 def _set(verb, subject):
     module, what, _ = SUBJECTS[subject]
     with transaction.atomic():
-        if getattr(module, verb)(what):  # it holds the row's lock, so the notes have the order of the changes
+        if getattr(module, verb)(what):  # this locks the row, so the notes are in the order of the changes
             note("pause", verb=verb, subject=subject)
 
 
@@ -38,7 +38,7 @@ def pause_for_a_moment(operator):
 @action("operator", 1)
 @hook("close")
 def resume_all(operator):
-    """An outage has kept an operator from resuming."""
+    """Resume everything, in case an outage has prevented an operator from doing so."""
     for subject in SUBJECTS:
         _set("resume", subject)
 

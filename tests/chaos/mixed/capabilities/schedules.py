@@ -1,4 +1,4 @@
-"""Schedules: each slot is taken once, with its task, beside users who change them and operators who run them."""
+"""Schedules: each slot is taken once, together with its task, while users change schedules and operators run them."""
 
 from datetime import datetime, timedelta
 from itertools import pairwise
@@ -27,7 +27,7 @@ def sweep(context, seconds, expires=None):
 
 @action("user", 2)
 def set_schedules(user):
-    """The unique one has the key that users enqueue, too."""
+    """Set the schedules. The "unique" one uses a key that users also enqueue."""
     calls = {
         "long": sweep.bind(seconds=user.draw.uniform(1, 2)),
         "expiring": sweep.using(expires=timedelta(seconds=0.2)).bind(seconds=0, expires=0.2),
@@ -46,7 +46,7 @@ def run_schedule(operator):
 
 @hook("close")
 def pause_schedules(operator):
-    """A worker that starts late would write a removed schedule again."""
+    """Pause the schedules instead of removing them, because a worker that starts late would recreate them."""
     for name in (*NAMES, path_of(beat)):
         schedules.pause(name)
 

@@ -1,4 +1,4 @@
-"""Nothing is left: every task ends and is pruned, and then every table of the app is empty."""
+"""Cleanup: every task ends and is pruned, and the app's tables are empty afterwards."""
 
 from datetime import timedelta
 
@@ -17,13 +17,13 @@ AGE = timedelta(days=400)
 
 @hook("end")
 def count_rows(operator):
-    """Many records are kept for hours or days, so they are made older. Tasks are not: the workers had to prune them."""
+    """Age all records, prune, and count the remaining rows. Tasks are counted first, as workers must prune them."""
     models = list(apps.get_app_config("dhara").get_models())
     tasks = operator.tasks.count()
     for model in models:
         times = [field.name for field in model._meta.fields if isinstance(field, DateTimeField)]
         model.objects.update(**{name: F(name) - AGE for name in times})
-    for _ in range(2):  # the first time turns statistics into coarser ones
+    for _ in range(2):  # the first pass only rolls statistics up
         call_command("dhara_prune")
     event("rows", tables={model._meta.db_table: model.objects.count() for model in models} | {"dhara_task": tasks})
 

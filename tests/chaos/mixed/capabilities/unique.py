@@ -10,7 +10,7 @@ from tests.chaos.mixed.catalog import action, cause, function, occurrence, rule
 from tests.chaos.mixed.evidence import grouped
 from tests.chaos.mixed.records import note
 
-#: So many seconds past the time of a task, a second one may join it.
+#: Once a task is overdue by this many seconds, a second task with its key may be added.
 MAX_WAIT_SECONDS = 10.0
 
 
@@ -32,7 +32,7 @@ def _work(context, call):
 
 @action("user", 6)
 def enqueue_unique(user):
-    """One key for each transaction: the manual warns that two can deadlock. `called` is the version of the call."""
+    """Enqueue one key per transaction, as the manual warns that two can deadlock. `called` identifies the call."""
     draw = user.draw
     task, key = draw.choice([reindex, export]), draw.choice("ab")
     for _ in range(draw.randint(1, 3)):

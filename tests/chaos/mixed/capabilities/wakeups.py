@@ -1,4 +1,4 @@
-"""`run_now()` against `Snooze`: a task that waits for a payment must not sleep for a day after the webhook."""
+"""`run_now()` races with `Snooze`: a task that waits for a payment must not sleep for a day after the webhook."""
 
 from contextlib import suppress
 from time import sleep
@@ -42,13 +42,13 @@ def _pay(order):
 @action("user", 1)
 @hook("close")
 def pay_the_rest(user):
-    """Some payments were rolled back, or met an outage."""
+    """Pay all remaining orders, because some payments were rolled back or failed in an outage."""
     for order in user.tasks.filter(function=path_of(ship_when_paid)).values_list("id", flat=True):
         _pay(str(order))
 
 
 def _calls(e):
-    """For each call of `run_now()`: the version that it has left, and the later ones."""
+    """For each call of `run_now()`: the version of the task right after the call, and all later versions."""
     for call in e.noted("woken"):
         life = e.lives[call["id"]]
         yield call, life[sum(version.n < call.n for version in life) - 1 :]
