@@ -17,7 +17,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from django_dhara import _moved, conf
+from django_dhara import conf
 from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskResultDoesNotExist
 from django_dhara.conf import routes
 from django_dhara.database import sql
@@ -270,7 +270,3 @@ def _as_uuid(result_id: str) -> UUID:
         return UUID(str(result_id))
     except ValueError:
         raise TaskResultDoesNotExist(result_id) from None
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

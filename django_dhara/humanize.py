@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import math
 import re
-from typing import TYPE_CHECKING
 
 from django.utils.formats import get_format, number_format
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_noop
-
-from django_dhara import _moved
 
 #: Characters that are invisible or change how the rest is displayed: control characters, line separators, zero-width
 #: characters and marks of text direction.
@@ -116,7 +113,3 @@ def rate(number: float) -> str:
     if number >= 99.5 or number == 0:
         return grouped(round(number))
     return localize_decimal(f"{number:.2g}" if number < 1 else f"{number:.3g}")
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
@@ -18,7 +18,6 @@ from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 
-from django_dhara import _moved
 from django_dhara.access import gate
 from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
@@ -118,7 +117,3 @@ def _on_connection(alias: str) -> sql.Execute:
 
 
 urlpatterns = [path("livez", livez, name="livez"), path("readyz", readyz, name="readyz")]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -14,7 +14,6 @@ from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 from django.utils import timezone
 
-from django_dhara import _moved
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
@@ -381,7 +380,3 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     for row in found:
         runs = [Attempt(**run) for run in row.history]
         yield row, from_row(row, runs, *payload.decode(row.text), imports=imports)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -2,21 +2,25 @@
 
 An old path gives the same module object as the new one, so whatever is patched or compared through one path also holds
 for the other. The exception is a module whose path now belongs to a package: that package forwards its names.
+
+A module that has kept its path but lost some of its names gets a `__getattr__` that finds them.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_DC27481, RENAMED, REPLACED
+from django_dhara._moved.names import RENAMED
+from django_dhara._moved.tables import ARRIVED, MOVED_FROM_36ADD36, MOVED_FROM_DC27481, REPLACED
 
-__all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "earlier_names", "install", "released_name"]
+__all__ = ["MOVED", "RENAMED", "REPLACED", "Finder", "install", "released_name"]
 
 MOVED = MOVED_FROM_36ADD36 | MOVED_FROM_DC27481
 _PREFIX = "django_dhara."
@@ -34,10 +38,19 @@ def released_name(module: str, function: str = "") -> str:
 
 
 class Finder(MetaPathFinder, Loader):
-    """Finds a module by its old path."""
+    """Finds a module by its old path, and gives modules their old names."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED else None
+        short = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else None
+        if short in MOVED:
+            return ModuleSpec(name, self)
+        if short not in RENAMED and short not in REPLACED:
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if (spec := finder.find_spec(name, path, target)) and spec.loader:
+                spec.loader = _WithOldNames(spec.loader)
+                return spec
+        return None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = import_module(_PREFIX + MOVED[spec.name.removeprefix(_PREFIX)])
@@ -52,26 +65,37 @@ class Finder(MetaPathFinder, Loader):
             setattr(module, name, _renamed(old, name))
 
 
+class _WithOldNames(Loader):
+    """Wraps the loader of a module, only to add `__getattr__` to it."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        vars(module)["__getattr__"] = partial(_old_name, module.__name__)
+        self._loader.exec_module(module)
+
+
 def _renamed(module: str, name: str) -> Any:
-    place, new = RENAMED[module][name]
-    return getattr(import_module(_PREFIX + place), new)
+    place, _, new = RENAMED[module][name].rpartition(".")
+    return getattr(import_module(_PREFIX + (place or MOVED.get(module, module))), new)
 
 
-def earlier_names(module: str) -> Callable[[str], Any]:
-    """The `__getattr__` of a module or package that still has its path, but no longer all of its names."""
+def _old_name(module: str, name: str) -> Any:
     short = module.removeprefix(_PREFIX)
-
-    def get(name: str) -> Any:
-        if name in RENAMED.get(short, ()):
-            return _renamed(short, name)
-        # `from package import submodule` asks here first. It must not import, or be given, anything else.
-        if short in REPLACED and not name.startswith("__") and not _is_submodule(module, name):
-            names = vars(import_module(_PREFIX + REPLACED[short]))
-            if name in names:
-                return names[name]
-        raise AttributeError(f"module {module!r} has no attribute {name!r}")
-
-    return get
+    if name in RENAMED.get(short, ()):
+        return _renamed(short, name)
+    # `from package import submodule` asks here first. It must not import, or be given, anything else.
+    if short in REPLACED and not name.startswith("__") and not _is_submodule(module, name):
+        names = vars(import_module(_PREFIX + REPLACED[short]))
+        if name in names:
+            return names[name]
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 def _is_submodule(package: str, name: str) -> bool:

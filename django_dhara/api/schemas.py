@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 from django.utils import timezone
@@ -18,7 +18,6 @@ from pydantic import (
     model_validator,
 )
 
-from django_dhara import _moved
 from django_dhara.api import body
 from django_dhara.api.problems import MAX_ERRORS
 from django_dhara.encoding.payload import check_text
@@ -442,7 +441,3 @@ class ProblemDocument(BaseModel):
 
 #: All states; a test compares them with `Status`.
 STATUSES = tuple(State.values)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -5,9 +5,6 @@ project.py  the setting `DHARA`
 routes.py   the option `ROUTES`
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.conf.options import (
     OPTIONS,
     Options,
@@ -35,6 +32,3 @@ __all__ = [
     "usable",
     "variable",
 ]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

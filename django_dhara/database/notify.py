@@ -19,7 +19,6 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 
@@ -145,7 +144,3 @@ class Listener:
         self._overdue = inf
         self.hears = self.hears or False
         return True
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

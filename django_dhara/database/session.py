@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
@@ -17,7 +17,6 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
-from django_dhara import _moved
 from django_dhara.database.prepared import numbered
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
@@ -319,7 +318,3 @@ def _is_server_side(error: psycopg.Error) -> bool:
 
 def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -10,14 +10,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 from uuid import UUID
 
 from django.db import DatabaseError, OperationalError, connections, models, transaction
 from django.db.models.expressions import Expression
 from psycopg import sql
 
-from django_dhara import _moved
 from django_dhara.database import prepared
 
 #: Runs one statement with named parameters and returns its rows.
@@ -213,7 +212,3 @@ CHUNK = 5000
 
 def chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -1,8 +1,8 @@
 """The doctor: it examines the server, the tables, the queues and the workers, and says what to do.
 
 Each check is a function that yields `Finding`s. The problems that it can find are defined above it, each as a
-`ProblemType`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding, so
-the doctor finishes even if the server is unhealthy.
+`ProblemType`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding,
+so the doctor finishes even if the server is unhealthy.
 """
 
 from __future__ import annotations

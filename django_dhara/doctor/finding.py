@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
-
-from django_dhara import _moved
+from typing import Any
 
 
 class Severity(IntEnum):
@@ -97,7 +95,3 @@ def listed(names: list[str], most: int = 5) -> str:
     """The first names, and how many more there are."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from django_dhara import _moved
 from django_dhara.doctor.context import BackendContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed, span
 from django_dhara.tasks import registry
@@ -139,7 +138,3 @@ def interrupted_runs(case: BackendContext) -> Iterator[Finding]:
     if found:
         what = listed([f"{row.function} {row.n} times" for row in found])
         yield INTERRUPTED.seen(f"in the last day {what}", drain=case.options.drain_seconds)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.apps import apps
 from django.db import connections, models
 
-from django_dhara import _moved
 from django_dhara.doctor.context import DatabaseContext
 from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed
 from django_dhara.worker.registration import REQUIRED_MIGRATION
@@ -321,7 +320,3 @@ def _models() -> list[Any]:
 
 def _tables() -> list[str]:
     return [model._meta.db_table for model in _models()]  # noqa: SLF001
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

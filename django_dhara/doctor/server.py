@@ -6,12 +6,11 @@ import select
 from collections.abc import Collection, Iterator
 from datetime import date
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from django.db import connections
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
@@ -363,7 +362,3 @@ def undo(case: DatabaseContext, name: str) -> str:
         f"ALTER{row.role}{' IN' if row.role and row.database else ''}{row.database} RESET {name};" for row in made
     ]
     return "\n".join(commands) or f"ALTER SYSTEM RESET {name};\nSELECT pg_reload_conf();"
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -26,9 +26,8 @@ from enum import Enum
 from itertools import islice
 from json import JSONEncoder
 from math import copysign, isfinite
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from django_dhara import _moved
 from django_dhara.errors import PayloadError, PayloadTooLarge, PayloadTypeError
 
 __all__ = [
@@ -371,7 +370,3 @@ def _key_piece(key: object) -> str:
 
 def _too_large(size: str, max_bytes: int) -> str:
     return f"{size} bytes of JSON, the limit is {max_bytes:,}; store it elsewhere and send its key"
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

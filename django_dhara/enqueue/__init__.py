@@ -4,10 +4,3 @@ plain.py    the fast path, for a single call without rare options
 general.py  all other calls, and bulk enqueues
 rows.py     checks a call, and builds its row
 """
-
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

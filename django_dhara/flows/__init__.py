@@ -22,12 +22,6 @@ so they do not contend for one row. This is only the fast path: if a worker dies
 work.
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.flows.operations import Flow, batch, chain
 
 __all__ = ["Flow", "batch", "chain"]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -37,7 +37,6 @@ These rules make concurrent statements safe:
 Each function takes `execute`, which runs a statement on the worker's own session or on Django's connection (`sql.on`).
 """
 
-from django_dhara import _moved
 from django_dhara.lifecycle.change import (
     Answer,
     Tally,
@@ -133,5 +132,3 @@ __all__ = [
     "spare",
     "start",
 ]
-
-__getattr__ = _moved.earlier_names(__name__)

@@ -13,7 +13,6 @@ from functools import cache
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.database.sql import Execute, FrequentStatement, array, compiled, condition, number, text
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
@@ -440,6 +439,3 @@ def _tasks_of(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> 
     """The ready tasks of the current row of the CTE `lane`, from the position `begins` on."""
     tasks = ready.trusted().filter(condition(begins), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority"))
     return compiled(tasks.order_by("run_at", "id"), alias, limit=limit)
-
-
-__getattr__ = _moved.earlier_names(__name__)

@@ -7,9 +7,7 @@ limit keys). The tables of the first release have neither column, and this versi
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from django_dhara import _moved
 from django_dhara.database.schema import if_present
 
 #: The state in which the row `task` waits for its next run.
@@ -26,7 +24,3 @@ class ClaimNotes:
     has_lower: bool = False
     #: Whether any links exist, that is, whether a task could be waiting for another to end.
     has_links: bool = False
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

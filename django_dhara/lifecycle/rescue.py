@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from functools import cache
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.database.link_sql import IS_NEEDED
 from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import Execute, compiled, condition, text
@@ -324,7 +323,3 @@ def _expired(state: State, applies: str) -> TaskQuerySet:
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
     return ended.filter(condition(applies)).order_by("finished_at")
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -14,9 +14,6 @@ token_waiter.py  reserves a token for a waiting function, and returns it if it i
 explain.py       describes what a task waits for
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.limits.operations import (
     pause,
     reset,
@@ -26,6 +23,3 @@ from django_dhara.limits.operations import (
 from django_dhara.limits.options import Limit, Rate
 
 __all__ = ["Limit", "Rate", "pause", "reset", "resume", "set"]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -134,7 +134,8 @@ def take(
 #: Workers of the first release make a limited task PENDING when they rescue it.
 PENDING_LIMITED = f"SELECT id FROM dhara_task WHERE {LIMITED} AND backend = %(backend)s AND state = 'PENDING'"
 _HOLD_AGAIN = f"""/* dhara:hold_again */
-UPDATE dhara_task SET state = 'HELD' WHERE id = ANY (ARRAY({PENDING_LIMITED} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
+UPDATE dhara_task SET state = 'HELD'
+WHERE id = ANY (ARRAY({PENDING_LIMITED} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
 RETURNING 1
 """
 

@@ -46,7 +46,8 @@ SET paused_at = coalesce((SELECT paused_at FROM (SELECT known.*) AS before WHERE
 RETURNING paused_at = statement_timestamp()
 """
 _RESUME = f"""/* dhara:resume_limit */
-UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = '' WHERE {_IS_SUBJECT} AND {PAUSED} RETURNING true
+UPDATE dhara_override SET paused_at = NULL, paused_until = NULL, reason = ''
+WHERE {_IS_SUBJECT} AND {PAUSED} RETURNING true
 """
 
 

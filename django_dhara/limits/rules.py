@@ -64,7 +64,8 @@ SELECT %(backend)s, name, rule, functions, %(workers)s::jsonb, statement_timesta
        statement_timestamp() + interval '1 day'
 FROM jsonb_to_recordset(%(limits)s::jsonb) AS given(name text, rule jsonb, functions jsonb) ORDER BY name
 ON CONFLICT (backend, name, rule) DO UPDATE
-SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKERS}) THEN known.since ELSE excluded.since END,
+SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKERS}) THEN known.since
+                 ELSE excluded.since END,
     workers = CASE WHEN known.workers @> excluded.workers THEN known.workers
                    ELSE excluded.workers || to_jsonb(ARRAY({_LIVE_WORKERS})) END,
     functions = coalesce(nullif(excluded.functions, '[]'), known.functions), kept_until = excluded.kept_until

@@ -13,12 +13,12 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser, SystemCheckError
 
-from django_dhara import _moved, conf
+from django_dhara import conf
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
@@ -218,7 +218,3 @@ def backend(alias: str) -> DharaBackend:
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from None
     return found
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

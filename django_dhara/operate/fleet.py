@@ -15,7 +15,6 @@ from django.db import transaction
 from django.db.models import Case, F, FloatField, Func, QuerySet, TextChoices, Value, When
 from django.db.models.functions import Greatest, Now
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.schema import can_hold
 from django_dhara.models import IN_LINE, SUSPECTED, WAITING, Command, Queue, Worker
@@ -211,7 +210,3 @@ def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: boo
     given = {"backend": backend, "queue": queue, "workers": workers}
     [[known]] = execute(_KNOWN, given)
     return bool(known or (can_hold(execute) and execute(_HAS_LINE, given)))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -12,14 +12,14 @@ from contextlib import suppress
 from dis import opmap
 from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 from uuid import UUID
 from weakref import WeakSet
 
 from django.dispatch import Signal
 from django.utils import timezone
 
-from django_dhara import _moved, signals
+from django_dhara import signals
 from django_dhara.compat import TaskError, task_enqueued, task_finished
 from django_dhara.errors import TaskTimeout
 from django_dhara.lifecycle import Rescued
@@ -263,7 +263,3 @@ def of_summary(backend: type, worker: str, settled: int, failed: int) -> list[Ca
     if not is_heard(signals.summed_up, logging.INFO):
         return []
     return [partial(announce, signals.summed_up, backend, worker=worker, settled=settled, failed=failed)]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -21,12 +21,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.conf import settings
 from django.db import connections
 
-from django_dhara import __version__, _moved
+from django_dhara import __version__
 from django_dhara.errors import ChildDied, LeaseLost, UnknownFunction
 from django_dhara.run import execution, stacks
 from django_dhara.run.execution import Run
@@ -292,7 +292,3 @@ def how_it_ended(code: int) -> str:
         name = f"signal {-code}"
     hint = " (by hand, or by the kernel for lack of memory)" if name == "SIGKILL" else ""
     return f"killed by {name}{hint}"
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -16,11 +16,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-from django_dhara import _moved
 from django_dhara.run import execution, isolation, overdue, stacks
 from django_dhara.run.execution import Run
 from django_dhara.states import HandedBack, Outcome
@@ -440,7 +438,3 @@ async def _clean_up(run: Run) -> None:
 def _close_connections(run: Run) -> None:
     isolation.after_run(run.claim.function)  # it warns of a transaction that was left open
     isolation.close_all()
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -11,9 +11,8 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from django_dhara import _moved
 from django_dhara.encoding.payload import clean_text
 
 #: The maximum number of frames in a stack (the innermost are kept), and the maximum size of its text.
@@ -115,7 +114,3 @@ def text(frames: Frames) -> str:
     except Exception as problem:
         lines = [f"  the stack could not be formatted: {type(problem).__name__}\n"]
     return clean_text("".join(lines)[-MAX_BYTES // 2 :], max_bytes=MAX_BYTES)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

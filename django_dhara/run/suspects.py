@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara import _moved
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import Done, Fail, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
@@ -106,7 +104,3 @@ class SuspectProcess:
         ground, self.ground = self.ground, None
         if ground is not None:
             start_thread("dhara-suspects", ground.close, self._fail)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -15,9 +15,6 @@ A *slot* is one time at which a schedule is due. Any worker can start due slots 
 statement writes both a slot and its task, and the table of slots allows each slot only once.
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.schedules.operations import (
     get,
     pause,
@@ -29,6 +26,3 @@ from django_dhara.schedules.operations import (
 from django_dhara.schedules.options import cron, every
 
 __all__ = ["cron", "every", "get", "pause", "remove", "resume", "run_now", "set"]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -37,7 +37,8 @@ history AS (DELETE FROM dhara_slot WHERE schedule_id IN (SELECT id FROM removed)
 SELECT id FROM removed
 """
 _READ = f"""/* dhara:schedule */
-SELECT statement_timestamp(), {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
+SELECT statement_timestamp(),
+       {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
 FROM dhara_schedule WHERE id = %(id)s
 """
 #: `last_task_id` is kept while that task is unfinished, because it must still prevent the next slot from overlapping.

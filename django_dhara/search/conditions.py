@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial, reduce
 from operator import and_, or_
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.contrib.postgres.fields import ArrayField
@@ -15,7 +15,6 @@ from django.db.models import Case, F, Func, Q, TextField, Value, When
 from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.schema import can_hold
 from django_dhara.models import Worker
@@ -174,7 +173,3 @@ def workers(value: language.Value, alias: str) -> Iterable[UUID]:
 
 
 __all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "id_range", "is_word_an_id", "workers"]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

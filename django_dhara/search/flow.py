@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
 from django_dhara.database.schema import can_hold
@@ -171,7 +170,3 @@ SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[])
 def is_within(alias: str, task: UUID, queues: Sequence[str]) -> bool:
     """Whether all tasks of a flow are in these queues. It may read the whole flow, so give it a time limit."""
     return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 from uuid import UUID
 
 from django.db import connections
 
-from django_dhara import _moved
 from django_dhara.database.schema import can_hold
 from django_dhara.database.sql import TooSlow, on, time_limit
 from django_dhara.models import Task, TaskQuerySet
@@ -232,7 +231,3 @@ def time_of(id_: UUID) -> datetime | None:
 
 
 __all__ = ["GATHER", "Source", "source", "time_of", "uncovered"]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -95,7 +95,8 @@ class Waiting(NamedTuple):
     #: When the next retry is due.
     next_retry: datetime | None
     paused_at: datetime | None
-    #: HELD tasks, as in `StatusCounts`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `MAX_AWAITING` for all queues together.
+    #: HELD tasks, as in `StatusCounts`. `in_line` stops at `DEPTH_LIMIT`, `awaiting` at `MAX_AWAITING` for all
+    #: queues together.
     awaiting: int = 0
     in_line: int = 0
     is_held_capped: bool = False

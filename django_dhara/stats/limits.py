@@ -14,10 +14,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
@@ -338,7 +337,3 @@ def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most:
     return [
         TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found
     ]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -6,9 +6,6 @@ so nothing is lost or counted twice, even if several workers do it at once or on
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.database.sql import Execute
 from django_dhara.stats.record import COUNTED, added, merged
 
@@ -115,7 +112,3 @@ def roll_up(execute: Execute) -> int:
     limit = {"limit": BATCH}
     execute(_FOLD, {"limit": 5 * BATCH})
     return max(int(execute(statement, limit)[0][0]) for statement in (_MINUTES, _QUARTERS, _PRUNE))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

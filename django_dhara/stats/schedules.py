@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-from django_dhara import _moved
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
 from django_dhara.events import topics
@@ -246,7 +245,3 @@ def agenda(alias: str, backend: str | None) -> ScheduleOverview | None:
             troubled(execute, backend),
             unheard(execute, backend),
         )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -11,12 +11,6 @@ backends.py      the backends in TASKS
 celery_hints.py  error messages that explain what to use instead of Celery's names
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.tasks.definition import Call, Task, task
 
 __all__ = ["Call", "Task", "task"]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

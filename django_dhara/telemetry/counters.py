@@ -9,9 +9,7 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
-
-from django_dhara import _moved
+from typing import NamedTuple
 
 #: The maximum number of (queue, function) pairs with their own time series; the rest are counted as `OTHER`. Queues can
 #: be created at run time, and each new name would add a permanent series. Set by `DHARA["METRICS_MAX_SERIES"]`.
@@ -116,7 +114,3 @@ CONNECTS = Counts("session")
 CLAIM_TASKS, CLAIM_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
 #: The number of runs settled by each statement, and the statement's duration.
 SETTLE_RUNS, SETTLE_SECONDS = Histogram(*_NUMBERS), Histogram(*_SECONDS)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -15,10 +15,9 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.encoding.payload import plain
 
 #: Longer field values are truncated. The full text of an error is in the database.
@@ -407,7 +406,3 @@ ARGUMENTS_HIDDEN = Event(
 
 #: All events, keyed by the name of their constant.
 EVENTS: dict[str, Event] = {name: value for name, value in globals().items() if isinstance(value, Event)}
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

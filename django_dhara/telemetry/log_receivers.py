@@ -13,11 +13,11 @@ traceback.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.dispatch import receiver
 
-from django_dhara import _moved, signals
+from django_dhara import signals
 from django_dhara.telemetry import log_lines
 from django_dhara.telemetry.log_lines import Event, LogThrottle
 
@@ -115,7 +115,3 @@ def install() -> None:
     """Add the filter to Django's logger and to that of the backport. Further calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
         logging.getLogger(name).addFilter(_named)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -15,8 +15,6 @@ from inspect import currentframe
 from typing import TYPE_CHECKING, Any
 from unittest import TestResult, mock
 
-from django_dhara import _moved
-
 if TYPE_CHECKING:
     from django.test import SimpleTestCase
 
@@ -84,7 +82,3 @@ def _with_note(add: Callable[..., None]) -> Callable[..., None]:
         add(*arguments)
 
     return add_with_note
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

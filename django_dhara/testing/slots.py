@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from django.utils import timezone
 
-from django_dhara import _moved
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
@@ -148,7 +147,3 @@ class MemorySchedule:
         found = (slot_of(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [each.slot for each in found if each is not None and each.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -5,12 +5,6 @@ deduplicate.py  decides which calls of an enqueue are duplicates
 keys.py         the statements on the table of keys
 """
 
-from typing import TYPE_CHECKING
-
-from django_dhara import _moved
 from django_dhara.unique.options import Unique
 
 __all__ = ["Unique"]
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

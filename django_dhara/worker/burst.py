@@ -6,7 +6,7 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara import _moved, lifecycle
+from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle import Due, Wanted
@@ -67,7 +67,3 @@ class Burst:
 def _listed(found: list[Due]) -> str:
     named = ", ".join(f"{task.id} ({task.function})" for task in found)
     return f"{named}, maybe more" if len(found) == MAX_NAMED else named
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

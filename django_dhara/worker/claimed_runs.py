@@ -13,7 +13,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django_dhara import _moved
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.run import announcements, execution, overdue, stacks
@@ -437,7 +436,3 @@ class ClaimedRuns:
         self._plain.close()
         self._loop.close()
         self._signal_thread.close(timeout=2.0)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara import _moved
 from django_dhara.database.sql import Execute
 from django_dhara.telemetry import log_lines
 from django_dhara.worker.registration import Registration
@@ -63,7 +62,3 @@ class Drain:
     def may_leave(self, held: ClaimedRuns) -> bool:
         """Return whether an idle worker may exit: its outcomes are written, or the time for that has run out."""
         return self._ends is not None and (not held.endings or monotonic() > self._ends + FINAL_WRITE_SECONDS)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -16,10 +16,8 @@ import sys
 import termios
 from mmap import mmap
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
-
-from django_dhara import _moved
 
 #: When the control loop last ran, by the monotonic clock, which all processes share.
 LOOP_TIMESTAMP = struct.Struct("d")
@@ -139,7 +137,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

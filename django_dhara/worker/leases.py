@@ -7,7 +7,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_dhara import _moved, lifecycle
+from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.schema import can_hold
 from django_dhara.database.session import BUSY_SECONDS, Busy
@@ -110,7 +110,3 @@ class Leases:
         self._lose(runs, answer.refused)
         if not answer.registered:
             self._register(execute)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

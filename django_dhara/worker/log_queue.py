@@ -11,9 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
-
-from django_dhara import _moved
+from typing import Any
 
 logger = logging.getLogger("django_dhara.worker")
 
@@ -47,7 +45,3 @@ def redirect_records(tell: Callable[[Callable[[], Any]], None], is_heard: Callab
         yield
     finally:
         logger.removeFilter(redirect)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

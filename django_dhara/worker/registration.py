@@ -13,12 +13,11 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from time import monotonic
-from typing import TYPE_CHECKING
 from uuid import UUID
 
 import psycopg
 
-from django_dhara import __version__, _moved, migrations
+from django_dhara import __version__, migrations
 from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
@@ -156,7 +155,3 @@ def missing_migrations(execute: Execute) -> list[str]:
     except psycopg.errors.UndefinedTable:
         applied = set()
     return sorted(set(known) - applied)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -9,7 +9,6 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from django_dhara import _moved
 from django_dhara.conf import Options
 from django_dhara.database import notify
 from django_dhara.database.sql import Execute
@@ -145,7 +144,3 @@ def _compute_line(lines: dict[DueSchedule, str | None], task: Task, schedule: Du
 def _resolve(path: str) -> None:
     with suppress(Exception):  # a worker that has the function takes the slot
         registry.resolve(path)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

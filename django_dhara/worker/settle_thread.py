@@ -13,9 +13,8 @@ from contextlib import AbstractContextManager, nullcontext
 from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
-from django_dhara import _moved
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
 from django_dhara.run.executors import Fail, start_thread
@@ -112,7 +111,3 @@ class SettleThread(Generic[T]):
             self._without_session_until = monotonic() + SESSION_RETRY_SECONDS
             return False
         return True
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

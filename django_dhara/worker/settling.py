@@ -16,7 +16,7 @@ from uuid import UUID
 
 import psycopg
 
-from django_dhara import _moved, lifecycle, stats
+from django_dhara import lifecycle, stats
 from django_dhara.compat import task_finished
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
@@ -311,7 +311,3 @@ def _write_minimal(
         return lifecycle.settle(execute, worker, [minimal], max_interrupted=max_interrupted)[0]
     except UNSTORABLE as second_error:
         return second_error
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -190,11 +190,10 @@ class Pooler:
 
     def start(self):
         """Start PgBouncer, and wait until it accepts connections."""
-        rights = {"user": self._account.pw_uid, "group": self._account.pw_gid, "extra_groups": []}
+        account = self._account
+        rights = {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []} if account else {}
         with (self._folder / "log").open("ab") as log:
-            self._process = subprocess.Popen(
-                [self.PROGRAM, self._folder / "ini"], stdout=log, stderr=log, **(rights if self._account else {})
-            )
+            self._process = subprocess.Popen([self.PROGRAM, self._folder / "ini"], stdout=log, stderr=log, **rights)
         until(self._answers)
 
     def _answers(self):

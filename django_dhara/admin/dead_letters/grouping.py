@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
@@ -20,7 +20,6 @@ from django.db.models import BooleanField, F, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Left, Length, Now, Right
 
-from django_dhara import _moved
 from django_dhara.admin import databases
 from django_dhara.admin.task_page import task_data, tracebacks
 from django_dhara.admin.text import first_line
@@ -285,7 +284,3 @@ def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     pieces = tracebacks.pieces(attempt.trace, task.function) if attempt else []
     payload = next((each for each in task_data.documents(task) if each.name == "payload"), None)
     return Sample(task, attempt, pieces, payload)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib import messages
@@ -16,7 +16,6 @@ from django.urls import path
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import _moved
 from django_dhara.admin import databases, links
 from django_dhara.admin.flow_page import boxes, steps
 from django_dhara.admin.queue_pages.queue_data import database_of
@@ -176,7 +175,3 @@ def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:DEAD]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
     return ((id_, name(function), name(error or "")) for id_, function, error in rows)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

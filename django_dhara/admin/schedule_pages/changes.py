@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import messages
 from django.db import transaction
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from django_dhara import _moved
 from django_dhara.admin import audit, databases
 from django_dhara.admin.schedule_pages import schedule_data
 from django_dhara.admin.text import grouped, visible
@@ -146,7 +145,3 @@ def _done(user: Any, verb: ScheduleAction, row: Any) -> bool:
         if is_changed:
             audit.write(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
     return is_changed
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -6,14 +6,13 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db.models import DateTimeField, Exists, OuterRef, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 from django.db.models.lookups import LessThan
 
-from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
 from django_dhara.admin.schedule_pages.schedule_text import LATE, SKIPS
@@ -139,7 +138,3 @@ def functions(only: str = "") -> list[str]:
     tasks = {path: registry.known(path) for path in registry.paths()}
     ours = {alias for alias in {task.backend for task in tasks.values() if task} if backend_of(alias)}
     return [path for path, task in tasks.items() if task and task.backend in ours and only in ("", task.backend)]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

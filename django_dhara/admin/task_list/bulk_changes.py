@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -22,7 +22,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, override
 
-from django_dhara import _moved, search
+from django_dhara import search
 from django_dhara.admin import databases, links
 from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import ReadOnlyAdmin
@@ -367,7 +367,3 @@ def facts(change: Any) -> Any:
         yield _("Stopped"), exact(change.stopped_at)
     if change.finished_at:
         yield _("Ended"), exact(change.finished_at)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

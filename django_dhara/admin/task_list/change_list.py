@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -19,7 +19,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_dhara import _moved, search
+from django_dhara import search
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList
@@ -296,7 +296,3 @@ class TaskListAdmin(TaskActionsAdmin):
 
 
 __all__ = ["SIZE", "TaskChangeList", "TaskListAdmin"]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara import _moved
 from django_dhara.admin.text import name, visible
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
@@ -192,7 +191,3 @@ def asked_by(parameters: Any) -> str:
         is_plain = " " not in text or text.startswith('"')
         parts.append(f"{name}:{text if is_plain else Value(text, exact=True)}")
     return " ".join(filter(None, parts))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib.admin.models import CHANGE, DELETION, LogEntry
@@ -13,7 +13,6 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
-from django_dhara import _moved
 from django_dhara.admin.text import grouped, visible
 from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
@@ -339,7 +338,3 @@ def question(verb: TaskAction, count: int, shown: str = "") -> str:
         ),
     }
     return asked[verb.name] % {"count": shown or grouped(count)}
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.contrib.admin.utils import quote
@@ -11,7 +11,6 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara import _moved
 from django_dhara.access import reasons
 from django_dhara.admin import databases, links
 from django_dhara.admin.queue_pages import queue_data
@@ -165,7 +164,3 @@ def _filtered(scene: TaskData, **parameters: str) -> SafeString:
     query = urlencode({**parameters, **databases.named(scene.task.database)})
     address = f"{links.to(scene.site, 'task_changelist')}?{query}"
     return format_html('<a href="{}">{}</a>', address, name(value))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

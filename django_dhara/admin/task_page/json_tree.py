@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara import _moved
 from django_dhara.admin.text import grouped, visible
 
 #: The maximum number of values in a tree, items in a list or object, levels, and characters in a string and a key.
@@ -114,7 +113,3 @@ def _size(value: dict[str, Any] | list[Any]) -> str:
 
 def _cut(text: str, length: int) -> str:
     return visible(text if len(text) <= length else text[:length] + "…")
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import transaction
@@ -12,7 +12,6 @@ from django.db.models import TextField
 from django.db.models.functions import Cast, Left, Length, Now
 from django.utils.translation import gettext as _
 
-from django_dhara import _moved
 from django_dhara.admin.task_page import tracebacks
 from django_dhara.admin.text import first_line, grouped, visible
 from django_dhara.models import Command, Task
@@ -182,7 +181,3 @@ def _silence() -> str:
         "The worker has not answered. It may have died, lost its database connection, or be running a "
         "version without this feature."
     )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from django.utils.translation import ngettext
 
-from django_dhara import _moved
 from django_dhara.admin.text import visible_lines
 
 Kind = Literal["own", "foreign", "text"]
@@ -132,7 +131,3 @@ def _piece(group: list[_Frame | str], *, alone: bool) -> TracebackSection:
     named = ", ".join(packages[:NAMED]) + (" …" if len(packages) > NAMED else "")
     summary = ngettext("%(count)s frame in %(packages)s", "%(count)s frames in %(packages)s", len(group))
     return TracebackSection(kind, text, summary % {"count": len(group), "packages": named}, is_open=alone)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

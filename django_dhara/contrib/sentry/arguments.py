@@ -7,11 +7,10 @@ The SDK's defaults differ between its major versions. So arguments are sent only
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sentry_sdk.types import Event, Hint
 
-from django_dhara import _moved
 from django_dhara.conf import project
 
 #: Every SQL statement on our tables contains this prefix.
@@ -63,7 +62,3 @@ def _values(event: Any, part: str) -> list[dict[str, Any]]:
 def _drop_values(crumb: dict[str, Any]) -> None:
     if isinstance(data := crumb.get("data"), dict):
         data.pop("db.params", None)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

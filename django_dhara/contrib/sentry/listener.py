@@ -7,13 +7,13 @@ same error are one issue. Arguments are sent only with `DHARA["SENTRY_ARGUMENTS"
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.types import Event, Hint
 
-from django_dhara import _moved, signals
+from django_dhara import signals
 from django_dhara.conf import project
 from django_dhara.contrib.sentry import arguments
 from django_dhara.telemetry import log_lines
@@ -107,7 +107,3 @@ def _context(result: Any, facts: Any, *, shows_arguments: bool) -> dict[str, Any
     if shows_arguments:
         context |= {"args": result.args, "kwargs": result.kwargs}
     return context
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)

@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-#: name: (the function that plants it, rules one of which must be broken)
+#: Maps a bug to the function that plants it and a set of rules, at least one of which must be violated.
 PLANTS = {}
 
 
@@ -11,7 +11,7 @@ def plant(name, *rules):
 
 
 def _module(path):
-    """Some packages have a function with the name of a module."""
+    """Import a module by its path, because some packages have a function with the same name as a module."""
     return import_module(f"django_dhara.{path}")
 
 
@@ -34,7 +34,7 @@ def _tokens_are_not_spent():
 
 @plant("fifo is ignored", "fifo")
 def _fifo_is_ignored():
-    _module("limits.capacity").Rooms.is_fifo = lambda self, line: False
+    _module("limits.capacity").Capacities.is_fifo = lambda self, line: False
 
 
 @plant("steps end without their parts", "upstream")

@@ -8,12 +8,11 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from fnmatch import translate
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Never
+from typing import Any, Never
 
 from django.db.models import Q
 from django.db.models.functions import Now
 
-from django_dhara import _moved
 from django_dhara.access import redaction
 from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
@@ -276,7 +275,3 @@ class Control:
     ) -> list[dict[str, Any]]:
         answers = self.inspect(destination, timeout, **options).ping() or {}
         return [{name: answer} for name, answer in answers.items()]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = _moved.earlier_names(__name__)
