@@ -41,27 +41,27 @@ def reasons(findings):
 # ---------------------------------------------------------------------------------------------------------------- open
 
 
-def test_livez_asks_nobody(settings):
+def test_livez_needs_no_credentials_or_database(settings):
     settings.DHARA = {}
     response = Client().get("/dhara/livez")  # without the db fixture, pytest-django fails on any query
     assert (response.status_code, response.json()["status"]) == (200, "ok")
     assert response["Cache-Control"] == "no-store"
 
 
-def test_livez_lives_while_the_database_is_away_and_requests_are_atomic(settings, monkeypatch):
+def test_livez_needs_no_database_even_with_atomic_requests(settings, monkeypatch):
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
     assert Client().get("/dhara/livez").status_code == 200
 
 
 @pytest.mark.parametrize("query", ["worker=%00", "queue=a%0Ab", f"worker={'x' * 301}"])
-def test_a_name_that_nothing_can_have_is_a_wrong_value(db, query):
+def test_an_invalid_worker_or_queue_name_is_400(db, query):
     response = ready(f"?{query}")
     assert (response.status_code, response.json()["title"]) == (400, "Invalid value")
     assert query.partition("=")[0] in response.json()["detail"]
 
 
 @pytest.mark.parametrize("method", ["post", "put", "delete"])
-def test_probes_are_only_read(method):
+def test_probes_refuse_write_methods(method):
     assert getattr(Client(), method)("/dhara/livez").status_code == 405
 
 
@@ -78,15 +78,15 @@ def test_readyz_is_closed_by_default(settings, db):
 
 
 @pytest.mark.parametrize("value", ["", "Bearer", "Bearer ", "Bearer wrong", f"Basic {TOKEN}", f"Bearer {TOKEN}x", "é"])
-def test_a_wrong_token_opens_nothing(value, db):
+def test_a_wrong_token_is_401(value, db):
     assert Client().get("/dhara/readyz", headers={"Authorization": value}).status_code == 401
 
 
-def test_the_token_opens_it(db):
+def test_the_observe_token_grants_access_to_readyz(db):
     assert ready().status_code == 200
 
 
-def test_a_token_of_the_api_opens_it_if_it_may_read(settings, db):
+def test_an_api_token_with_the_read_scope_grants_access(settings, db):
     settings.DHARA = {}
     row, reads = tokens.create("prometheus", ["read"])
     _, enqueues = tokens.create("shop", ["enqueue"])
@@ -96,7 +96,7 @@ def test_a_token_of_the_api_opens_it_if_it_may_read(settings, db):
     assert ready(Authorization=f"Bearer {reads}").status_code == 401
 
 
-def test_while_the_database_is_away_tokens_of_the_api_open_nothing(settings, db, monkeypatch):
+def test_api_tokens_are_refused_during_a_database_outage(settings, db, monkeypatch):
     def refuse(secret):
         raise OperationalError
 
@@ -118,13 +118,13 @@ def test_while_the_database_is_away_tokens_of_the_api_open_nothing(settings, db,
         ("0.0.0.0/0", "", 401),
     ],
 )
-def test_networks_open_it_by_the_address_that_connects(networks, address, status, settings, db):
+def test_allowed_networks_are_matched_against_the_remote_address(networks, address, status, settings, db):
     settings.DHARA = {"OBSERVE_NETWORKS": networks}
     response = Client().get("/dhara/readyz", REMOTE_ADDR=address, headers={"X-Forwarded-For": "10.1.1.1"})
     assert response.status_code == status
 
 
-def test_somebody_who_may_see_workers_may_look(settings, db):
+def test_a_user_who_may_view_workers_has_access(settings, db):
     settings.DHARA = {}
     client = Client()
     user = User.objects.create_user("ops")
@@ -135,7 +135,7 @@ def test_somebody_who_may_see_workers_may_look(settings, db):
 
 
 @pytest.mark.parametrize("given", ["short", "has a space in it, and is long", "ünlesbar-für-einen-kopf", 7])
-def test_a_token_that_can_be_guessed_or_not_be_sent_is_a_mistake(given, settings):
+def test_a_weak_or_malformed_observe_token_is_reported_and_ignored(given, settings):
     settings.DHARA = {"OBSERVE_TOKEN": given}
     [problem] = project.problems()
     assert str(given) not in problem.message
@@ -143,21 +143,21 @@ def test_a_token_that_can_be_guessed_or_not_be_sent_is_a_mistake(given, settings
 
 
 @pytest.mark.parametrize("given", ["10.0.0.1/8", "localhost", "10.0.0.0/8; ::1", "256.0.0.0/8"])
-def test_networks_that_are_none_are_a_mistake_and_open_nothing(given, settings):
+def test_invalid_networks_are_reported_and_ignored(given, settings):
     settings.DHARA = {"OBSERVE_NETWORKS": given}
     [problem] = project.problems()
     assert "networks" in problem.message
     assert project.usable().observe_networks == ""
 
 
-def test_no_answer_depends_on_where_tokens_differ():
+def test_tokens_are_compared_in_constant_time():
     assert tokens.compare_digest.__module__ in ("_operator", "_hashlib", "hmac")
 
 
 # --------------------------------------------------------------------------------------------------------------- ready
 
 
-def test_readyz_says_what_it_has_looked_at(db):
+def test_readyz_lists_its_checks(db):
     assert [(check["name"], check["status"]) for check in ready().json()["checks"]] == [
         ("database", "ok"),
         ("migrations", "ok"),
@@ -186,7 +186,7 @@ def test_without_a_backend_of_ours_it_is_not_ready(settings, db):
     assert "no DharaBackend" in ready().json()["detail"]
 
 
-def test_a_worker_is_asked_about_on_request(db):
+def test_readyz_checks_workers_only_on_request(db):
     assert ready().status_code == 200
     assert "there is no worker for backend default" in ready("?worker").json()["detail"]
     worker_row(name="w1", queues=["email"])
@@ -196,7 +196,7 @@ def test_a_worker_is_asked_about_on_request(db):
         assert ready(query).status_code == 503, query
 
 
-def test_an_answer_is_good_for_a_second(db, django_assert_num_queries):
+def test_the_answer_is_cached_for_a_second(db, django_assert_num_queries):
     class Clock:
         now = 100.0
 
@@ -211,7 +211,7 @@ def test_an_answer_is_good_for_a_second(db, django_assert_num_queries):
         assert len(asked) == looks
 
 
-def test_questions_do_not_fill_the_memory():
+def test_the_answer_cache_is_bounded():
     recent = probes.ProbeCache()
     for number in range(1000):
         recent.get(Wanted(str(number)), list)
@@ -232,7 +232,7 @@ def test_a_worker_is_found_by_name_id_or_process(db):
     assert reasons(look(who="box:8")) == ["there is no worker matching box:8 for backend default"]
 
 
-def test_a_worker_without_a_sign_of_life_for_its_lease_is_not_well(db):
+def test_a_worker_without_a_heartbeat_for_its_lease_is_unhealthy(db):
     row = worker_row(name="w1", lease_seconds=30.0)
     silence(row, 29)
     assert reasons(look()) == []
@@ -241,19 +241,19 @@ def test_a_worker_without_a_sign_of_life_for_its_lease_is_not_well(db):
     assert reasons(look(max_age=60.0)) == []
 
 
-def test_a_worker_that_has_stopped_is_not_well(db):
+def test_a_stopped_worker_is_unhealthy(db):
     row = worker_row(name="w1")
     sql.on("default")("UPDATE dhara_worker SET stopped_at = now() WHERE id = %(id)s", {"id": row.pk})
     assert reasons(look(who="w1")) == ["worker w1 has stopped"]
 
 
-def test_a_worker_that_drains_is_well(db):
+def test_a_draining_worker_is_healthy(db):
     row = worker_row(name="w1")
     sql.on("default")("UPDATE dhara_worker SET draining_at = now() WHERE id = %(id)s", {"id": row.pk})
     assert reasons(look(who="w1")) == []
 
 
-def test_of_several_that_fit_one_is_enough(db):
+def test_one_healthy_matching_worker_is_enough(db):
     silence(worker_row(name="w1"), 1000)
     worker_row(name="w1")
     assert reasons(look(who="w1")) == []
@@ -265,7 +265,7 @@ def test_queues_that_a_worker_leaves_out_are_not_served(db):
     assert reasons(look(queue="email")) == ["there is no worker that serves queue 'email' for backend default"]
 
 
-def test_lost_tasks_that_nobody_takes_back_are_told(db):
+def test_unrescued_lost_tasks_are_reported(db):
     worker_row()
     row = a_task("RUNNING")
     set_lease(row, "-3 seconds")

@@ -34,7 +34,7 @@ def test_without_a_hook_arguments_are_shown_as_they_are(settings):
     assert not redaction.is_redacting()
 
 
-def test_the_hook_is_told_the_function_and_says_what_is_shown(settings):
+def test_the_hook_receives_the_function_name_and_decides_what_is_shown(settings):
     set_hook(settings, "without_cards")
     assert redaction.is_redacting()
     shown = redaction.shown("shop.pay", PAYLOAD)
@@ -45,7 +45,7 @@ def test_the_hook_is_told_the_function_and_says_what_is_shown(settings):
 @pytest.mark.parametrize(
     "answer", [None, [], "text", 5, {"args": [object()]}, {("a",): 1}], ids=lambda answer: type(answer).__name__
 )
-def test_a_hook_that_answers_nonsense_hides_the_arguments(settings, monkeypatch, answer):
+def test_an_invalid_hook_result_hides_the_arguments(settings, monkeypatch, answer):
     set_hook(settings, "without_cards")
     monkeypatch.setattr("tests.access.test_redaction.without_cards", lambda function, payload: answer)
     assert redaction.shown("shop.pay", PAYLOAD) == ("", True, True)
@@ -65,7 +65,7 @@ def test_a_hook_that_raises_or_does_not_exist_hides_the_arguments_and_is_logged(
 @pytest.mark.parametrize(
     "mistaken", ["shop.redact", {"REDACT": 5}, {"redact": "shop.redact"}, {"REDCAT": "shop.redact"}, {1: 2}], ids=str
 )
-def test_a_mistake_where_a_hook_may_have_been_meant_hides_the_arguments(settings, mistaken):
+def test_an_invalid_redact_setting_hides_the_arguments(settings, mistaken):
     settings.DHARA = mistaken
     assert redaction.is_redacting()
     assert redaction.shown("shop.pay", PAYLOAD).is_hidden
@@ -78,7 +78,7 @@ def test_arguments_that_the_hook_cannot_read_are_hidden(settings, text):
 
 
 @pytest.mark.parametrize("text", ["payload.card:4111", '-payload.0:"48213"', "state:dead payload.card:4*"])
-def test_nobody_can_search_for_what_a_hook_may_hide(settings, text):
+def test_payload_search_is_refused_while_a_redact_hook_is_set(settings, text):
     assert search.parse(text)
     for hook in ("without_cards", "broken", "no_such_name"):
         set_hook(settings, hook)
@@ -107,7 +107,7 @@ def test_the_hook_applies_under_every_name_of_a_function(settings, known, stored
     assert json.loads(redaction.shown(stored, PAYLOAD).text)["kwargs"]["card"] == "hidden"
 
 
-def test_arguments_are_hidden_if_a_module_that_may_know_their_function_is_broken(settings, monkeypatch):
+def test_arguments_of_an_unknown_function_are_hidden_after_an_import_error(settings, monkeypatch):
     set_hook(settings, "only_of_one_name")
     monkeypatch.setattr(registry, "_problem", "SyntaxError")
     assert redaction.shown("shop.unknown", PAYLOAD).is_hidden

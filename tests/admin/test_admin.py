@@ -106,7 +106,7 @@ def test_the_page_says_in_words_what_the_task_waits_for(client, state, columns, 
     assert about(sentence).search(shown(client.get(page_of(a_task(state, **columns)))))
 
 
-def test_the_page_says_why_nobody_takes_a_ready_task(client):
+def test_the_page_explains_why_a_ready_task_is_not_claimed(client):
     task = a_task()
     assert "No live worker serves this queue" in shown(client.get(page_of(task)))
     assert 'class="dhara-alert dhara-dead"' in client.get(page_of(task)).content.decode()
@@ -210,7 +210,7 @@ def test_control_characters_and_markup_in_names_are_written_out(client):
     assert LogEntry.objects.get().object_repr.startswith("shop.<script>alert(1)</script>\\n\\x1b")
 
 
-def test_an_id_that_is_gone_or_none_leads_back_to_the_list(client):
+def test_an_unknown_or_malformed_id_redirects_to_the_list(client):
     for address in (f"{LIST}{uuid4()}/change/", f"{LIST}x%00y/change/"):
         response = client.get(address, follow=True)
         assert response.redirect_chain == [(LIST, 302)]
@@ -269,7 +269,7 @@ def test_each_action_takes_a_permission_of_its_own(db, verb):
     assert everything() != before
 
 
-def test_who_may_not_see_tasks_may_do_nothing(db):
+def test_actions_require_the_view_permission(db):
     client = a_client("cancel_task", "revive_task", "run_task_now")
     task = a_task()
     assert client.get(LIST).status_code == 403
@@ -279,12 +279,12 @@ def test_who_may_not_see_tasks_may_do_nothing(db):
     assert fresh(task).state == State.PENDING
 
 
-def test_who_is_not_of_the_staff_is_sent_to_the_login(db):
+def test_anonymous_users_are_redirected_to_the_login(db):
     assert Client().get(LIST).url.startswith("/admin/login/")
     assert Client().post(button("cancel", a_task())).url.startswith("/admin/login/")
 
 
-def test_whoever_had_to_log_in_for_a_button_is_led_back_to_it(client):
+def test_logging_in_after_a_button_press_returns_to_the_task_page(client):
     task, user = a_task(), client.user
     client.logout()
     login = client.post(button("cancel", task))
@@ -334,7 +334,7 @@ def test_the_key_of_a_user_may_be_of_any_type(db, monkeypatch):
     assert BulkChange.objects.get().user_id == f"user-{client.user.id}"
 
 
-def test_a_button_of_what_is_gone_leads_back_to_the_list_and_says_so(db):
+def test_a_button_for_a_deleted_object_redirects_to_the_list_with_a_message(db):
     client, gone = a_client(superuser=True), uuid4()
     for verb in ("retry", "stack", "snooze"):
         response = client.post(f"{LIST}{gone}/{verb}/", follow=True)
@@ -396,7 +396,7 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
         ("delete_finished", {"deleted": 2, "refused": 1}, "2 deleted, 1 had not finished, or other tasks need it."),
     ],
 )  # fmt: skip
-def test_a_summary_is_honest(verb, counts, expected):
+def test_the_summary_reports_each_outcome(verb, counts, expected):
     assert operations.summary(operations.VERBS[verb], counts) == expected
 
 
@@ -410,7 +410,7 @@ def test_a_retry_that_is_posted_twice_changes_the_task_once(client):
     assert LogEntry.objects.count() == 1
 
 
-def test_two_who_retry_a_task_at_the_same_time_make_one_retry(transactional_db):
+def test_concurrent_retries_of_a_task_retry_it_once(transactional_db):
     clients = [a_client(*ALL) for _ in range(4)]
     task = a_task(State.DEAD)
 
@@ -426,7 +426,7 @@ def test_two_who_retry_a_task_at_the_same_time_make_one_retry(transactional_db):
     assert LogEntry.objects.count() == 1
 
 
-def test_a_retry_keeps_the_history_and_starts_the_budget_anew(client):
+def test_a_retry_keeps_the_history_and_resets_the_attempts(client):
     task = a_task(State.DEAD, failures=5, error_class="tests.Boom")
     an_attempt(task, number=5, message="the old error", ended_at=ago(60), started_at=ago(61))
     client.post(button("retry", task))
@@ -465,13 +465,13 @@ def test_a_large_selection_is_changed_in_chunks(client, monkeypatch):
 
 
 @pytest.mark.parametrize("ids", [["x"], ["1", "' OR 1=1"]])
-def test_a_selection_of_what_is_no_id_is_a_bad_request(client, ids):
+def test_selecting_an_invalid_id_is_a_bad_request(client, ids):
     assert client.post(LIST, {"action": "cancel", "_selected_action": ids, "confirmed": "1"}).status_code == 400
 
 
 @pytest.mark.parametrize(("model", "verb"), [("worker", "drain"), ("token", "revoke")])
 @pytest.mark.parametrize("id_", ["", "x", "a\x00b", "-", "1" * 5000, "\u202e"])
-def test_so_is_one_of_workers_or_tokens(db, model, verb, id_):
+def test_selecting_an_invalid_worker_or_token_id_is_a_bad_request(db, model, verb, id_):
     posted = {"action": verb, "_selected_action": [id_], "confirmed": "1"}
     assert a_client(superuser=True).post(f"/admin/dhara/{model}/", posted).status_code == 400
 
@@ -496,7 +496,7 @@ def test_a_button_is_shown_only_where_it_would_change_something(db):
 
 
 @pytest.mark.fast
-def test_the_list_of_workers_tells_who_lives_and_what_each_runs(client):
+def test_the_worker_list_shows_status_and_running_tasks(client):
     worker = a_worker(queues=["email", "default"], started_at=ago(7200), heartbeat_at=ago(4))
     task = a_task(State.RUNNING, attempted_at=ago(9), function="shop.tasks.send")
     response = client.get("/admin/dhara/worker/")
@@ -521,7 +521,7 @@ def test_a_worker_is_alive_late_draining_or_stopped(client, columns, expected):
     assert re.search(rf"{expected} [\w ]+ w1 box7:4711", body)
 
 
-def test_a_worker_that_runs_much_names_five_tasks_and_links_to_all(client):
+def test_a_busy_worker_lists_five_tasks_and_links_to_the_rest(client):
     a_worker()
     for _ in range(8):
         a_task(State.RUNNING)
@@ -593,7 +593,7 @@ def test_an_action_never_reaches_into_the_other_database(second_database):
     assert Task.objects.using(second_database).get().state == State.DEAD
 
 
-def test_a_router_that_reads_from_a_replica_is_not_asked(client, settings):
+def test_the_admin_ignores_a_replica_router(client, settings):
     settings.DATABASE_ROUTERS = ["tests.admin.test_admin.Replica"]
     task = a_task(State.DEAD)
     assert client.get(LIST).status_code == 200
@@ -667,12 +667,12 @@ def test_json_of_many_levels_or_items_stays_small():
     assert len(text.pretty("[" + "1, " * 10_000, 20_000)) < 22_000
 
 
-def test_names_lose_no_letter_that_can_be_read():
+def test_only_control_characters_in_names_are_escaped():
     assert text.visible("ünïcode שלום 👍 a\tb\r\n") == "ünïcode שלום 👍 a\\tb\\r\\n"
     assert text.visible_lines("a\n\tb\r\x00") == "a\n\tb\\r\\x00"
 
 
-def test_times_far_apart_are_told_in_days():
+def test_long_intervals_are_shown_in_days():
     from django.utils import timezone
 
     now = timezone.now()
@@ -692,7 +692,7 @@ def trail(response):
 
 
 @pytest.mark.fast
-def test_every_page_has_its_trail_as_djangos_own_pages_have(db):
+def test_every_page_has_breadcrumbs_like_djangos_own(db):
     client, task, worker = a_client(superuser=True), a_task(State.DEAD, function="shop.pay"), a_worker()
     change = BulkChange.objects.create(verb="revive", search="state:dead")
     token, _secret = tokens.create("ci", ["read"])

@@ -18,7 +18,7 @@ TEMPLATES = sorted((Path(django_dhara.__file__).parent / "templates").rglob("*.h
 
 
 @pytest.mark.parametrize("template", TEMPLATES, ids=lambda path: path.name)
-def test_templates_name_it(template):
+def test_every_script_and_style_tag_in_templates_has_the_nonce_tag(template):
     text = template.read_text()
     assert "{{ media }}" not in text
     for tag in re.findall(r"<(?:script|style|link)\b.*?(?=<)", text):
@@ -43,7 +43,7 @@ def test_templates_name_it(template):
         "limit/pause/",
     ],
 )
-def test_pages_have_it(db, settings, page):
+def test_every_script_and_style_tag_in_pages_has_the_nonce(db, settings, page):
     templates = deepcopy(settings.TEMPLATES)
     templates[0]["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")
     settings.TEMPLATES = templates

@@ -52,24 +52,24 @@ def test_dead_tasks_are_grouped_by_function_and_error_with_a_sample(client):
     [("last", [1, 3, 2]), ("count", [3, 2, 1]), ("first", [1, 2, 3])],
     ids=["last", "count", "first"],
 )
-def test_the_order_is_the_readers_choice(client, order, counts):
+def test_groups_can_be_sorted(client, order, counts):
     for place, ages in (("f1", [5]), ("f2", [60, 55]), ("f3", [900, 800, 50])):
         for age in ages:
             a_dead(error_fingerprint=place, finished_at=ago(age))
     assert [group["count"] for group in client.get(DEAD, {"o": order}).context["groups"]] == list(map(str, counts))
 
 
-def test_another_order_is_a_bad_request(client):
+def test_an_unknown_sort_order_is_a_bad_request(client):
     assert client.get(DEAD, {"o": "last; DROP"}).status_code == 400
 
 
-def test_no_dead_task_is_said(client):
+def test_an_empty_list_says_there_are_no_dead_tasks(client):
     assert "There are no dead tasks." in shown(client.get(DEAD))
 
 
 @pytest.mark.parametrize("error_class", [None, "a.B"])
 @pytest.mark.parametrize("place", [None, "f"])
-def test_a_group_without_a_class_or_a_place_is_a_group_too(client, error_class, place):
+def test_tasks_without_an_error_class_or_fingerprint_form_a_group(client, error_class, place):
     task = a_dead(error_class=error_class, error_fingerprint=place)
     an_attempt(task, message="told")
     [group] = grouping.letters("default").groups
@@ -78,7 +78,7 @@ def test_a_group_without_a_class_or_a_place_is_a_group_too(client, error_class, 
     assert page_of(task) in client.get(address.replace("&amp;", "&")).content.decode()
 
 
-def test_who_does_not_retry_a_group_is_led_back_to_it(db):
+def test_the_retry_confirmation_links_back_to_the_group(db):
     client = a_client(superuser=True)
     a_dead()
     address = unescape(re.search(r'href="(/admin/dhara/task/dead/group/[^"]+)"', client.get(DEAD).content.decode())[1])
@@ -111,7 +111,7 @@ def test_a_function_can_be_chosen(client):
     assert REFUSED["function"] not in seen
 
 
-def test_beyond_the_cap_each_function_has_its_share_and_the_page_says_so(client, monkeypatch):
+def test_counts_are_capped_per_function_and_the_page_says_so(client, monkeypatch):
     monkeypatch.setattr(grouping, "MAX_COUNTED", 10)
     for _ in range(14):
         a_dead(function="a.loud")
@@ -182,7 +182,7 @@ def test_an_address_that_names_no_group_is_a_bad_request(client, parameters):
 
 
 @pytest.mark.parametrize("before", ["2126-01-01T00:00:00+23:59", "2126-01-01T00:00:00-16:00"])
-def test_a_place_in_a_group_may_have_any_offset_that_python_knows(client, before):
+def test_a_group_cursor_may_have_any_utc_offset(client, before):
     task = a_dead()
     response = client.get(group_of(task, before=before, id=str(UUID(int=1))))
     assert [each["id"] for each in response.context["tasks"]] == [task.pk]
@@ -200,7 +200,7 @@ def test_a_group_that_is_gone_says_so(client):
     assert "There are no tasks in this group." in shown(client.get(address))
 
 
-def test_hostile_names_run_nothing_and_turn_nothing_around(client):
+def test_markup_and_bidi_characters_in_names_are_escaped(client):
     hostile = "<script>alert(1)</script>\u202e" + "é" * 10_000
     task = a_dead(function=hostile[:300], error_class="<b>\u202eB", error_fingerprint="<i>")
     an_attempt(task, message=hostile, traceback=hostile)
@@ -212,7 +212,7 @@ def test_hostile_names_run_nothing_and_turn_nothing_around(client):
     assert len(client.get(DEAD).content) < 30_000
 
 
-def test_who_may_not_see_tasks_sees_no_dead_letters(db):
+def test_dead_letters_require_the_view_task_permission(db):
     stranger, task = a_client("view_worker"), a_dead()
     assert stranger.get(DEAD).status_code == 403
     assert stranger.get(group_of(task)).status_code == 403
@@ -263,7 +263,7 @@ def test_a_group_is_retried_all_at_once_and_nothing_else_is(db):
     assert {fresh(task).state for task in others} == {State.DEAD}
 
 
-def test_a_group_is_discarded_for_a_reason_that_the_log_keeps(db):
+def test_discarding_a_group_requires_a_reason_and_logs_it(db):
     client = a_client("view_task", "delete_task")
     wanted, other = all_dead(3), a_dead(error_fingerprint="f01")
     an_attempt(wanted[0])
@@ -291,19 +291,19 @@ def test_a_group_is_discarded_for_a_reason_that_the_log_keeps(db):
     ],
     ids=str,
 )
-def test_a_search_means_exactly_its_group(client, names):
+def test_the_search_for_a_group_matches_exactly_that_group(client, names):
     task, _other = a_dead(**names), a_dead(function="another", error_class="anything")
     asked = pages.meant((task.backend, task.function, task.error_class, task.error_fingerprint))
     assert search.page("default", asked).ids == [task.pk]
 
 
-def test_a_group_that_no_search_means_has_no_buttons(db):
+def test_a_group_that_no_search_can_express_has_no_buttons(db):
     client, task = a_client(superuser=True), a_dead(error_fingerprint=None)
     assert "in_list" not in client.get(group_of(task)).context
     assert client.post(group_of(task).replace("group/?", "group/discard/?"), {"reason": "x"}).status_code == 400
 
 
-def test_who_may_not_sees_no_button_and_gets_403(client):
+def test_group_actions_are_hidden_and_refused_without_permission(client):
     task = a_dead()
     page = client.get(group_of(task))
     for word in ("Retry all", "Discard all"):
@@ -314,7 +314,7 @@ def test_who_may_not_sees_no_button_and_gets_403(client):
     assert not BulkChange.objects.exists()
 
 
-def test_two_who_retry_a_group_at_once_make_one_retry_of_each(db):
+def test_retrying_a_group_twice_retries_each_task_once(db):
     client, tasks = a_client(superuser=True), all_dead(4)
     posted = {"action": "retry", "select_across": "1", "confirmed": "yes"}
     addresses = [client.post(in_list(client, tasks[0]), posted)["Location"] for _ in range(2)]
@@ -337,7 +337,7 @@ FROM generate_series(1, %(number)s) AS n
 @pytest.mark.thorough
 @pytest.mark.parametrize("before", [None, "ANALYZE dhara_task"])
 @pytest.mark.parametrize("after", [None, "ANALYZE dhara_task", "VACUUM dhara_task"])
-def test_each_query_goes_by_the_index_of_dead_letters(commits, before, after):
+def test_each_query_uses_the_dead_letter_index(commits, before, after):
     """Whatever the planner knows of the table, even that nothing in it is dead."""
     with connection.cursor() as cursor:
         cursor.execute(_MANY, {"state": "COMPLETED", "number": 100_000})

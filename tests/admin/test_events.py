@@ -55,7 +55,7 @@ def test_the_list_has_topics_with_events_and_those_with_subscribers(client, subs
     assert "nobody.listens ! No subscribers 2 d 7 h ago 0" in body
 
 
-def test_the_page_shows_subscribers_and_the_tasks_of_each_event(client):
+def test_the_topic_page_shows_subscribers_and_the_tasks_of_each_event(client):
     for number, state in enumerate((State.COMPLETED, State.DEAD)):
         [result] = publish(KEPT, name=f"order {number}")
         ended = {"finished_at": ago(0), "lease": 1}
@@ -77,7 +77,7 @@ def test_a_topic_that_nobody_subscribes_to_says_so(client):
     assert "This topic has no subscribers, so its events start no tasks." in body
 
 
-def test_text_of_users_stays_text(client):
+def test_user_text_is_escaped(client):
     publish(Topic(NASTY, keep=timedelta(days=1)), name=NASTY)
     for address in LIST, page_of(NASTY):
         body = client.get(address).content.decode()
@@ -168,7 +168,7 @@ def test_a_new_subscriber_gets_the_events_that_it_has_not_had(late, client):
     assert LogEntry.objects.get().change_message == "Sent 2 events to tests.app.tasks.enqueue_another."
 
 
-def test_it_works_where_requests_are_transactions(late, client, monkeypatch):
+def test_replay_works_with_atomic_requests(late, client, monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
     assert told == ["2 events sent."]
@@ -181,7 +181,7 @@ def test_too_many_events_are_refused(late, client, monkeypatch):
     assert not Task.objects.exists()
 
 
-def test_what_takes_too_long_to_read_is_said(late, client, monkeypatch):
+def test_slow_event_reads_show_a_message(late, client, monkeypatch):
     def slow(*args):
         raise databases.TooSlow
 
@@ -194,7 +194,7 @@ def test_what_takes_too_long_to_read_is_said(late, client, monkeypatch):
     assert "The events took too long to read." in body
 
 
-def test_it_does_not_wait_long_for_an_open_transaction(late, client, other_session, monkeypatch):
+def test_replay_times_out_on_an_open_transaction(late, client, other_session, monkeypatch):
     monkeypatch.setattr(event_admin, "REPLAY_TIMEOUT_SECONDS", 0.0)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN; SELECT pg_current_xact_id()")
@@ -205,7 +205,7 @@ def test_it_does_not_wait_long_for_an_open_transaction(late, client, other_sessi
     assert not Task.objects.exists()
 
 
-def test_arguments_that_do_not_fit_are_said(late, client):
+def test_replay_reports_mismatched_arguments(late, client):
     late["subscriber"] = add.module_path
     told = messages(client.post(page_of("order.placed", "replay"), {**late, "confirmed": "yes"}, follow=True))
     assert "Not all events were sent: tests.app.tasks.add" in told[0]
@@ -242,7 +242,7 @@ def test_a_task_names_its_event(client):
     assert "order.placed" not in shown(client.get(f"/admin/dhara/task/{other.id}/change/"))
 
 
-def test_a_task_names_the_task_whose_end_has_started_it(client):
+def test_a_follower_names_the_task_that_triggered_it(client):
     ended = a_task(State.DEAD)
     task = a_task(parent_id=ended.pk, payload={"args": [], "kwargs": {}, "ended": str(ended.pk)})
     assert "Triggered by tests.app.tasks.add" in shown(client.get(f"/admin/dhara/task/{task.pk}/change/"))

@@ -67,7 +67,7 @@ def test_the_list_has_every_queue_that_is_known_from_anywhere(client, settings):
 
 
 @pytest.mark.fast
-def test_a_line_tells_how_much_waits_how_fast_it_goes_and_who_serves_it(client):
+def test_a_queue_row_shows_backlog_throughput_and_workers(client):
     a_worker(queues=["mail"])
     for seconds in (40, 20):
         a_task(queue="mail", run_at=ago(seconds))
@@ -112,13 +112,13 @@ def test_a_queue_whose_tasks_wait_for_long_is_behind(client):
     assert "This queue is behind: its oldest ready task has been waiting for" in shown(client.get(queue_page("mail")))
 
 
-def test_suspects_stand_beside_the_ready_ones(client):
+def test_suspects_are_counted_next_to_ready_tasks(client):
     a_task(queue="mail", lost=2)
     assert "mail ! Not served 0 +1" in shown(client.get(LIST))
     assert "1 of its tasks was running when a worker died" in shown(client.get(queue_page("mail")))
 
 
-def test_a_count_that_stopped_says_so(client, monkeypatch):
+def test_a_capped_count_is_marked_with_a_plus(client, monkeypatch):
     for _ in range(5):
         a_task(queue="mail", run_at=ahead(60))
     real = stats.waiting
@@ -126,7 +126,7 @@ def test_a_count_that_stopped_says_so(client, monkeypatch):
     assert "mail ✓ Open 0 – 5+" in shown(client.get(LIST))
 
 
-def test_what_cannot_be_read_in_time_is_said_and_the_rest_is_shown(client, monkeypatch):
+def test_slow_parts_are_reported_and_the_rest_is_shown(client, monkeypatch):
     def slow(*args, **kwargs):
         raise stats.TooSlow
 
@@ -152,7 +152,7 @@ def test_numbers_lead_to_their_tasks_for_those_who_may_see_them(client):
 
 
 @pytest.mark.fast
-def test_the_page_of_a_queue_tells_all_of_it(client):
+def test_the_queue_page_shows_workers_counts_functions_and_charts(client):
     an_afternoon()
     a_crew()
     body = shown(client.get(queue_page("email")))
@@ -167,7 +167,7 @@ def test_the_page_of_a_queue_tells_all_of_it(client):
     assert client.get(queue_page("email")).content.decode().count("dhara-plot") == 3
 
 
-def test_a_queue_that_nobody_knows_has_no_page(client):
+def test_an_unknown_queue_has_no_page(client):
     for key in ("default:nobody", "nonsense", "default:", "gone%3A:x"):
         response = client.get(f"{LIST}{quote(key)}/change/", follow=True)
         assert "does not exist" in messages(response)[0]
@@ -191,7 +191,7 @@ def test_any_name_has_a_page_a_pause_and_a_resume(client, queue):
 
 
 @pytest.mark.fast
-def test_a_pause_tells_since_when_and_by_whom(client):
+def test_a_pause_shows_its_time_and_user(client):
     a_task(queue="mail")
     response = client.post(queue_page("mail", verb="pause"), {"list": "1"}, follow=True)
     assert messages(response) == ["Queue mail is paused: workers claim no more tasks from it."]
@@ -213,7 +213,7 @@ def test_a_second_click_changes_nothing_and_leaves_no_entry(client):
     assert LogEntry.objects.count() == 2
 
 
-def test_a_queue_that_nothing_else_knows_is_forgotten_when_it_is_resumed(client):
+def test_resuming_an_otherwise_unknown_queue_deletes_its_row(client):
     operations.pause("mial")
     response = client.post(queue_page("mial", verb="resume"), follow=True)
     assert response.redirect_chain[-1][0].partition("?")[0] == LIST
@@ -222,7 +222,7 @@ def test_a_queue_that_nothing_else_knows_is_forgotten_when_it_is_resumed(client)
     assert LogEntry.objects.get().change_message == "Resumed."
 
 
-def test_a_queue_of_a_backend_that_tasks_does_not_know_stays(client):
+def test_resuming_keeps_the_queue_of_an_unconfigured_backend(client):
     Queue.objects.create(backend="gone", name="mail", paused_at=Now())
     response = client.post(queue_page("mail", backend="gone", verb="resume"), follow=True)
     assert messages(response) == ["Queue mail was resumed."]
@@ -237,7 +237,7 @@ def test_a_pause_from_elsewhere_has_no_author(client):
     assert re.search(r"has been paused for \d+ s: workers", shown(client.get(LIST)))
 
 
-def test_two_people_who_pause_at_once_make_one_change_and_one_entry(transactional_db):
+def test_concurrent_pauses_make_one_change_and_one_log_entry(transactional_db):
     a_task(queue="mail")
     clients = [a_client(*ALL) for _ in range(4)]
 
@@ -253,7 +253,7 @@ def test_two_people_who_pause_at_once_make_one_change_and_one_entry(transactiona
 
 
 @pytest.mark.parametrize("right", ["view_queue", "pause_queue"])
-def test_who_may_not_pause_sees_no_button_and_is_refused(db, right):
+def test_pausing_is_hidden_and_refused_without_permission(db, right):
     a_task(queue="mail")
     client = a_client(right)
     if right == "view_queue":
@@ -266,7 +266,7 @@ def test_who_may_not_pause_sees_no_button_and_is_refused(db, right):
     assert not Queue.objects.exists()
 
 
-def test_nobody_looks_without_the_right_to_and_nothing_is_posted_to_a_page(db):
+def test_queue_pages_require_the_view_permission_and_refuse_posts(db):
     a_task(queue="mail")
     stranger = a_client("view_task")
     assert [stranger.get(page).status_code for page in (LIST, queue_page("mail"))] == [403, 403]
@@ -275,7 +275,7 @@ def test_nobody_looks_without_the_right_to_and_nothing_is_posted_to_a_page(db):
     assert is_not_pressed(client, queue_page("mail", verb="pause"), queue_page("mail"))
 
 
-def test_a_pause_needs_the_token_against_forgery(client):
+def test_pausing_requires_a_csrf_token(client):
     a_task(queue="mail")
     client.handler.enforce_csrf_checks = True
     assert client.post(queue_page("mail", verb="pause")).status_code == 403
@@ -284,7 +284,7 @@ def test_a_pause_needs_the_token_against_forgery(client):
 # Where else a pause is told
 
 
-def test_a_pause_says_since_when_and_by_whom_wherever_it_is_told(client):
+def test_every_page_shows_the_time_and_user_of_a_pause(client):
     task = a_task(queue="mail", run_at=ago(5))
     client.post(queue_page("mail", verb="pause"))
     for address in (LIST, queue_page("mail"), "/admin/dhara/task/", page_of(task)):
@@ -296,7 +296,7 @@ def test_a_pause_says_since_when_and_by_whom_wherever_it_is_told(client):
     assert "its tasks wait" not in shown(client.get("/admin/dhara/task/"))
 
 
-def test_the_list_of_tasks_and_the_page_of_one_tell_of_a_pause(client):
+def test_the_task_list_and_task_page_show_a_pause(client):
     task = a_task(queue="mail")
     a_task(queue="other")
     operations.pause("mail")
@@ -314,7 +314,7 @@ def test_the_list_of_tasks_and_the_page_of_one_tell_of_a_pause(client):
 
 
 @pytest.mark.fast
-def test_the_list_of_workers_tells_slots_memory_and_what_was_settled(client):
+def test_the_worker_list_shows_slots_memory_and_runs(client):
     worker = a_worker(memory_bytes=210_000_000, concurrency=2)
     for _ in range(3):
         a_task(State.RUNNING)
@@ -343,7 +343,7 @@ def test_the_list_of_workers_tells_slots_memory_and_what_was_settled(client):
         ({"stopped_at": ago(301), "heartbeat_at": ago(310)}, "stopped", "This worker shut down normally 5 min ago"),
     ],
 )
-def test_who_is_gone_stands_behind_a_filter(client, columns, status, says):
+def test_lost_and_stopped_workers_appear_only_with_a_filter(client, columns, status, says):
     worker = a_worker(**columns)
     assert ("box7:4711" in shown(client.get(WORKERS))) is (status is None)
     for query in (status, "all") if status else ("all",):
@@ -359,7 +359,7 @@ def test_workers_are_found_by_host_name_and_version(client):
         assert [worker.pid for worker in client.get(WORKERS, {"q": term}).context["cl"].result_list] == [pid]
 
 
-def test_a_worker_is_called_by_its_name_everywhere_with_its_process_where_that_does_not_say_it(client):
+def test_a_worker_is_shown_by_name_and_by_process_if_that_differs(client):
     worker = a_worker(name="smooth")
     task = a_task(State.RUNNING, queue="mail", lease_until=ahead(30))
     for address in (WORKERS, worker_page(worker), queue_page("mail"), page_of(task), "/admin/dhara/"):
@@ -372,13 +372,13 @@ def test_a_worker_is_called_by_its_name_everywhere_with_its_process_where_that_d
     assert "box7:4711 box7:4711" not in shown(client.get(WORKERS))
 
 
-def test_a_worker_that_died_was_up_until_its_last_sign_of_life(client):
+def test_the_uptime_of_a_lost_worker_ends_at_its_last_heartbeat(client):
     a_worker(started_at=ago(4000), heartbeat_at=ago(400))
     assert "was up 1 h" in shown(client.get(WORKERS, {"status": "lost"}))
     assert "0.1.0, up" not in shown(client.get(WORKERS, {"status": "lost"}))
 
 
-def test_the_overview_leads_to_exactly_the_workers_of_which_it_speaks(client):
+def test_overview_links_list_exactly_the_workers_that_it_mentions(client):
     for number, silent in enumerate((1, 40, 310, 3000, 4000)):
         a_worker(id=uuid4(), pid=number, name=f"w{number}", heartbeat_at=ago(silent))
     body = client.get("/admin/dhara/").content.decode()
@@ -411,7 +411,7 @@ def test_one_worker_is_drained_once_with_an_entry(client):
     assert LogEntry.objects.count() == 1
 
 
-def test_selected_workers_are_drained_after_a_question(client):
+def test_selected_workers_are_drained_after_confirmation(client):
     one, gone = a_worker(), a_worker(id=OTHER_WORKER, stopped_at=ago(1))
     selected = {"action": "drain", "_selected_action": [str(one.pk), str(gone.pk)]}
     asked = shown(client.post(f"{WORKERS}?status=all", selected))
@@ -423,7 +423,7 @@ def test_selected_workers_are_drained_after_a_question(client):
     assert Command.objects.get().worker_id == one.pk
 
 
-def test_stacks_are_shown_by_what_threads_do_the_same(client):
+def test_threads_with_the_same_stack_are_grouped(client):
     worker = a_worker()
     assert messages(client.post(worker_page(worker, "stacks"), follow=True)) == [
         "The request was sent. The worker's answer will appear below."
@@ -438,7 +438,7 @@ def test_stacks_are_shown_by_what_threads_do_the_same(client):
     assert "x" * (worker_data.STACK + 1) not in body
 
 
-def test_of_the_threads_the_one_in_the_projects_code_stands_first_and_says_where(client):
+def test_threads_in_project_code_are_listed_first_with_their_location(client):
     """A function that hangs is what one looks for; the control loop has the longest stack."""
     ours = '  File "/x/site-packages/django_dhara/worker/loop.py", line 9, in _serve\n    wait()\n'
     answer = {
@@ -460,7 +460,7 @@ def test_an_answer_of_another_shape_breaks_nothing(client, answer):
     assert client.get(worker_page(worker)).status_code == 200
 
 
-def test_an_order_that_was_never_answered_is_told(client):
+def test_an_unanswered_command_is_shown(client):
     worker = a_worker(heartbeat_at=ago(400))
     Command.objects.create(worker_id=worker.pk, verb="DRAIN", created_at=ago(500))
     body = shown(client.get(worker_page(worker)))
@@ -469,7 +469,7 @@ def test_an_order_that_was_never_answered_is_told(client):
 
 
 @pytest.mark.parametrize(("verb", "right"), [("drain", "drain_worker"), ("stacks", "view_stacks")])
-def test_who_may_not_sees_no_button_and_is_refused(db, verb, right):
+def test_worker_actions_are_hidden_and_refused_without_permission(db, verb, right):
     worker = a_worker()
     Command.objects.create(worker_id=worker.pk, verb="STACKS", answer={"t": "secret stack"}, answered_at=ago(3))
     client = a_client("view_worker", *{"drain_worker", "view_stacks"} - {right})
@@ -481,7 +481,7 @@ def test_who_may_not_sees_no_button_and_is_refused(db, verb, right):
     assert not Command.objects.filter(answered_at=None).exists()
 
 
-def test_the_action_is_refused_without_its_right(db):
+def test_the_drain_action_is_refused_without_permission(db):
     worker = a_worker()
     client = a_client("view_worker")
     selected = {"action": "drain", "_selected_action": [str(worker.pk)], "confirmed": "yes"}
@@ -496,7 +496,7 @@ def test_a_worker_that_is_gone_has_no_page(client):
     assert is_not_pressed(client, f"{WORKERS}{WORKER}/drain/", f"{WORKERS}{WORKER}/change/")
 
 
-def test_hostile_rows_look_right(client):
+def test_markup_and_bidi_characters_in_rows_are_escaped(client):
     worker = a_worker(name=NASTY, host=NASTY, version=NASTY, queues=[NASTY], exclude_queues=[1, NASTY])
     a_task(State.RUNNING, function=NASTY, queue=NASTY)
     a_minute(1, queue=NASTY, function=NASTY, worker_id=WORKER, completed=1)
@@ -524,7 +524,7 @@ def test_queues_of_another_database_are_paused_there(second_database, settings):
     assert not Queue.objects.exists()
 
 
-def test_a_queue_of_a_backend_that_tasks_does_not_know_has_a_page(client):
+def test_a_queue_of_an_unconfigured_backend_has_a_page(client):
     a_task(queue="mail", backend="gone")
     address = f"{queue_page('mail', 'gone')}?database=default"
     assert address in client.get(LIST).content.decode()
@@ -533,7 +533,7 @@ def test_a_queue_of_a_backend_that_tasks_does_not_know_has_a_page(client):
     assert Queue.objects.get().backend == "gone"
 
 
-def test_a_router_that_reads_from_a_replica_is_not_asked(client, settings):
+def test_queue_and_worker_pages_ignore_a_replica_router(client, settings):
     settings.DATABASE_ROUTERS = ["tests.admin.test_admin.Replica"]
     a_task(queue="mail")
     worker = a_worker()
@@ -570,7 +570,7 @@ def test_many_queues_and_workers_cost_no_query_each(client):
 
 
 @pytest.mark.fast
-def test_a_small_chart_shows_what_is_small():
+def test_a_sparkline_keeps_small_values_visible():
     drawn = sparkline.chart([(1000, 0), (1, 1), (0, 0)], "runs")
     assert drawn.count("dhara-up") == 2
     assert drawn.count("dhara-down") == 1

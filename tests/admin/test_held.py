@@ -106,7 +106,7 @@ def small_bounds(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [5, 12, 40], ids=["links", "sets", "samples"])
-def test_tasks_side_by_side_are_one_box_from_wherever_one_looks(client, small_bounds, size):
+def test_parallel_tasks_share_one_box_whichever_task_is_viewed(client, small_bounds, size):
     first = charge.enqueue()
     rows = enqueue_many([echo.bind()] * size, after=first)
     sums = enqueue_many([total.bind([])] * size, after=rows)
@@ -128,7 +128,7 @@ def test_counts_that_may_be_too_low_say_so(client, small_bounds, monkeypatch):
     assert drawn(client, batch([echo.bind()] * 40, then=charge.bind()))[0][1].endswith("+ done")
 
 
-def test_added_parts_stand_between_their_step_and_who_waits_for_it(client):
+def test_added_parts_are_drawn_between_their_step_and_its_dependents(client):
     last = chain(grow.bind(1), total.bind([]))
     run_all()
     boxes = client.get(at(last, "flow")).context["boxes"]
@@ -147,7 +147,7 @@ def test_a_deep_or_wide_flow_is_cut_around_the_task(client, monkeypatch):
     assert b"<i>" not in page.content
 
 
-def test_an_arrow_passes_beside_the_boxes_of_the_rows_between():
+def test_an_arrow_avoids_the_boxes_in_the_rows_that_it_crosses():
     first = steps.Step(0, [])
     middle = steps.Step(1, [], {first: False})
     found = layout.lay_out([first, middle, steps.Step(2, [], {first: False, middle: False})])
@@ -155,7 +155,7 @@ def test_an_arrow_passes_beside_the_boxes_of_the_rows_between():
     assert found.corners[middle][0] + layout.WIDTH < x < found.width
 
 
-def test_a_flow_is_canceled_retried_and_deleted_after_a_question(client):
+def test_a_flow_is_canceled_retried_and_deleted_after_confirmation(client):
     last, viewer = chain(charge.bind(), echo.bind()), a_client("view_task")
     assert a_client().get(at(last, "flow")).status_code == 403
     assert ["Cancel flow" in shown(each.get(at(last, "flow"))) for each in (client, viewer)] == [True, False]

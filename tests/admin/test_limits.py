@@ -39,7 +39,7 @@ def nothing(function, payload):
     return {}
 
 
-def test_the_pages_show_what_is_in_force_and_link_who_runs_and_waits(client):
+def test_limit_pages_show_the_current_number_and_link_running_and_waiting_tasks(client):
     results = enqueue_many([render.bind()] * 5)
     limits.set(PDF, 3)
     taken()
@@ -63,7 +63,7 @@ def test_a_rate_shows_its_period_and_the_next_token_of_each_key(client):
     assert "rude ▾ Throttled Throttled for another 10 min." in body
 
 
-def test_a_number_for_a_key_holds_until_it_is_taken_back(client):
+def test_a_number_set_for_a_key_applies_until_it_is_reset(client):
     enqueue_many([book.bind(7, 0), book.bind(8, 0)] * 3)
     assert press(client, page_of("ledger", "number"), key="7", number=2) == ["The limit ledger for 7 is now 2."]
     assert len(taken()) == 3
@@ -91,7 +91,7 @@ def test_a_limit_is_paused_with_a_reason_and_an_end(client):
     assert (len(taken()), len(logged())) == (1, 3)
 
 
-def test_any_function_is_paused_and_is_resumed_even_if_the_code_has_lost_it(client):
+def test_a_function_can_be_paused_and_can_be_resumed_after_its_code_is_removed(client):
     page = client.post(f"{LIST}pause/", {"function": ADD, "reason": "a bug"}, follow=True)
     assert "tests.app.tasks.add: Paused (a bug)." in shown(page)
     assert [row["id"] for row in page.context["paused"]] == [ADD]
@@ -141,7 +141,7 @@ def test_redaction_hides_keys_which_can_still_be_resumed(client, settings):
     assert "secret" not in guessed.text + resumed.text + logged()[-1]
 
 
-def test_names_keys_and_reasons_stay_text(client):
+def test_names_keys_and_reasons_are_escaped(client):
     rules.declare(here, "default", {NASTY: rules.Declared(rules.Rule(1, per=NASTY), [NASTY])})
     pages = [client.post(page_of(NASTY, "pause"), {"key": key, "reason": NASTY}, follow=True) for key in (NASTY, "")]
     pages += [client.get(address, {"key": NASTY}) for address in (LIST, page_of(NASTY), page_of(NASTY, "number"))]

@@ -40,7 +40,7 @@ def afternoon(db):
 
 
 @pytest.mark.fast
-def test_what_needs_a_person_stands_first_with_a_link_to_where_it_is_mended(client, afternoon):
+def test_problems_come_first_and_link_to_where_they_can_be_fixed(client, afternoon):
     response = client.get(OVERVIEW)
     seen = shown(response)
     assert seen.index("Needs attention") < seen.index("Throughput") < seen.index("By queue")
@@ -57,7 +57,7 @@ def test_what_needs_a_person_stands_first_with_a_link_to_where_it_is_mended(clie
         assert f'href="{address}"' in body
 
 
-def test_the_list_behind_a_number_has_that_many(client):
+def test_each_number_links_to_a_list_with_that_many_tasks(client):
     """At night the difference between ready and pending is what one came for."""
     for columns in ({"failures": 1, "run_at": ahead(90)}, {"run_at": ahead(90)}, {"run_at": ahead(90), "queue": "b"}):
         a_task(**columns)
@@ -75,7 +75,7 @@ def test_dead_tasks_of_one_function_lead_to_its_dead_letters(client):
 
 
 @pytest.mark.fast
-def test_every_range_has_its_charts_and_a_wrong_one_is_the_hour(client, afternoon):
+def test_every_range_has_charts_and_an_invalid_one_falls_back_to_an_hour(client, afternoon):
     for key in (*stats.RANGES, "", "1 year"):
         response = client.get(OVERVIEW, {"range": key})
         body = response.content.decode()
@@ -88,13 +88,13 @@ def test_every_range_has_its_charts_and_a_wrong_one_is_the_hour(client, afternoo
         assert not re.search(r"<script>|\son\w+=|\sstyle=", body)
 
 
-def test_an_empty_database_needs_nobody_and_draws_its_charts(client):
+def test_an_empty_database_shows_no_problems(client):
     seen = shown(client.get(OVERVIEW))
     assert "Nothing. All queues are served, and no function is failing." in seen
     assert "nothing is waiting" in seen
 
 
-def test_ready_tasks_of_paused_queues_are_not_nothing(client):
+def test_ready_tasks_in_paused_queues_are_counted(client):
     a_task(queue="mail", run_at=ago(5))
     Queue.objects.create(backend="default", name="mail", paused_at=ago(60))
     seen = shown(client.get(OVERVIEW))
@@ -102,7 +102,7 @@ def test_ready_tasks_of_paused_queues_are_not_nothing(client):
     assert "nothing is waiting" not in seen
 
 
-def test_dead_tasks_and_deaths_are_two_words(client):
+def test_dead_tasks_and_deaths_are_counted_separately(client):
     """Of three that died one is dead still."""
     a_minute(1, failed=9, dead=3)
     a_task("DEAD", failures=1, finished_at=ago(60), function=MAIL)
@@ -113,13 +113,13 @@ def test_dead_tasks_and_deaths_are_two_words(client):
     assert "· 3 deaths" in client.get(OVERVIEW).content.decode()
 
 
-def test_a_function_does_not_fail_since_before_it_is_known_to(client):
+def test_a_failure_is_not_dated_earlier_than_the_data_shows(client):
     """Of an aggregate of a day ago only the hour is known."""
     a_minute(7, failed=9)
     assert re.search(r"failed: 9 of 9 runs .*? for (7|8) min", shown(client.get(OVERVIEW, {"range": "7d"})))
 
 
-def test_who_may_not_see_tasks_or_workers_sees_neither(afternoon):
+def test_tasks_and_workers_are_hidden_without_their_view_permissions(afternoon):
     assert "You do not have permission to view tasks." in shown(a_client("view_worker").get(OVERVIEW))
     seen = a_client("view_task").get(OVERVIEW).content.decode()
     assert "dhara-table-workers" not in seen
@@ -128,7 +128,7 @@ def test_who_may_not_see_tasks_or_workers_sees_neither(afternoon):
     assert Client().get(OVERVIEW).status_code == 302
 
 
-def test_the_tables_tell_queues_functions_and_workers(client, afternoon):
+def test_the_tables_show_queues_functions_and_workers(client, afternoon):
     seen = shown(client.get(OVERVIEW))
     assert re.search(r"reports ❚❚ Paused 14 38 min [\d.]+ 0 0 \d+ ms", seen)
     assert re.search(rf"{CHARGE} \d+ \d+ \(\d+%\) \d+ [\d.]+ ms", seen) or f"{CHARGE} 1" in seen
@@ -156,7 +156,7 @@ def test_the_overview_makes_few_queries_and_none_without_a_limit(client, afterno
     assert limits >= 2 * 7
 
 
-def test_that_other_roles_are_hidden_is_told(client, afternoon, monkeypatch):
+def test_hints_at_pg_read_all_stats_when_sessions_are_hidden(client, afternoon, monkeypatch):
     hint = "GRANT pg_read_all_stats"
     assert hint not in shown(client.get(OVERVIEW))
     monkeypatch.setattr("django_dhara.stats.current.hides_sessions", lambda alias: True)
@@ -174,7 +174,7 @@ def test_a_part_that_takes_too_long_is_left_out_and_the_rest_shown(client, after
     assert "Throughput" not in seen
 
 
-def test_a_database_that_is_away_is_told(client, monkeypatch):
+def test_an_unreachable_database_is_reported(client, monkeypatch):
     def away(*arguments):
         raise OperationalError("no route")
 
@@ -210,7 +210,7 @@ def test_on_another_admin_site_links_stay_there(client, afternoon):
     assert "/admin/dhara/" not in body
 
 
-def test_hostile_names_are_written_out(client):
+def test_markup_and_control_characters_in_names_are_escaped(client):
     name = '"><script>alert(1)</script>\u202e\x1b[31m'
     a_minute(0, queue=name, function=name, completed=1, failed=9)
     a_task(queue=name, run_at=ago(600))
@@ -220,7 +220,7 @@ def test_hostile_names_are_written_out(client):
     assert "\x1b" not in body
 
 
-def test_the_overview_speaks_the_readers_language_and_its_numbers(client, afternoon):
+def test_chart_coordinates_are_not_localized(client, afternoon):
     with translation.override("de"):
         body = client.get(OVERVIEW, headers={"accept-language": "de"}).content.decode()
     assert not re.search(r'\s[xy]="\d+,\d', body), "a decimal comma in a coordinate"
@@ -247,7 +247,7 @@ def test_the_top_of_a_scale_is_a_round_number(highest, top):
         ([1e9], ["100 h", "1,000 h"]),
     ],
 )
-def test_a_scale_of_times_holds_all_of_them(values, marks):
+def test_a_time_scale_covers_all_values(values, marks):
     scale = TimeScale(values)
     assert [mark.text for mark in scale.marks()][: len(marks)] == marks
     assert all(0 <= scale.place(value) <= HEIGHT for value in values if value is not None)
@@ -258,7 +258,7 @@ def test_a_line_has_gaps_where_nothing_ran(db):
     assert 'd="M5 1L15 2M30 3h10"' in drawn
 
 
-def test_names_of_lines_keep_apart_and_within_the_chart():
+def test_line_labels_do_not_overlap_or_leave_the_chart():
     for places in ([10, 10, 10], [149, 149, 149], [0, 0, 0], [75]):
         found = charts.apart(Mark(y, str(number)) for number, y in enumerate(places))
         heights = [mark.y for mark in found]
@@ -313,7 +313,7 @@ def test_a_rate_has_about_three_digits(number, said):
         ("fr", ["12\xa0345", "2\xa0000+", "1\xa0234", "7,5", "0,25", "1,2 s", "0,5 s"]),
     ],
 )
-def test_numbers_are_written_as_the_language_does(language, told):
+def test_numbers_are_formatted_for_the_active_language(language, told):
     """To a German "3,077" is a little more than three."""
     with translation.override(language):
         numbers = [
@@ -336,7 +336,7 @@ def test_a_german_page_has_german_numbers(client, settings):
     assert "12,345" not in seen
 
 
-def test_the_lists_stand_in_one_order_in_all_languages(client, settings):
+def test_links_to_lists_have_the_same_order_in_all_languages(client, settings):
     """In that of the alphabet the first was "Bulk changes", and another one in German."""
     places = []
     for settings.LANGUAGE_CODE in ("en", "de"):
@@ -346,7 +346,7 @@ def test_the_lists_stand_in_one_order_in_all_languages(client, settings):
     assert places == [["task/", "task/dead/", "worker/", "bulkchange/"]] * 2
 
 
-def test_counts_that_stopped_say_so_for_each_function(client, monkeypatch):
+def test_capped_counts_are_marked_for_each_function(client, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.problems.DEPTH_LIMIT", 2)
     for _ in range(2):
         a_task("DEAD", function="shop.charge", failures=5, error_class="builtins.KeyError")

@@ -50,7 +50,7 @@ def row_of(client, schedule):
 # The list
 
 
-def test_a_line_tells_the_times_the_next_run_and_the_last_one(client):
+def test_a_schedule_row_shows_its_timing_and_its_next_and_last_runs(client):
     task = a_task(State.COMPLETED, enqueued_at=ago(7200))
     schedule = a_schedule(last_task_id=task.pk, due_at=ahead(650))
     line = row_of(client, schedule)
@@ -73,7 +73,7 @@ def test_a_line_tells_the_times_the_next_run_and_the_last_one(client):
         ({"next_slot": None, "due_at": None}, State.COMPLETED, "■ Ended"),
     ],
 )
-def test_what_is_wrong_is_in_the_list_in_its_filter_and_on_the_page(client, columns, state, expected):
+def test_problems_appear_in_the_list_the_filter_and_the_schedule_page(client, columns, state, expected):
     schedule = a_schedule(last_task_id=a_task(state).pk, **columns)
     assert expected in row_of(client, schedule)
     assert expected in shown(client.get(page_of(schedule)))
@@ -162,7 +162,7 @@ def test_the_history_has_pages(client):
     assert "2026-01-01 00:00:00 UTC" in second
 
 
-def test_text_of_users_stays_text(client):
+def test_user_text_is_escaped(client):
     schedule = a_schedule(NASTY, call=add.bind(NASTY), last_slot=Now())
     for address in LIST, page_of(schedule):
         body = client.get(address).content.decode()
@@ -216,7 +216,7 @@ def test_buttons_pause_resume_run_and_delete(client):
     assert list(entries) == ["Paused.", "Resumed.", "Run by hand.", "Deleted."]
 
 
-def test_what_code_or_program_would_write_again_cannot_be_deleted_unless_its_function_is_gone(client):
+def test_a_schedule_from_code_or_program_can_be_deleted_only_if_its_function_is_gone(client):
     schedule = a_schedule()
     assert "remove/" not in client.get(page_of(schedule)).content.decode()
     client.post(page_of(schedule, "remove"), {"confirmed": "yes"})
@@ -327,7 +327,7 @@ def test_a_new_name_or_new_arguments_keep_the_next_slot(client):
         ({"queue": "a" * 500}, "queue", "queue"),
     ],
 )
-def test_errors_stand_beside_their_fields(client, fields, field, expected):
+def test_errors_are_attached_to_their_fields(client, fields, field, expected):
     response = client.post(ADD, a_form(**fields))
     errors = response.context["form"].errors
     assert [*errors] == [field]
@@ -335,7 +335,7 @@ def test_errors_stand_beside_their_fields(client, fields, field, expected):
     assert not Schedule.objects.exists()
 
 
-def test_the_preview_and_the_page_say_what_a_misleading_line_means(client):
+def test_the_preview_and_the_page_explain_a_misleading_cron_line(client):
     form = a_form(cron="*/90 * * * *", time_zone="europe/berlin")
     assert "every(minutes=90)" in client.post(ADD, {**form, "preview": "1"}).content.decode()
     assert "every(minutes=90)" in client.post(ADD, form, follow=True).content.decode()
@@ -369,7 +369,7 @@ def test_a_name_belongs_to_one_schedule(client):
     assert Schedule.objects.filter(cron="1 1 1 1 *").count() == 0
 
 
-def test_a_name_that_somebody_takes_meanwhile_is_refused(client, monkeypatch):
+def test_a_name_taken_concurrently_is_refused(client, monkeypatch):
     def after_another(execute, backend, definitions):
         define(execute, backend, [definitions[0]._replace(cron="0 1 * * *")])
         define(execute, backend, definitions)
@@ -473,7 +473,7 @@ def test_pages_say_that_migrate_has_to_run(db):
         ("0 9 * * MON", ""),
     ],
 )
-def test_usual_cron_lines_are_said_in_words(line, words):
+def test_common_cron_lines_are_described_in_words(line, words):
     assert schedule_text.cron_words(line) == words
 
 
@@ -481,5 +481,5 @@ def test_usual_cron_lines_are_said_in_words(line, words):
     ("seconds", "words"),
     [(60, "every minute"), (90, "every 1 min 30 s"), (5400, "every 1 h 30 min"), (1.5, "every 1.5 s")],
 )
-def test_intervals_are_said_exactly(seconds, words):
+def test_intervals_are_described_exactly(seconds, words):
     assert schedule_text.every_words(seconds) == words

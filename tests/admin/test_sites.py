@@ -103,7 +103,7 @@ def test_the_start_page_and_the_sidebar_have_the_overview_and_dead_letters(db, s
         assert 'aria-current="page">Dead letters</a>' in client.get(f"/{site}/dhara/task/dead/").content.decode()
 
 
-def test_a_site_without_bulk_changes_begins_none(pages):
+def test_a_site_without_the_bulk_change_admin_refuses_bulk_changes(pages):
     client, before = a_client(superuser=True), everything()
     assert "select_across" not in client.get("/desk/dhara/task/").content.decode()
     assert "Discard all" not in client.get(f"/desk/dhara/{pages[Task][2]}").content.decode()

@@ -73,7 +73,7 @@ def searched(address):
 
 
 @pytest.mark.fast
-def test_the_list_tells_state_function_error_queue_priority_attempts_and_times(client):
+def test_the_list_shows_state_function_error_queue_priority_attempts_and_times(client):
     task = a_task(
         State.DEAD,
         function="shop.tasks.send",
@@ -92,7 +92,7 @@ def test_the_list_tells_state_function_error_queue_priority_attempts_and_times(c
 
 @pytest.mark.fast
 @pytest.mark.parametrize("state", State)
-def test_a_state_is_told_by_a_word_and_not_by_colour_alone(client, state):
+def test_a_state_is_shown_as_a_word_and_not_by_color_alone(client, state):
     a_task(state)
     assert f"{text.SIGNS[state]} {state.label} tests.app.tasks.add" in shown(client.get(LIST))
 
@@ -164,7 +164,7 @@ def test_within_a_final_state_what_ended_last_comes_first(client):
         ({"field": "", "value": "x"}, "pending suspect running dead completed"),
     ],
 )
-def test_parameters_and_words_find_what_they_say(client, parameters, expected):
+def test_parameters_and_search_terms_find_the_expected_tasks(client, parameters, expected):
     a_task(id=UUID("a0a0".ljust(32, "0")), function="shop.pending")
     a_task(id=UUID("c" * 32), function="shop.suspect", lost=1, idempotency_key="k 1")
     a_task(State.RUNNING, id=UUID("d" * 32), function="shop.running")
@@ -189,7 +189,7 @@ def test_parameters_and_words_find_what_they_say(client, parameters, expected):
         ("nothing.like.it", None),
     ],
 )
-def test_a_search_that_finds_nothing_says_what_may_have_been_meant(client, text, meant):
+def test_a_search_without_results_suggests_a_correction(client, text, meant):
     a_task("DEAD", function="shop.orders.charge", queue="payments", error_class="shop.errors.Timeout")
     changelist = client.get(LIST, {"q": text}).context["cl"]
     assert changelist.rows is not None
@@ -199,7 +199,7 @@ def test_a_search_that_finds_nothing_says_what_may_have_been_meant(client, text,
 
 
 @pytest.mark.fast
-def test_a_search_that_is_not_understood_finds_nothing_and_says_why_and_what_instead(client):
+def test_an_invalid_search_shows_the_error_and_a_correction(client):
     a_task(State.DEAD)
     response = client.get(LIST, {"q": "stat:dead <b>x</b>"})
     assert response.context["cl"].result_list == []
@@ -224,14 +224,14 @@ def test_a_search_that_is_not_understood_finds_nothing_and_says_why_and_what_ins
         {"cursor": f"older~{uuid4()}", "q": "state:dead"},
     ],
 )
-def test_a_parameter_that_makes_no_sense_never_ends_in_an_error(client, parameters):
+def test_an_invalid_parameter_never_causes_an_error_page(client, parameters):
     a_task()
     assert client.get(LIST, parameters, follow=True).status_code == 200
 
 
 @pytest.mark.fast
 @pytest.mark.parametrize("lookup", ["payload__contains", "function__icontains", "id__in", "worker_id"])
-def test_a_lookup_of_the_readers_own_making_is_refused(client, lookup):
+def test_arbitrary_field_lookups_are_refused(client, lookup):
     assert client.get(LIST, {lookup: "1"}).status_code == 400
 
 
@@ -256,7 +256,7 @@ def test_a_filter_edits_the_search_and_the_search_shows_in_the_filters(client):
 
 
 @pytest.mark.fast
-def test_each_term_is_a_chip_that_can_be_taken_away(client):
+def test_each_term_is_a_removable_chip(client):
     a_task(State.DEAD)
     response = client.get(LIST, {"state": "DEAD", "queue": "a b"})
     chips = {chip.label: searched(chip.address) for chip in response.context["cl"].chips}
@@ -282,7 +282,7 @@ def small_pages(monkeypatch):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("asked", ["", "state:dead"])
-def test_pages_go_on_from_a_cursor_and_back(client, small_pages, asked):
+def test_cursors_page_forward_and_back(client, small_pages, asked):
     for number in range(8):
         put(State.DEAD, 100 - number, function=f"f{number}", finished_at=ago(50 - number))
     pages, address = [], f"{LIST}?q={asked}"
@@ -313,7 +313,7 @@ def test_the_count_is_exact_up_to_a_bound_and_an_estimate_above(client, small_pa
 
 
 @pytest.mark.fast
-def test_a_search_through_a_part_says_which_and_goes_on_from_there(client, monkeypatch):
+def test_a_partial_search_says_how_far_it_went_and_can_continue(client, monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (2,))
     tasks = [put(seconds_ago=100 - number, function=f"shop.f{number}") for number in range(5)]
     response = client.get(LIST, {"q": "f0 queue:default"})
@@ -327,7 +327,7 @@ def test_a_search_through_a_part_says_which_and_goes_on_from_there(client, monke
 
 
 @pytest.mark.fast
-def test_an_empty_list_helps(client):
+def test_an_empty_list_explains_why_it_is_empty(client):
     assert "There are no tasks." in shown(client.get(LIST))
     a_task()
     seen = shown(client.get(LIST, {"q": "state:dead"}))
@@ -404,7 +404,7 @@ def test_each_action_takes_a_permission_of_its_own(db, verb):
 
 
 @pytest.mark.fast
-def test_who_may_only_look_sees_no_boxes_and_no_actions(db):
+def test_view_only_users_see_no_checkboxes_or_actions(db):
     a_task()
     body = a_client("view_task").get(LIST).content.decode()
     assert "_selected_action" not in body
@@ -422,7 +422,7 @@ def test_who_may_only_look_sees_no_boxes_and_no_actions(db):
         ("delete_finished", State.COMPLETED, "1 deleted.", "Deleted."),
     ],
 )
-def test_a_verb_with_an_argument_asks_for_it_and_the_log_keeps_it_and_the_reason(client, verb, state, said, logged):
+def test_an_action_asks_for_its_argument_and_logs_it_with_the_reason(client, verb, state, said, logged):
     a_worker()
     task = a_task(state)
     asked = client.post(LIST, {"action": verb, "_selected_action": [str(task.pk)]})
@@ -447,7 +447,7 @@ def test_a_verb_with_an_argument_asks_for_it_and_the_log_keeps_it_and_the_reason
         ("change_queue", "", "Queue"),
     ],
 )
-def test_an_argument_of_no_use_is_told_and_asked_for_again(client, verb, argument, said):
+def test_an_invalid_argument_shows_an_error_and_the_form_again(client, verb, argument, said):
     task = a_task()
     before = everything()
     response = act(client, verb, [task], argument=argument)
@@ -498,7 +498,7 @@ def address(view, change):
 
 
 @pytest.mark.fast
-def test_all_that_match_are_asked_for_first(client):
+def test_an_action_on_all_matching_tasks_asks_for_confirmation(client):
     for _ in range(4):
         put(State.DEAD)
     response = client.post(LIST + "?q=state:dead", {"action": "retry", "select_across": "1"})
@@ -521,9 +521,7 @@ def test_all_that_match_are_asked_for_first(client):
         ("delete_finished", "", False),
     ],
 )
-def test_a_bulk_change_that_is_done_leads_to_what_it_changed_where_a_search_can_say_that(
-    client, verb, argument, is_told
-):
+def test_a_finished_bulk_change_links_to_the_changed_tasks_where_possible(client, verb, argument, is_told):
     task = put(State.PENDING, function="shop.pay", queue="default")
     put(State.PENDING, function="shop.other", queue="email", priority=7)
     change, url = begun(client, verb, "?q=function:pay state:pending queue:default priority:0", argument=argument)
@@ -538,7 +536,7 @@ def test_a_bulk_change_that_is_done_leads_to_what_it_changed_where_a_search_can_
 
 
 @pytest.mark.parametrize("given", ["https://evil.example/", "//evil.example", "javascript:alert(1)", ""])
-def test_the_way_back_never_leads_to_another_site(client, given):
+def test_the_back_link_never_leads_to_another_site(client, given):
     put(State.DEAD)
     asked = {"action": "retry", "select_across": "1", "back": given}
     body = client.post(LIST + "?q=state:dead", asked).content.decode()
@@ -547,7 +545,7 @@ def test_the_way_back_never_leads_to_another_site(client, given):
     assert f'href="{LIST}?q=state:dead"' in body
 
 
-def test_a_long_queue_is_cut_and_its_title_has_all_of_it(db):
+def test_a_long_queue_name_is_truncated_with_the_full_name_in_its_title(db):
     client = a_client("view_task", "view_queue")
     put(State.PENDING, queue="q" * 255)
     for page in (LIST, "/admin/dhara/queue/"):
@@ -586,7 +584,7 @@ def test_a_bulk_change_is_made_step_by_step_and_sums_up_what_it_did(client):
 
 
 @pytest.mark.fast
-def test_whoever_looks_on_the_log_is_in_the_name_of_who_asked_while_there_is_such_a_user(client, monkeypatch):
+def test_log_entries_name_the_requesting_user_or_else_the_user_who_continues(client, monkeypatch):
     defaults = bulk.step.__kwdefaults__
     monkeypatch.setattr(bulk.step, "__kwdefaults__", {**defaults, "seconds": 0.0, "batch": 1})
     for n in range(2):
@@ -602,7 +600,7 @@ def test_whoever_looks_on_the_log_is_in_the_name_of_who_asked_while_there_is_suc
 
 
 @pytest.mark.fast
-def test_without_a_script_a_button_makes_it_go_on(client, monkeypatch):
+def test_a_bulk_change_can_be_continued_without_javascript(client, monkeypatch):
     monkeypatch.setattr("django_dhara.operate.bulk.SECONDS", 0.0)
     put(State.DEAD)
     change, _ = begun(client, "delete_finished")
@@ -612,7 +610,7 @@ def test_without_a_script_a_button_makes_it_go_on(client, monkeypatch):
 
 
 @pytest.mark.fast
-def test_the_log_is_english_whatever_the_reader_speaks(client):
+def test_log_entries_are_in_english_in_any_language(client):
     put(State.DEAD, 9)
     for view in ("step", "stop"):
         with override("de"):
@@ -628,7 +626,7 @@ def test_the_log_is_english_whatever_the_reader_speaks(client):
     ]
 
 
-def test_it_can_be_stopped_and_says_what_it_had_done(client):
+def test_a_stopped_bulk_change_shows_what_it_has_done(client):
     put(State.DEAD)
     change, url = begun(client, "retry")
     seen = shown(client.post(address("stop", change), follow=True))
@@ -643,7 +641,7 @@ def test_it_can_be_stopped_and_says_what_it_had_done(client):
 
 
 @pytest.mark.fast
-def test_a_step_and_a_stop_take_the_right_of_the_verb_a_post_and_a_token(client):
+def test_step_and_stop_require_the_permission_of_the_verb_and_a_post(client):
     put(State.DEAD)
     change, url = begun(client, "retry")
     looker = a_client("view_task", "cancel_task")
@@ -660,7 +658,7 @@ def test_a_step_and_a_stop_take_the_right_of_the_verb_a_post_and_a_token(client)
 
 
 @pytest.mark.fast
-def test_bulk_changes_are_listed_and_nobody_edits_them(client):
+def test_bulk_changes_are_listed_and_read_only(client):
     put(State.DEAD)
     reason = "<script>alert(1)</script>\x1b"
     change, url = begun(client, "change_priority", "?q=state:pending", argument="9", reason=reason)
@@ -697,7 +695,7 @@ def no_cards(function, payload):
 
 
 @pytest.mark.fast
-def test_nobody_searches_by_arguments_while_the_project_redacts_them(client, settings):
+def test_payload_search_is_refused_while_arguments_are_redacted(client, settings):
     task = a_task(State.DEAD, function="shop.pay", payload={"args": [], "kwargs": {"card": "4111"}})
     asked = "?q=payload.card:4111"
     assert functions(client.get(LIST + asked)) == ["shop.pay"]
@@ -719,14 +717,14 @@ def test_nobody_searches_by_arguments_while_the_project_redacts_them(client, set
 
 
 @pytest.mark.fast
-def test_a_bad_search_is_no_bulk_change(client):
+def test_an_invalid_search_starts_no_bulk_change(client):
     a_task()
     data = {"action": "cancel", "select_across": "1", "confirmed": "yes"}
     assert client.post(LIST + "?q=stat:dead", data).status_code == 400
     assert not BulkChange.objects.exists()
 
 
-def test_tasks_that_are_moved_where_nobody_works_are_warned_of(client):
+def test_moving_tasks_to_an_unserved_queue_gives_a_warning(client):
     """Without names in QUEUES any name is a queue, a misspelled one too."""
     task = put(State.PENDING)
     a_worker(queues=["mail"])

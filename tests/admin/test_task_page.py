@@ -34,7 +34,7 @@ def address(name, task, *more):
 
 
 @pytest.mark.fast
-def test_own_frames_stand_alone_and_those_of_libraries_are_folded():
+def test_project_frames_are_shown_and_library_frames_are_folded():
     found = tracebacks.pieces(TRACE, "orders.tasks.send_receipt")
     assert [(piece.kind, piece.summary) for piece in found] == [
         ("text", ""),
@@ -64,13 +64,13 @@ def test_own_frames_stand_alone_and_those_of_libraries_are_folded():
         ("<string>", False),
     ],
 )
-def test_what_is_the_projects_own(path, is_own):
+def test_frames_are_classified_as_project_or_library_by_path(path, is_own):
     [piece] = tracebacks.pieces(f'  File "{path}", line 1, in f', "shop.tasks.send")
     assert (piece.kind == "own") is is_own
 
 
 @pytest.mark.fast
-def test_where_it_happened_is_the_innermost_own_frame():
+def test_the_error_location_is_the_innermost_project_frame():
     assert tracebacks.own_frame(TRACE, "orders.tasks.send_receipt") == "shop/orders/tasks.py:41, send_receipt"
     foreign = '  File "/usr/lib/python3.13/json/decoder.py", line 345, in decode\n    raise\nValueError: x'
     assert tracebacks.own_frame(foreign, "a.b") == "python3.13/json/decoder.py:345, decode"
@@ -136,7 +136,7 @@ def test_json_is_a_tree(text, seen):
 
 
 @pytest.mark.fast
-def test_a_tree_is_never_large():
+def test_the_size_of_a_json_tree_is_bounded():
     broad = json_tree.tree(json_tree.parse(json.dumps({f"key {n}": ["x" * 9] * 120 for n in range(1000)})))
     assert len(broad) < 400_000
     assert "900 more" in broad
@@ -151,7 +151,7 @@ def test_a_tree_is_never_large():
         json_tree.parse("[" * 100_000)
 
 
-def test_names_in_json_run_nothing_and_turn_nothing_around(client):
+def test_markup_and_bidi_characters_in_json_are_escaped(client):
     task = a_task(payload={"args": ["<script>alert(1)</script>"], "kwargs": {"\u202eabc": "</details>"}})
     body = client.get(page_of(task)).content.decode()
     assert "<script>alert" not in body
@@ -178,7 +178,7 @@ def test_nothing_but_documents_can_be_downloaded(client, name):
     assert client.get(address("document", a_task(), name)).status_code == 404
 
 
-def test_an_empty_document_or_one_of_no_task_is_not_found(client):
+def test_an_empty_document_or_a_missing_task_is_404(client):
     task = a_task()
     assert client.get(address("document", task, "result")).status_code == 404
     Task.objects.all().delete()
@@ -221,7 +221,7 @@ def test_a_hook_that_does_not_work_hides_the_arguments(client, settings, hook):
     assert client.get(address("document", task, "payload")).status_code == 404
 
 
-def test_the_hook_is_asked_about_whole_arguments_only(client, settings, monkeypatch):
+def test_the_redact_hook_never_receives_truncated_arguments(client, settings, monkeypatch):
     settings.DHARA = {"REDACT": "tests.admin.test_task_page.without_cards"}
     monkeypatch.setattr(task_data, "WHOLE", 20)
     task = a_task(payload=SECRET)
@@ -235,7 +235,7 @@ def test_the_hook_is_asked_about_whole_arguments_only(client, settings, monkeypa
 
 
 @pytest.mark.fast
-def test_every_arrow_has_its_words():
+def test_every_transition_has_a_description():
     assert set(transitions.WORDS) == {(arrow.verb, arrow.target) for arrow in ARROWS}
 
 
@@ -255,7 +255,7 @@ def test_every_arrow_has_its_words():
         (State.CANCELED, {}, ["Pending"]),
     ],
 )
-def test_the_page_says_where_it_can_go(client, state, columns, targets):
+def test_the_page_lists_the_possible_next_states(client, state, columns, targets):
     response = client.get(page_of(a_task(state, **columns)))
     assert [re.sub(r"<[^>]+>", " ", badge).split()[-1] for badge, _ in response.context["ways"]] == targets
     assert ("None. This state is final." in shown(response)) is (not targets)
@@ -301,12 +301,12 @@ def _ways(task):
     ],
     ids=repr,
 )
-def test_how_far_it_is(value, expected):
+def test_progress_values_become_a_percentage_and_a_label(value, expected):
     found = live.gauge(json.dumps(value))
     assert (found and (round(found.percent, 9) if found.percent is not None else None, found.said)) == expected
 
 
-def test_a_running_task_shows_a_bar_that_is_fetched_anew(client):
+def test_a_running_task_shows_a_progress_bar_that_refreshes(client):
     task = a_task(State.RUNNING, progress={"done": 4, "of": 10})
     for response in (client.get(page_of(task)), client.get(address("live", task))):
         body = response.content.decode()
@@ -319,7 +319,7 @@ def test_a_running_task_shows_a_bar_that_is_fetched_anew(client):
     assert "Completed" in body
 
 
-def test_a_look_at_a_running_task_is_cheap(client):
+def test_polling_a_running_task_takes_few_queries(client):
     task = a_task(State.RUNNING, payload={"args": ["x" * 1000], "kwargs": {}})
     with queries() as made:
         client.get(address("live", task))
@@ -366,14 +366,14 @@ def fragment(client, task):
     ],
     ids=str,
 )
-def test_whatever_the_worker_answers_is_told(client, answer, said):
+def test_any_answer_from_the_worker_is_shown(client, answer, said):
     task = a_task(State.RUNNING)
     client.post(address("stack", task))
     Command.objects.update(answer=answer, answered_at=Now())
     assert said in shown(fragment(client, task))
 
 
-def test_a_worker_that_does_not_answer_is_given_up(client):
+def test_a_stack_request_times_out_without_an_answer(client):
     task = a_task(State.RUNNING)
     client.post(address("stack", task))
     assert "data-dhara-refresh" in fragment(client, task).content.decode()
@@ -390,7 +390,7 @@ def test_a_task_that_does_not_run_has_no_stack(client, state):
     assert not Command.objects.exists()
 
 
-def test_of_another_tasks_command_nothing_is_told(client):
+def test_the_command_of_another_task_is_not_shown(client):
     one, other = a_task(State.RUNNING), a_task(State.RUNNING)
     client.post(address("stack", one))
     command = Command.objects.get().pk
@@ -401,7 +401,7 @@ def test_of_another_tasks_command_nothing_is_told(client):
 
 
 @pytest.mark.parametrize("nonsense", ["x", "-1", "9" * 30, "\u0661"])
-def test_a_command_that_is_no_number_is_none(client, nonsense):
+def test_an_invalid_command_id_is_ignored(client, nonsense):
     assert client.get(page_of(a_task(State.RUNNING)), {"stack": nonsense}).status_code == 200
 
 
@@ -416,7 +416,7 @@ def test_a_log_that_cannot_be_read_in_time_is_left_out(transactional_db, other_s
     assert "took too long to read" not in shown(client.get(page_of(task)))
 
 
-def test_who_may_not_see_stacks_sees_no_button_and_gets_403(viewer):
+def test_stacks_are_hidden_and_refused_without_permission(viewer):
     task = a_task(State.RUNNING)
     command = Command.objects.create(worker_id=WORKER, verb="STACKS", argument={"task": str(task.pk)}, answer="secret")
     response = viewer.get(page_of(task), {"stack": command.pk})
@@ -428,13 +428,13 @@ def test_who_may_not_see_stacks_sees_no_button_and_gets_403(viewer):
     assert Command.objects.count() == 1
 
 
-def test_who_may_not_see_tasks_sees_nothing(db):
+def test_task_endpoints_require_the_view_task_permission(db):
     stranger, task = a_client("view_stacks"), a_task(State.RUNNING)
     for name, more in (("live", []), ("document", ["payload"]), ("answer", [1])):
         assert stranger.get(address(name, task, *more)).status_code == 403
     assert stranger.post(address("stack", task)).status_code == 403
 
 
-def test_a_look_changes_nothing(client):
+def test_a_get_request_does_not_ask_for_a_stack(client):
     task = a_task(State.RUNNING)
     assert is_not_pressed(client, address("stack", task), address("change", task))

@@ -77,7 +77,7 @@ def test_every_marked_string_is_translated_and_nothing_else_is(language, marked)
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_nothing_is_only_a_guess(language):
+def test_no_translation_is_fuzzy(language):
     assert ", fuzzy" not in (ROOT / "locale" / language / "LC_MESSAGES" / "django.po").read_text(encoding="utf-8")
 
 
@@ -92,7 +92,7 @@ def test_placeholders_agree(language):
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_what_is_read_is_what_is_written(language):
+def test_compiled_catalogs_match_their_sources(language):
     with (ROOT / "locale" / language / "LC_MESSAGES" / "django.mo").open("rb") as file:
         compiled = gettext.GNUTranslations(file)
     for (one, many), forms in catalogue(language).items():
@@ -121,7 +121,7 @@ def test_there_are_german_and_french():
         ("fr", ["Demande une intervention", "La file", "a du retard", "Débit", "Tâches"]),
     ],
 )
-def test_pages_speak_the_readers_language(db, settings, language, words):
+def test_pages_are_shown_in_the_active_language(db, settings, language, words):
     settings.LANGUAGE_CODE = language
     an_afternoon()
     a_crew()

@@ -60,7 +60,7 @@ def test_without_credentials_there_is_only_401(scene, name):
 
 @pytest.mark.parametrize("path", ["/nothing", "/tasks/1", "/", "/tasks/../admin"])
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "ODD"])
-def test_without_credentials_nothing_is_said_of_what_there_is(db, path, method):
+def test_without_credentials_any_path_and_method_is_401(db, path, method):
     problem(Api()(method, path), 401)
 
 
@@ -94,7 +94,7 @@ def test_a_wrong_token_is_not_replaced_by_a_good_session(scene):
     problem(Api("dht_" + "x" * 43, client=client).get("/tasks"), 401)
 
 
-def test_a_user_who_was_shut_out_is_nobody(scene):
+def test_an_inactive_user_is_401(scene):
     client = a_session("view_task")
     User.objects.update(is_active=False)
     problem(Api(client=client).get("/tasks"), 401)
@@ -103,7 +103,7 @@ def test_a_user_who_was_shut_out_is_nobody(scene):
 # Tokens
 
 
-def test_of_a_token_only_its_hash_is_kept(db):
+def test_only_the_hash_of_a_token_is_stored(db):
     row, secret = tokens.create("ci", ["read"])
     assert re.fullmatch(r"dht_[A-Za-z0-9_-]{43}", secret)
     with connection.cursor() as cursor:
@@ -134,11 +134,11 @@ def test_a_text_that_is_no_token_is_401(db, secret):
 
 
 @pytest.mark.parametrize("header", ["Bearer", "Basic dXNlcjpwYXNz", "dht_x", "Bearer  ", "bearer\tx"])
-def test_other_words_are_no_credentials(db, header):
+def test_a_malformed_authorization_header_is_401(db, header):
     problem(Api(Authorization=header).get("/tasks"), 401)
 
 
-def test_the_scheme_may_be_written_as_one_likes(db):
+def test_the_bearer_scheme_is_case_insensitive(db):
     assert Api(Authorization=f"bEARER {a_secret()}").get("/tasks").status_code == 200
 
 
@@ -166,7 +166,7 @@ def test_the_use_of_a_token_is_noted_once_a_minute(db):
     assert [writes(), writes()] == [1, 0]
 
 
-def test_a_column_that_is_no_list_allows_nothing(db):
+def test_malformed_scopes_or_queues_allow_nothing(db):
     _, secret = tokens.create("ci", ["read", "enqueue"])
     Token.objects.update(queues={"mail": 1})
     assert Api(secret).get("/tasks").json()["tasks"] == []
@@ -179,7 +179,7 @@ def test_a_column_that_is_no_list_allows_nothing(db):
     ("name", "scopes", "queues"),
     [("", ["read"], []), ("a\nb", ["read"], []), ("a", [], []), ("a", ["all"], []), ("a", ["read"], ["a,b"])],
 )
-def test_a_token_that_cannot_be_is_not_made(db, name, scopes, queues):
+def test_an_invalid_token_is_not_created(db, name, scopes, queues):
     with pytest.raises(ValueError, match=r"must|has"):
         tokens.create(name, scopes, queues=queues)
     assert Token.objects.count() == 0
@@ -204,7 +204,7 @@ def test_too_many_wrong_tokens_are_429_until_the_minute_is_over(db, settings):
     assert Api(good).get("/tasks").status_code == 200
 
 
-def test_right_tokens_and_none_at_all_count_for_nothing(db, settings):
+def test_valid_or_missing_tokens_do_not_count_as_failures(db, settings):
     settings.DHARA = {"API_FAILURES_PER_MINUTE": 2}
     caller = Api(a_secret())
     for _ in range(5):
@@ -218,7 +218,7 @@ class NoCache:
         raise ConnectionError("the cache is away")
 
 
-def test_a_cache_that_is_away_stops_nobody(db, monkeypatch):
+def test_authentication_works_during_a_cache_outage(db, monkeypatch):
     monkeypatch.setattr("django_dhara.api.access.cache", NoCache())
     assert Api(a_secret()).get("/queues").status_code == 200
     problem(Api("dht_" + "x" * 43).get("/queues"), 401)
@@ -313,13 +313,13 @@ def test_the_page_of_an_error_under_debug_hides_the_header(db, settings, rf):
 
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "ODD"])
-def test_another_method_is_405_and_says_which(api, method):
+def test_an_unsupported_method_is_405_with_an_allow_header(api, method):
     response = api(method, "/tasks")
     problem(response, 405)
     assert set(response["Allow"].split(", ")) == {"GET", "POST"}
 
 
-def test_an_error_that_nobody_foresaw_is_logged_and_tells_nothing(api, monkeypatch, caplog):
+def test_an_unexpected_error_is_logged_and_not_disclosed(api, monkeypatch, caplog):
     def fails(*args, **kwargs):
         raise RuntimeError("with the password hunter2 in it")
 
@@ -330,7 +330,7 @@ def test_an_error_that_nobody_foresaw_is_logged_and_tells_nothing(api, monkeypat
     assert "hunter2" in caplog.text
 
 
-def test_under_debug_it_tells_as_little(api, monkeypatch, settings):
+def test_an_unexpected_error_is_not_disclosed_under_debug(api, monkeypatch, settings):
     settings.DEBUG = True
 
     def fails(*args, **kwargs):
@@ -340,7 +340,7 @@ def test_under_debug_it_tells_as_little(api, monkeypatch, settings):
     assert "hunter2" not in api.get("/tasks").content.decode()
 
 
-def test_no_answer_is_kept_by_a_proxy_or_taken_for_a_page(api):
+def test_responses_have_private_cache_and_nosniff_headers(api):
     for response in (api.get("/tasks"), api.get("/nothing"), Api().get("/tasks")):
         assert response["Cache-Control"] == "private, no-cache"
         assert response["X-Content-Type-Options"] == "nosniff"

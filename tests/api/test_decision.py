@@ -215,7 +215,7 @@ def assert_refused(caller, method, path, body, status, field=None):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_a_unique_function_of_another_queue_cannot_be_called_through_the_own_queue(mail, is_first):
+def test_a_token_cannot_enqueue_another_queues_unique_function_in_its_own_queue(mail, is_first):
     if not is_first:
         payout.enqueue(7, 10)
     assert_refused(mail, "POST", "/tasks", PAYOUT, 403, "type")
@@ -255,7 +255,7 @@ def test_an_idempotency_key_of_a_function_in_another_queue_cannot_be_taken(mail)
 
 
 @pytest.mark.parametrize("argument", [1, 2])
-def test_a_key_that_a_task_in_another_queue_has_refuses_the_whole_bulk_and_names_no_task(mail, argument):
+def test_a_key_used_in_another_queue_fails_the_bulk_request_without_naming_the_task(mail, argument):
     theirs = add.using(queue_name="billing", idempotency_key="k").enqueue(a=argument)
     bulk = {"tasks": [PLAIN, {**PLAIN, "idempotency_key": "k"}]}
     assert theirs.id not in str(assert_refused(mail, "POST", "/tasks/bulk", bulk, 409, "tasks[1].idempotency_key"))

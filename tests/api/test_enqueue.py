@@ -31,7 +31,7 @@ def test_a_new_task_is_answered_with_201_its_row_and_its_address(api):
     assert answer["duplicate"] is False
 
 
-def test_what_is_answered_is_what_is_read_later(api):
+def test_the_enqueue_response_matches_a_later_get(api):
     run_at = (datetime.now(UTC) + timedelta(hours=1)).isoformat()
     made = api.post(
         "/tasks",
@@ -64,7 +64,7 @@ def test_a_function_of_another_backend_is_refused_and_named(api, settings, monke
     assert Task.objects.count() == 0
 
 
-def test_what_a_module_sets_by_using_is_the_functions_own(api, monkeypatch):
+def test_options_set_with_using_at_module_level_apply(api, monkeypatch):
     own = {"queue_name": "reports", "priority": 7, "max_attempts": 2, "timeout": 9, "metadata": {"team": "sales"}}
     monkeypatch.setattr(tasks, "add", tasks.add.using(run_after=timedelta(hours=1), **own))
     tasks.add.enqueue(a=1)
@@ -75,7 +75,7 @@ def test_what_a_module_sets_by_using_is_the_functions_own(api, monkeypatch):
     assert by_api.run_at - by_api.enqueued_at == by_code.run_at - by_code.enqueued_at == timedelta(hours=1)
 
 
-def test_the_function_decides_what_is_left_out(api):
+def test_omitted_fields_take_the_defaults_of_the_function(api):
     answer = api.post(
         "/tasks", {"type": "tests.app.tasks.nap_with_own_timeout", "payload": {"name": "n", "seconds": 1}}
     )
@@ -91,12 +91,12 @@ def test_the_function_decides_what_is_left_out(api):
         ({"args": [1], "kwargs": {"b": 3}}, {"args": [1], "kwargs": {"b": 3}}),
     ],
 )
-def test_a_payload_is_the_arguments_by_name_or_is_taken_apart(api, payload, stored):
+def test_a_payload_is_keyword_arguments_or_an_args_and_kwargs_object(api, payload, stored):
     assert api.post("/tasks", {"type": ADD, "payload": payload}).status_code == 201
     assert Task.objects.get().payload == stored
 
 
-def test_parameters_named_args_and_more_are_arguments_by_name(api):
+def test_args_next_to_other_keys_is_a_keyword_argument(api):
     body = {"type": awkward.receive.module_path, "payload": {"args": 1, "other": 2}}
     assert api.post("/tasks", body).status_code == 201
     assert Task.objects.get().payload["kwargs"] == {"args": 1, "other": 2}
@@ -145,7 +145,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("body", "field"), WRONG, ids=lambda value: json.dumps(value)[:60])
-def test_what_is_wrong_is_named_and_nothing_is_written(api, body, field):
+def test_an_invalid_field_is_named_and_nothing_is_written(api, body, field):
     problem(api("POST", "/tasks", data=json.dumps(body)), 400, field)
     assert Task.objects.count() == 0
 
@@ -163,7 +163,7 @@ def test_the_function_of_a_request_is_never_imported(api):
     assert "tests.app.exits" not in sys.modules
 
 
-def test_before_it_is_right_no_task_costs_a_statement(api):
+def test_an_invalid_task_causes_no_query_but_for_the_token(api):
     api.post("/tasks", {"type": ADD})  # records the token's first use
     with CaptureQueriesContext(connection) as asked:
         problem(api.post("/tasks", {"type": ADD, "payload": {"a": "x\0"}}), 400, "payload.a")
@@ -248,7 +248,7 @@ def test_a_replay_is_answered_with_200_and_the_task_that_is_there(api):
     assert Task.objects.count() == 1
 
 
-def test_a_replay_shows_what_became_of_it(api):
+def test_a_replay_shows_the_current_state_of_the_task(api):
     body = {"type": ADD, "payload": {"a": 1}, "idempotency_key": "k"}
     task_id = api.post("/tasks", body).json()["id"]
     Task.objects.filter(id=task_id).update(state=State.COMPLETED, finished_at=datetime.now(UTC), result=3)
@@ -267,14 +267,14 @@ def test_the_same_key_with_another_payload_is_409_and_names_both(api):
     assert Task.objects.count() == 1
 
 
-def test_who_may_not_read_is_not_told_the_arguments_of_others(api):
+def test_a_conflict_hides_the_existing_arguments_without_the_read_scope(api):
     api.post("/tasks", {"type": ADD, "payload": {"a": "secret"}, "idempotency_key": "k"})
     response = Api(a_secret("enqueue")).post("/tasks", {"type": ADD, "payload": {"a": 2}, "idempotency_key": "k"})
     assert "existing" not in problem(response, 409)
     assert "secret" not in response.content.decode()
 
 
-def test_a_key_is_of_its_function(api):
+def test_idempotency_keys_are_scoped_to_the_function(api):
     for path in (ADD, awkward.receive.module_path):
         assert api.post("/tasks", {"type": path, "payload": {"a": 1}, "idempotency_key": "k"}).status_code == 201
 
@@ -328,13 +328,13 @@ def test_a_conflict_inside_a_bulk_leaves_nothing(api):
     assert Task.objects.count() == 0
 
 
-def test_all_values_that_are_wrong_in_themselves_are_told(api):
+def test_all_invalid_values_are_reported(api):
     body = {"type": ADD, "payload": {"a": 1}, "priority": 1000, "queue": "a,b"}
     document = problem(api.post("/tasks", body), 400)
     assert sorted(error["field"] for error in document["errors"]) == ["priority", "queue"]
 
 
-def test_a_number_with_too_many_digits_says_the_limit_and_not_how_the_server_would_raise_it(api):
+def test_too_many_digits_give_an_error_that_names_only_the_limit(api):
     data = json.dumps({"type": ADD, "payload": {"a": 0}}).replace("0", "1" * 5001)
     document = problem(api("POST", "/tasks", data=data), 400)
     assert document["detail"] == "A whole number in the body has more than 4,300 digits."
@@ -351,7 +351,7 @@ def test_a_bulk_is_bounded(api, settings):
 # Tokens limited to some queues
 
 
-def test_a_token_of_some_queues_enqueues_into_no_other(api):
+def test_a_queue_restricted_token_cannot_enqueue_into_other_queues(api):
     restricted = Api(a_secret(queues=["mail"]))
     assert restricted.post("/tasks", {"type": ADD, "payload": {"a": 1}, "queue": "mail"}).status_code == 201
     problem(restricted.post("/tasks", {"type": ADD, "payload": {"a": 1}}), 403, "queue")

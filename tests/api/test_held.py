@@ -43,7 +43,7 @@ def test_a_task_says_why_its_result_is_missing(api):
     assert shown["reason"].startswith("Its result could not be stored: result.total: decimal.Decimal")
 
 
-def test_mistakes_of_an_enqueue_name_their_field(api):
+def test_enqueue_errors_name_their_field(api):
     first = echo.enqueue()
     for item, field in [
         ({"after": [first.id, str(uuid4())]}, "after[1]"),
@@ -107,7 +107,7 @@ def test_a_paused_function_is_listed_and_can_be_resumed_when_its_code_is_gone(ap
     assert api.post("/functions/gone.task/resume").json()["changed"]
 
 
-def test_mistakes_about_limits_change_nothing(api):
+def test_invalid_limit_requests_change_nothing(api):
     for path in ("/limits/nothing", "/limits/%00", "/functions/os.getpid", "/functions/%00"):
         problem(api.post(f"{path}/pause"), 404)
     for query, field in [("pdf/pause?key=7", "key"), ("ledger/pause?key=", "key"), ("ledger/pause?kye=7", "kye")]:

@@ -30,7 +30,7 @@ def declare(monkeypatch):
 
 
 @pytest.mark.parametrize("change", [{"every": 60}, {"every": 3600, "end": "2001-01-01T00:00:00Z"}])
-def test_the_scope_enqueue_cannot_change_a_schedule_of_the_program(sender, change):
+def test_the_enqueue_scope_cannot_change_a_schedule_set_by_the_program(sender, change):
     schedules.set("report", every(hours=1), add.bind(1))
     before = rows()
     problem(put(sender, **change), 403, "name")

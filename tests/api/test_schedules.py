@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 # Schedules
 
 
-def test_a_schedule_is_set_as_by_the_program(api):
+def test_put_creates_a_schedule_like_schedules_set(api):
     answer = put(
         api, "shop/7 report", cron=" 0 3  * * MON ", tz="europe/berlin", queue="mail", priority=7, jitter="5m",
         start="2030-01-31T08:00:00Z", end="2031-01-31T08:00:00+02:00", overlap="Allow", missed=3,
@@ -39,7 +39,7 @@ def test_a_schedule_is_set_as_by_the_program(api):
 
 
 @pytest.mark.parametrize("given", [300, 300.0, "300s", "5m", "5 M", "PT5M", "00:05:00"])
-def test_a_length_of_time_may_be_spelt_in_many_ways(api, given):
+def test_a_duration_is_accepted_in_several_formats(api, given):
     assert put(api, every=given).json()["every"] == 300
 
 
@@ -113,12 +113,12 @@ def test_a_bad_value_is_named_and_changes_nothing(api, fields, field):
 
 
 @pytest.mark.parametrize("field", ["every", "jitter"])
-def test_a_number_beyond_all_floats_is_named(api, field):
+def test_a_number_that_overflows_a_float_is_refused(api, field):
     body = json.dumps({**NEW, "every": 60, field: float("inf")}).replace("Infinity", "1e999")
     problem(api("PUT", "/schedules/report", data=body), 400, field)
 
 
-def test_a_name_that_cannot_be_is_named(api):
+def test_an_invalid_name_is_refused(api):
     problem(put(api, "x" * 256, every=60), 400, "name")
     problem(put(api, "a%00b", every=60), 400, "name")
     problem(api.get("/schedules/a%00b"), 404)
@@ -129,7 +129,7 @@ def test_a_schedule_belongs_to_the_backend_of_its_function(api):
     assert put(api, "report?backend=default", every=60).json()["backend"] == "default"
 
 
-def test_schedules_of_others_cannot_be_set(api):
+def test_a_schedule_from_the_admin_cannot_be_overwritten(api):
     schedules.set("report", every(hours=1), add.bind(1))
     Schedule.objects.update(source="ADMIN")
     assert "source: admin" in problem(put(api, every=60), 409, "name")["detail"]
@@ -158,7 +158,7 @@ def test_a_schedule_that_the_code_declares_cannot_be_removed(api, monkeypatch):
     assert api.delete(f"/schedules/{ADD}").json()["changed"] is True
 
 
-def test_what_is_wrong_is_said(api):
+def test_a_schedule_lists_its_problems(api):
     schedules.set("report", every(hours=1), add.bind(1))
     task = a_task("DEAD")
     Slot.objects.create(schedule_id=schedules.get("report").id, slot=ago(9), outcome="STARTED", task_id=task.id)
@@ -187,7 +187,7 @@ def test_the_list_has_pages_and_filters(api):
     problem(api.get("/schedules?state=PAUSED"), 400, "state")
 
 
-def test_a_token_of_some_queues_has_to_do_with_their_schedules_only(api):
+def test_a_queue_restricted_token_is_limited_to_its_schedules(api):
     put(api, "mine", every=60, queue="mail")
     put(api, "theirs", every=60)
     Schedule.objects.create(
@@ -285,7 +285,7 @@ def test_events_have_pages(api):
     problem(api.get("/events"), 400, "topic")
 
 
-def test_a_token_of_some_queues_has_to_do_with_their_subscribers_only(api, subscribed):
+def test_a_queue_restricted_token_is_limited_to_its_subscribers(api, subscribed):
     publish("test.sold", a=1)
     publish("order.lost")
     restricted, default = Api(a_secret(queues=["mail"])), Api(a_secret(queues=["default"]))

@@ -70,7 +70,7 @@ def test_without_credentials_only_the_liveness_probe_answers(db):
     assert rows() == before
 
 
-def test_the_description_says_what_is_tested():
+def test_the_tested_calls_match_the_openapi_document():
     """`CALLS` covers every operation in the OpenAPI document, with the scope that the document states."""
     described = {each.id: each for each in operations(document(f"{BASE}/"))}
     paths = document(f"{BASE}/")["paths"]
@@ -170,7 +170,7 @@ def raising(*args, **kwargs):
 
 
 @pytest.mark.thorough
-def test_a_token_is_in_no_record_mail_or_event_whatever_becomes_of_the_call(scene, leaks, settings):
+def test_a_token_never_appears_in_logs_mails_or_sentry_events(scene, leaks, settings):
     settings.DHARA = {**settings.DHARA, "API_FAILURES_PER_MINUTE": 3}
     revoked = tokens.create("revoked", ["read"])
     tokens.revoke(revoked[0].pk)
@@ -196,7 +196,7 @@ def test_a_token_is_in_no_record_mail_or_event_whatever_becomes_of_the_call(scen
 @pytest.mark.thorough
 @pytest.mark.parametrize("where", ["token", "digest", "view"])
 @pytest.mark.parametrize("kind", ["api", "settings"])
-def test_a_token_is_not_in_what_is_told_of_an_error(scene, leaks, monkeypatch, where, kind):
+def test_a_token_never_appears_in_error_reports(scene, leaks, monkeypatch, where, kind):
     secret = a_secret() if kind == "api" else OBSERVE
     targets = {"token": (tokens, "alias"), "digest": (tokens.Secret, "digest"), "view": (access.Needs, "__call__")}
     monkeypatch.setattr(*targets[where], raising)
@@ -211,7 +211,7 @@ def test_a_token_is_not_in_what_is_told_of_an_error(scene, leaks, monkeypatch, w
     assert leaks(secret) == leaks(OBSERVE) == []
 
 
-def test_what_finds_leaks_finds_one(leaks):
+def test_the_leak_detector_finds_a_planted_leak(leaks):
     secret = "dht_" + "w" * 43
     logging.getLogger("django.request").error("Bad: %s", secret)
     logging.getLogger("shop").error("Bad", extra={"header": f"Bearer {secret}"})

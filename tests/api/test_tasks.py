@@ -86,7 +86,7 @@ def test_filters(api, query, wanted):
     assert {UUID(found).int >> 80 for found in all_pages(api, query)} == wanted
 
 
-def test_a_range_of_time_goes_by_the_enqueue(api):
+def test_time_filters_use_the_enqueue_time(api):
     now = datetime.now(UTC)
     for hours in range(6):
         at = now - timedelta(hours=hours)
@@ -103,7 +103,7 @@ def test_a_clock_that_is_wrong_by_some_minutes_hides_no_task(api):
     assert ids(api.get(f"/tasks?created_after={(now - timedelta(minutes=1)):%Y-%m-%dT%H:%M:%SZ}")) == [str(task.id)]
 
 
-def test_an_offset_leaves_out_what_a_cursor_passes(api):
+def test_offset_and_cursor_page_through_the_same_order(api):
     rows = [str(a_row(number).id) for number in range(10)][::-1]
     assert ids(api.get("/tasks?limit=3&offset=4")) == rows[4:7]
     page = api.get("/tasks?limit=3&offset=4").json()["next"]
@@ -111,7 +111,7 @@ def test_an_offset_leaves_out_what_a_cursor_passes(api):
     assert ids(api.get("/tasks?offset=100")) == []
 
 
-def test_a_page_of_a_rare_task_is_short_and_goes_on(api, monkeypatch):
+def test_a_search_for_rare_tasks_returns_short_pages_with_a_cursor(api, monkeypatch):
     monkeypatch.setattr(filters.search.results, "WINDOWS", (4,))
     rows = [a_row(number, function="rare.one" if number in (1, 2, 17) else "many.of_them") for number in range(20)]
     first = api.get("/tasks?type=rare.one&limit=2").json()
@@ -141,17 +141,17 @@ def test_a_wrong_query_is_400_and_names_the_parameter(api, query):
 
 @pytest.mark.parametrize("moment", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z", "0001-01-01T00:00:00%2B14:00"])
 @pytest.mark.parametrize("name", ["created_after", "created_before"])
-def test_what_no_id_can_hold_is_no_time(api, name, moment):
+def test_a_time_outside_the_range_of_ids_is_400(api, name, moment):
     problem(api.get(f"/tasks?{name}={moment}"), 400, name)
 
 
 @pytest.mark.parametrize("moment", ["1970-01-01T00:00:00Z", "9000-12-31T23:59:59-11:00"])
-def test_the_ends_of_time_are_times(api, moment):
+def test_the_earliest_and_latest_supported_times_are_accepted(api, moment):
     a_row(1)
     assert len(ids(api.get(f"/tasks?created_after={moment}")) + ids(api.get(f"/tasks?created_before={moment}"))) == 1
 
 
-def test_a_cursor_is_of_its_list(api):
+def test_a_cursor_from_another_list_is_400(api):
     for number in range(5):
         a_row(number, State.DEAD)
     cursor = api.get("/tasks?limit=1&status=DEAD").json()["next"]
@@ -239,7 +239,7 @@ def test_payloads_are_hidden_while_the_hook_does_not_work(api, settings):
         (State.CANCELED, "finished", State.CANCELED),
     ],
 )
-def test_delete_cancels_and_answers_the_truth(api, state, answer, becomes):
+def test_delete_cancels_a_task_and_reports_the_outcome(api, state, answer, becomes):
     task = a_task(state)
     response = api.delete(f"/tasks/{task.id}")
     assert (response.status_code, response.json()) == (200, {"id": str(task.id), "answer": answer})
@@ -259,7 +259,7 @@ def test_retry_takes_a_task_that_is_dead_or_canceled(api, state):
         assert fresh(task).state == state
 
 
-def test_neither_finds_a_task_that_is_not_there(api):
+def test_cancel_and_retry_of_an_unknown_task_are_404(api):
     problem(api.delete(f"/tasks/{uuid4()}"), 404)
     problem(api.post(f"/tasks/{uuid4()}/retry"), 404)
 
@@ -309,7 +309,7 @@ def test_a_change_goes_on_call_by_call_and_can_be_stopped(api, monkeypatch):
     assert sum(fresh(task).state == State.DEAD for task in rows) == 3
 
 
-def test_a_change_of_the_admins_other_verbs_is_shown_and_not_made(api):
+def test_a_bulk_change_with_an_admin_only_verb_is_read_only(api):
     task = a_task(State.DEAD)
     change = bulk.create("default", "delete", filters.search.parse("state:dead"))
     assert api.get(f"/changes/{change.pk}").json()["verb"] == "delete"
@@ -363,7 +363,7 @@ def test_a_task_that_stays_locked_is_503_after_a_while(api, other_session, setti
     assert fresh(task).state == State.PENDING
 
 
-def test_a_key_that_somebody_is_taking_is_503_after_a_while(api, other_session, settings):
+def test_an_idempotency_key_held_by_an_open_transaction_times_out_with_503(api, other_session, settings):
     settings.DHARA = {"API_STATEMENT_SECONDS": 0.2}
     body = {"type": "tests.app.tasks.add", "payload": {"a": 1}, "idempotency_key": "k"}
     made = api.post("/tasks", body).json()["id"]
@@ -385,7 +385,7 @@ def test_a_key_that_somebody_is_taking_is_503_after_a_while(api, other_session, 
 # Queues
 
 
-def test_a_pause_of_a_queue_that_nothing_knows_says_so_and_a_resume_forgets_it(api):
+def test_pausing_an_unknown_queue_is_flagged_and_resuming_deletes_its_row(api):
     paused = api.post("/queues/nope/pause").json()
     assert paused == {"name": "nope", "backend": "default", "paused": True, "changed": True, "known": False}
     assert "nope" in [queue["name"] for queue in api.get("/queues").json()["queues"]]
@@ -399,7 +399,7 @@ def test_a_pause_of_a_queue_that_nothing_knows_says_so_and_a_resume_forgets_it(a
 # Tokens limited to some queues
 
 
-def test_a_token_of_some_queues_has_to_do_with_their_tasks_only(api):
+def test_a_queue_restricted_token_is_limited_to_its_tasks(api):
     mine, other = a_row(1, queue="mail"), a_row(2, queue="other")
     dead = a_row(3, State.DEAD, queue="other")
     restricted = Api(a_secret(queues=["mail"]))
@@ -418,7 +418,7 @@ def test_a_token_of_some_queues_has_to_do_with_their_tasks_only(api):
 
 
 @pytest.mark.parametrize("offset", ["+22:45", "-23:59", "+15:59"])
-def test_an_offset_that_postgresql_does_not_read_is_still_a_time(api, offset):
+def test_utc_offsets_beyond_the_range_of_postgresql_are_accepted(api, offset):
     when = f"5123-03-16T22:52:49{offset}"
     for status in ("CANCELED", "PENDING"):
         assert api.get(f"/tasks?status={status}&created_before={when.replace('+', '%2B')}").status_code == 200

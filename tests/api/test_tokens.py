@@ -60,7 +60,7 @@ def test_the_command_lists_no_secret_and_revokes():
     ],
     ids=str,
 )  # fmt: skip
-def test_a_wrong_word_is_one_line_and_nothing_is_written(words):
+def test_invalid_arguments_give_a_one_line_error_and_write_nothing(words):
     with pytest.raises(CommandError) as raised:
         run(*words)
     assert "\n" not in str(raised.value).strip()
@@ -115,7 +115,7 @@ def test_the_admin_makes_no_wrong_token(wrong):
     assert Token.objects.count() == 0
 
 
-def test_nobody_gives_a_token_what_they_may_not_do():
+def test_users_cannot_grant_scopes_beyond_their_permissions():
     page = staff("view_token", "add_token", *ENQUEUE, *READ[1:]).get(ADD).content.decode()
     assert re.findall(r'name="scopes" value="(\w+)"', page) == ["enqueue"]
 
@@ -135,7 +135,7 @@ def test_the_admin_revokes():
     assert LogEntry.objects.count() == 1
 
 
-def test_who_may_look_may_not_make_or_revoke():
+def test_view_permission_does_not_allow_creating_or_revoking():
     client = staff("view_token")
     row, secret = tokens.create("ci", ["read"])
     assert client.get(LIST).status_code == 200

@@ -93,7 +93,7 @@ def test_the_list_of_queues_refreshes_itself(browse, fleet):
         assert page.evaluate("window.untouched"), "it loaded the whole page anew"
 
 
-def test_no_line_comes_under_a_hand_that_is_about_to_press(browse, fleet):
+def test_a_refresh_keeps_the_focus_on_the_same_queues_button(browse, fleet):
     with browse() as page:
         often(page, QUEUES)
         page.get_by_role("button", name="Pause images").focus()
@@ -108,7 +108,7 @@ def test_no_line_comes_under_a_hand_that_is_about_to_press(browse, fleet):
 
 
 @pytest.mark.parametrize("address", [f"/admin/dhara/worker/{BUSY}/change/", f"{QUEUES}default_3Aimages/change/"])
-def test_a_page_is_the_same_page_after_it_has_refreshed_itself(browse, fleet, address):
+def test_a_refresh_duplicates_no_element_or_id(browse, fleet, address):
     """Django's sidebar has ids of its own; the two must not meet."""
     with browse() as page:
         often(page, address)
@@ -121,7 +121,7 @@ def test_a_page_is_the_same_page_after_it_has_refreshed_itself(browse, fleet, ad
         assert len(ids) == len(set(ids))
 
 
-def test_what_a_reader_has_folded_stays_folded(browse, fleet):
+def test_a_collapsed_section_stays_collapsed_after_a_refresh(browse, fleet):
     answer = {"MainThread": "  File a, line 1, in wait\n", "dhara-run": "  File b\n  File c\n"}
     Command.objects.create(
         worker_id=BUSY, verb=Command.Verb.STACKS, answer=answer, created_at=ago(5), answered_at=ago(4)
@@ -134,7 +134,7 @@ def test_what_a_reader_has_folded_stays_folded(browse, fleet):
         assert page.locator("#stacks details").first.get_attribute("open") is None
 
 
-def test_the_list_of_workers_stands_still_while_some_are_selected(browse, fleet):
+def test_the_worker_list_does_not_refresh_while_rows_are_selected(browse, fleet):
     with browse() as page:
         often(page, WORKERS)
         Worker.objects.filter(pid=21).update(stopped_at=ago(0))

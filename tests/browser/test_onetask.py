@@ -137,7 +137,7 @@ def test_progress_moves_by_itself_and_stops_at_the_end(browse, running):
         assert page.locator("[data-dhara-refresh]").count() == 0
 
 
-def test_the_page_of_a_retried_task_follows_it_to_its_end(browse, shop, running):
+def test_the_page_of_a_retried_task_updates_until_it_completes(browse, shop, running):
     """No badge, button or timeline of a state that is over stands beside the new one; what was folded stays so."""
     buttons = ".dhara-standing form button"
     with browse() as page:
@@ -161,7 +161,7 @@ def test_the_page_of_a_retried_task_follows_it_to_its_end(browse, shop, running)
         assert page.locator("[data-dhara-refresh]").count() == 0
 
 
-def test_the_page_of_a_waiting_task_tells_when_its_queue_is_paused(browse, shop):
+def test_the_page_of_a_waiting_task_shows_when_its_queue_is_paused(browse, shop):
     task = Task.objects.filter(state=State.PENDING, queue="email").first()
     with browse() as page:
         page.goto(page_of(task))
@@ -195,14 +195,14 @@ def test_a_stack_appears_when_the_worker_answers(browse, running):
         assert page.locator("text=return self._sslobj.read").is_visible()
 
 
-def test_a_worker_that_says_nothing_is_given_up(browse, running):
+def test_a_stack_request_times_out_without_an_answer(browse, running):
     with browse() as page:
         page.goto(page_of(running))
         page.click("text=Show stack")
         page.wait_for_selector("text=Its worker has not answered", timeout=8000)
 
 
-def test_json_folds_and_copies_whole(browse, running):
+def test_json_can_be_collapsed_and_is_copied_in_full(browse, running):
     payload = {"args": ["x" * 300_000], "kwargs": {"last": "seen"}}
     Task.objects.filter(pk=running.pk).update(payload=payload)
     with browse() as page:
@@ -218,7 +218,7 @@ def test_json_folds_and_copies_whole(browse, running):
         assert json.loads(page.evaluate("navigator.clipboard.readText()")) == payload
 
 
-def test_where_the_clipboard_is_closed_the_text_is_selected(browse, shop):
+def test_without_a_clipboard_the_text_is_selected(browse, shop):
     with browse() as page:
         page.goto(page_of(shop))
         page.evaluate("Object.defineProperty(navigator, 'clipboard', {value: undefined})")
@@ -291,9 +291,7 @@ def test_hostile_rows_look_right_and_run_nothing(browse, shop, picture):
 
 
 @pytest.mark.parametrize("size", [pytest.param(WIDE, marks=pytest.mark.slow), NARROW], ids=["wide", "narrow"])
-def test_a_waiting_task_is_put_off_moved_and_canceled_and_then_copied_and_deleted(
-    browse, transactional_db, picture, accessible, size
-):
+def test_a_task_can_be_snoozed_moved_canceled_copied_and_deleted(browse, transactional_db, picture, accessible, size):
     task = a_task(function="shop.orders.tasks.send_receipt", queue="email")
     with browse(size) as page:
         page.goto(page_of(task))

@@ -65,7 +65,7 @@ def test_a_quiet_queue_and_an_empty_one_look_right_too(browse, transactional_db,
         accessible(page)
 
 
-def test_the_keyboard_alone_reaches_ranges_what_needs_a_person_and_the_table_of_values(browse, afternoon):
+def test_the_keyboard_reaches_ranges_attention_items_and_the_value_table(browse, afternoon):
     with browse() as page:
         page.goto(OVERVIEW)
         page.focus(".dhara-ranges a >> text=24 h")
@@ -81,7 +81,7 @@ def test_the_keyboard_alone_reaches_ranges_what_needs_a_person_and_the_table_of_
         assert page.locator(".dhara-chips >> text=error:any").count() == 1
 
 
-def test_the_pointer_is_told_the_values_of_a_step(browse, afternoon):
+def test_hovering_over_a_chart_shows_its_values(browse, afternoon):
     with browse() as page:
         page.goto(OVERVIEW)
         page.hover("#dhara-chart-latency rect.dhara-hit >> nth=30")
@@ -118,7 +118,7 @@ def test_a_refresh_changes_what_differs_and_leaves_the_rest_alone(browse, aftern
         assert page.evaluate("window.changes.length") == 0, "what did not change was written again"
 
 
-def test_what_comes_and_goes_above_does_not_move_the_focus_to_another_line(browse, afternoon):
+def test_focus_is_kept_when_items_above_it_appear_or_disappear(browse, afternoon):
     function = "document.activeElement.getAttribute('href')"
     with browse() as page:
         quickly(page)
@@ -133,7 +133,7 @@ def test_what_comes_and_goes_above_does_not_move_the_focus_to_another_line(brows
         assert page.evaluate(function) == before
 
 
-def test_a_pause_lasts_until_it_is_ended(browse, afternoon):
+def test_refreshing_stays_off_until_it_is_resumed(browse, afternoon):
     with browse() as page:
         quickly(page)
         asked = []
@@ -150,7 +150,7 @@ def test_a_pause_lasts_until_it_is_ended(browse, afternoon):
         page.wait_for_selector(".dhara-said >> text=Live")
 
 
-def test_a_hidden_tab_asks_nothing_and_asks_at_once_when_it_is_seen_again(browse, afternoon):
+def test_a_hidden_tab_stops_polling_and_resumes_when_visible(browse, afternoon):
     hide = """(hidden) => {
         Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
         document.dispatchEvent(new Event("visibilitychange"));

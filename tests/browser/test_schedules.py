@@ -52,7 +52,7 @@ def office(transactional_db, monkeypatch):
     return nightly
 
 
-def test_the_next_runs_are_shown_while_somebody_types(browse, office):
+def test_the_next_runs_are_previewed_while_typing(browse, office):
     with browse() as page:
         page.goto(SCHEDULES)
         page.get_by_role("link", name="Add schedule").click()

@@ -41,7 +41,7 @@ def steps_of(monkeypatch):
     return lambda batch: monkeypatch.setattr(bulk.step, "__kwdefaults__", {**defaults, "seconds": 0.0, "batch": batch})
 
 
-def test_an_operator_searches_and_takes_a_term_away(browse, shop, picture):
+def test_an_operator_searches_and_removes_a_term(browse, shop, picture):
     with browse() as page:
         page.goto(LIST)
         page.fill("#searchbar", "function:send_receipt state:dead")
@@ -53,7 +53,7 @@ def test_an_operator_searches_and_takes_a_term_away(browse, shop, picture):
         assert page.input_value("#searchbar") == "function:send_receipt"
 
 
-def test_what_was_not_understood_is_marked_and_one_click_mends_it(browse, shop, picture, accessible):
+def test_a_search_error_is_highlighted_and_fixed_with_one_click(browse, shop, picture, accessible):
     with browse() as page:
         page.goto(LIST + "?q=functon:send_receipt+state:dead")
         page.wait_for_selector("mark >> text=functon:send_receipt")
@@ -77,7 +77,7 @@ def test_a_filter_edits_the_search_and_a_form_takes_any_value(browse, shop):
         assert page.locator("#result_list tbody tr").count() == 1
 
 
-def test_a_selection_counts_itself_and_takes_ranges(browse, shop, picture):
+def test_the_selection_shows_a_count_and_supports_shift_click(browse, shop, picture):
     with browse() as page:
         page.goto(LIST)
         boxes = page.locator("input.dhara-select")
@@ -98,14 +98,14 @@ def test_in_a_narrow_window_a_queue_has_the_width_that_its_name_needs(browse, sh
         assert page.locator(".field-queue_").first.bounding_box()["height"] < 30
 
 
-def test_the_bar_stays_in_sight_while_the_list_is_long(browse, dead):
+def test_the_action_bar_stays_visible_in_a_long_list(browse, dead):
     with browse() as page:
         page.goto(LIST)
         box = page.locator(".dhara-bar").bounding_box()
         assert box["y"] + box["height"] <= WIDE["height"]
 
 
-def test_the_keyboard_alone_searches_selects_and_puts_off(browse, shop, picture, accessible):
+def test_the_keyboard_alone_searches_selects_and_snoozes(browse, shop, picture, accessible):
     with browse() as page:
         page.goto(LIST)
         page.focus("#searchbar")
@@ -131,7 +131,7 @@ def test_the_keyboard_alone_searches_selects_and_puts_off(browse, shop, picture,
 
 
 @pytest.mark.parametrize("verb", ["change_queue", "change_priority", "copy", "delete_finished"])
-def test_each_action_asks_and_is_made(browse, shop, picture, accessible, verb):
+def test_each_action_is_confirmed_and_applied(browse, shop, picture, accessible, verb):
     asked = {"change_queue": "state:pending", "change_priority": "state:pending"}.get(verb, "state:dead")
     said = {"change_queue": "1 moved.", "change_priority": "1 has the new priority.", "copy": "1 enqueued again."}
     with browse() as page:
@@ -194,7 +194,7 @@ def test_a_bulk_change_is_stopped_by_its_button(browse, dead, steps_of):
     assert Task.objects.filter(state=State.PENDING).count() == change.counts["revived"]
 
 
-def test_while_another_browser_makes_a_step_this_one_does_not_ask_all_the_time(browse, dead, other_session):
+def test_polling_slows_down_while_another_browser_runs_a_step(browse, dead, other_session):
     change, times = bulk.create("default", "revive", parse("state:dead")), []
     other_session.set_autocommit(False)
     with other_session.cursor() as cursor:
@@ -210,7 +210,7 @@ def test_while_another_browser_makes_a_step_this_one_does_not_ask_all_the_time(b
     assert Task.objects.filter(state=State.PENDING).count() == 150
 
 
-def test_why_a_bulk_change_stands_still_is_said_where_it_is_looked_at(browse, dead, monkeypatch):
+def test_a_stalled_bulk_change_shows_the_reason_on_its_page(browse, dead, monkeypatch):
     def slow(*arguments, **named):
         raise TooSlow
 
@@ -223,7 +223,7 @@ def test_why_a_bulk_change_stands_still_is_said_where_it_is_looked_at(browse, de
     browse.problems.clear()
 
 
-def test_without_a_script_everything_works(browse, dead):
+def test_a_bulk_change_works_without_javascript(browse, dead):
     with browse() as page:
         page.route(re.compile(r"/dhara/.*\.js"), lambda route: route.abort("aborted"))
         page.context.on("requestfailed", lambda request: None)
@@ -272,7 +272,7 @@ def test_the_list_fits_its_window(browse, shop, picture, accessible, size, schem
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
-def test_a_long_queue_pushes_no_column_out(browse, shop, picture, size):
+def test_a_long_queue_name_pushes_no_column_out_of_view(browse, shop, picture, size):
     a_task(queue="q" * 255)
     with browse(size) as page:
         for name, address, height in (("tasks", LIST, 120), ("queues", "/admin/dhara/queue/", 230)):

@@ -13,18 +13,18 @@ def story():
     return Story()
 
 
-def test_a_history_in_order_passes(story):
+def test_a_correct_history_passes(story):
     story.enqueued().ran()
     assert story.verdict().word == "pass"
 
 
-def test_a_task_of_a_killed_worker_that_runs_again_is_in_order(story):
+def test_a_rerun_after_a_killed_worker_passes(story):
     story.enqueued().claimed().started()
     story.fault("kill", WORKER).rescued().ran(pid=OTHER)
     assert story.broken() == set()
 
 
-def test_a_frozen_worker_whose_settle_is_refused_is_in_order(story):
+def test_a_refused_settle_from_a_frozen_worker_passes(story):
     story.enqueued().claimed().started().frozen().rescued().claimed().started(pid=OTHER)
     story.ended(lease=1).event("settle", WORKER, began=story.t, runs=[[A, 1, "complete", "refused"]])
     story.ended(pid=OTHER).settled(pid=OTHER)
@@ -37,53 +37,53 @@ def test_a_fault_that_did_not_hit_makes_the_run_vacuous(story):
     assert story.verdict({"F1": 1}).missed == {"F1": 1}
 
 
-def test_a_kill_counts_only_where_it_cut_a_run_off(story):
+def test_a_kill_counts_only_if_it_interrupted_a_run(story):
     story.enqueued().ran().fault("kill", WORKER)
     assert story.verdict().hits["F1"] == 0
     story.enqueued(B).claimed(B).started(B, OTHER).fault("kill", OTHER)
     assert story.verdict().hits["F1"] == 1
 
 
-def test_i1_an_acknowledged_task_is_not_there(story):
+def test_i1_detects_a_missing_acknowledged_task(story):
     story.enqueued()
     story.rows.clear()
     assert story.broken() == {"I1"}
 
 
-def test_i1_a_task_that_nobody_enqueued(story):
+def test_i1_detects_a_task_that_nobody_enqueued(story):
     story.enqueued().ran()
     story.events = [event for event in story.events if event["e"] not in ("try", "precommit", "ack")]
     assert story.broken() == {"I1"}
 
 
-def test_i2_a_task_is_left(story):
+def test_i2_detects_an_unfinished_task(story):
     story.enqueued()
     assert story.broken() == {"I2"}
     story.claimed().started()
     assert story.broken() == {"I2"}
 
 
-def test_i2_a_scheduled_task_may_be_left(story):
+def test_i2_allows_a_task_that_is_not_yet_due(story):
     story.enqueued()
     story.rows[A] = story.rows[A]._replace(is_due=False)
     assert story.broken() == set()
 
 
 @pytest.mark.parametrize("says", ["rb", "silent"])
-def test_i3_a_task_that_was_rolled_back_runs(story, says):
+def test_i3_detects_a_rolled_back_task_that_runs(story, says):
     story.enqueued(says=says)
     story.rows[A] = Row(A, f"uid of {A}", "app.work", "PENDING", 0)
     story.ran()
     assert story.broken() == {"I3"}
 
 
-def test_i3_a_task_that_was_rolled_back_is_there(story):
+def test_i3_detects_a_rolled_back_task_that_exists(story):
     story.enqueued(says="rb")
     story.rows[A] = Row(A, f"uid of {A}", "app.work", "PENDING", 0, is_due=False)
     assert story.broken() == {"I3"}
 
 
-def test_an_unclear_commit_may_be_there_or_not(story):
+def test_a_task_whose_commit_is_uncertain_may_or_may_not_exist(story):
     story.enqueued(says="unknown")
     assert story.broken() == set()
     story.rows[A] = Row(A, f"uid of {A}", "app.work", "PENDING", 0)
@@ -91,7 +91,7 @@ def test_an_unclear_commit_may_be_there_or_not(story):
     assert story.broken() == set()
 
 
-def test_i4_a_task_starts_before_its_commit(story):
+def test_i4_detects_a_start_before_the_commit(story):
     story.enqueued().ran()
     for event in story.events:
         if event["e"] in ("precommit", "ack"):
@@ -99,53 +99,53 @@ def test_i4_a_task_starts_before_its_commit(story):
     assert story.broken() == {"I4"}
 
 
-def test_i5_a_settle_of_an_older_lease_is_accepted(story):
+def test_i5_detects_an_accepted_settle_with_a_stale_lease(story):
     story.enqueued().claimed().started().frozen().rescued().claimed().started(pid=OTHER)
     story.ended(lease=1).settled(lease=1).ended(pid=OTHER)
     assert story.broken() == {"I5"}
 
 
-def test_i5_two_runs_have_one_lease(story):
+def test_i5_detects_two_runs_with_the_same_lease(story):
     story.enqueued().claimed().started().started(pid=OTHER).ended().settled()
     assert story.broken() == {"I5"}
 
 
-def test_i5_an_older_run_starts_after_a_newer_one(story):
+def test_i5_detects_an_older_run_that_starts_after_a_newer_one(story):
     story.enqueued().claimed().rescued().claimed().started(pid=OTHER).started(lease=1)
     story.ended(pid=OTHER).settled(pid=OTHER)
     assert story.broken() == {"I5"}
 
 
-def test_i6_a_finished_task_changes(story):
+def test_i6_detects_a_change_to_a_finished_task(story):
     story.enqueued().ran().changed("settle", "DEAD")
     assert "I6" in story.broken()
 
 
-def test_i6_a_change_that_nobody_saw(story):
+def test_i6_detects_a_change_missing_from_the_log(story):
     story.enqueued().ran()
     story.changes.pop(0)
     assert "I6" in story.broken()
 
 
-def test_i7_a_run_starts_unclaimed(story):
+def test_i7_detects_a_run_without_a_claim(story):
     story.enqueued().started(lease=1).ran()
     assert "I7" in story.broken()
 
 
-def test_i7_a_loss_is_not_counted(story):
+def test_i7_detects_an_uncounted_loss(story):
     story.enqueued().claimed().started().fault("kill", WORKER).rescued()
     story.rows[A] = story.rows[A]._replace(lost=0)
     story.ran(pid=OTHER)
     assert story.broken() == {"I7"}
 
 
-def test_i7_a_loss_has_no_row(story):
+def test_i7_detects_a_loss_without_an_attempt_row(story):
     story.enqueued().claimed().started().fault("kill", WORKER).rescued().ran(pid=OTHER)
     story.attempts.clear()
     assert story.broken() == {"I7"}
 
 
-def test_i7_a_budget_is_overdrawn(story):
+def test_i7_detects_too_many_attempts(story):
     story.enqueued()
     story.rows[A] = story.rows[A]._replace(max_attempts=1)
     for _ in range(2):
@@ -154,60 +154,60 @@ def test_i7_a_budget_is_overdrawn(story):
     assert story.broken() == {"I7"}
 
 
-def test_i8_a_body_that_ended_runs_again(story):
+def test_i8_detects_a_rerun_of_a_function_that_succeeded(story):
     story.enqueued().claimed().started().ended().rescued().ran(pid=OTHER)
     assert story.broken() == {"I8"}
 
 
 @pytest.mark.parametrize("kind", ["kill", "freeze", "term"])
-def test_i8_what_happened_to_its_process_explains_it(story, kind):
+def test_i8_allows_a_rerun_after_a_process_fault(story, kind):
     story.enqueued().claimed().started().ended().fault(kind, WORKER).rescued().ran(pid=OTHER)
     assert "I8" not in story.broken()
 
 
-def test_i8_an_outage_explains_nothing(story):
+def test_i8_does_not_allow_a_rerun_after_an_outage(story):
     story.enqueued().claimed().started().event("fault", kind="crash", down=True).ended()
     story.event("heal", kind="crash", down=True).rescued().ran(pid=OTHER)
     assert "I8" in story.broken()
 
 
-def test_i8_a_child_process_dies_with_its_worker(story):
+def test_i8_allows_a_rerun_if_the_parent_worker_was_killed(story):
     child = 99
     story.event("hello", child, role="worker", parent=WORKER)
     story.enqueued().claimed().started(pid=child).ended(pid=child).fault("kill", WORKER).rescued().ran(pid=OTHER)
     assert "I8" not in story.broken()
 
 
-def test_i9_a_key_has_two_rows(story):
+def test_i9_detects_two_rows_with_one_key(story):
     story.enqueued(key="k", uid="k").ran()
     story.enqueued(B, key="k", uid="k").ran(B)
     assert story.broken() == {"I9"}
 
 
-def test_i9_two_callers_are_told_that_they_were_the_first(story):
+def test_i9_detects_two_callers_that_both_created_the_key(story):
     story.enqueued(key="k", uid="k").enqueued(key="k", uid="k").ran()
     assert story.broken() == {"I9"}
 
 
-def test_i9_a_duplicate_is_in_order(story):
+def test_i9_allows_a_reported_duplicate(story):
     story.enqueued(key="k", uid="k").enqueued(key="k", uid="k", duplicate=True).ran()
     assert story.broken() == set()
 
 
-def test_i10_a_canceled_task_is_claimed(story):
+def test_i10_detects_a_claim_of_a_canceled_task(story):
     story.enqueued().changed("cancel", "CANCELED").event("cancel", id=A, began=story.t, answer="canceled")
     story.ran()
     assert "I10" in story.broken()
 
 
-def test_i10_a_task_that_was_asked_to_stop_is_retried(story):
+def test_i10_detects_a_retry_after_a_cancel_request(story):
     story.enqueued().claimed().started().changed("cancel", "RUNNING", asked=True, newly_asked=True)
     story.event("cancel", id=A, began=story.t, answer="requested").ended(ok=False)
     story.settled(state="PENDING").ran()
     assert "I10" in story.broken()
 
 
-def test_i10_a_running_task_is_said_to_have_ended(story):
+def test_i10_detects_a_running_task_reported_as_finished(story):
     story.enqueued().claimed().started().event("cancel", id=A, began=story.t, answer="finished").ended().settled()
     assert story.broken() == {"I10"}
 
@@ -218,12 +218,12 @@ def test_i10_a_canceled_task_that_is_revived_may_run(story):
     assert story.broken() == set()
 
 
-def test_i11_a_revival_that_was_confirmed_did_not_happen(story):
+def test_i11_detects_a_confirmed_revival_that_did_not_happen(story):
     story.enqueued().ran().event("revive", id=A, began=story.t, answer=True)
     assert story.broken() == {"I11"}
 
 
-def test_i11_a_task_is_revived_twice_by_one_answer(story):
+def test_i11_detects_an_unconfirmed_revival(story):
     story.enqueued().changed("cancel", "CANCELED").changed("revive", "PENDING").changed("cancel", "CANCELED")
     story.changed("revive", "PENDING").event("revive", id=A, began=story.t, answer=True).ran()
     assert story.broken() == {"I11"}
@@ -237,40 +237,40 @@ def ranked(story, *, urgent_is_claimed_first):
     return story.ran(B).ran(A) if urgent_is_claimed_first else story.ran(A).ran(B)
 
 
-def test_i12_a_task_is_overtaken(story):
+def test_i12_detects_an_overtaken_task(story):
     assert ranked(story, urgent_is_claimed_first=False).broken(order=1.5) == {"I12"}
 
 
-def test_i12_the_more_urgent_is_first(story):
+def test_i12_allows_the_higher_priority_to_run_first(story):
     assert ranked(story, urgent_is_claimed_first=True).broken(order=1.5) == set()
 
 
-def test_i13_a_task_is_claimed_before_its_time(story):
+def test_i13_detects_an_early_claim(story):
     story.enqueued().claimed(run_at=1000.0).started().ended().settled()
     assert story.broken() == {"I13"}
 
 
-def test_i14_a_dead_workers_task_waits_for_long(story):
+def test_i14_detects_a_slow_rescue(story):
     story.enqueued().claimed().started().fault("kill", WORKER)
     story.t += 30
     story.rescued().ran(pid=OTHER)
     assert story.broken() == {"I14"}
 
 
-def test_i14_the_return_of_the_database_is_not_noticed(story):
+def test_i14_detects_a_slow_recovery_from_an_outage(story):
     story.enqueued().event("fault", kind="crash", down=True).event("heal", kind="crash", down=True)
     story.t += 30
     story.ran()
     assert story.broken() == {"I14"}
 
 
-def test_i14_where_nobody_waits_for_the_database_there_is_nothing_to_notice(story):
+def test_i14_ignores_an_outage_without_waiting_tasks(story):
     story.event("fault", kind="crash", down=True).event("heal", kind="crash", down=True)
     story.t += 30
     assert story.enqueued().ran().broken() == set()
 
 
-def test_i14_a_task_waits_in_a_quiet_time(story):
+def test_i14_detects_a_slow_pickup_without_faults(story):
     story.enqueued()
     story.t += 30
     story.ran()
@@ -278,7 +278,7 @@ def test_i14_a_task_waits_in_a_quiet_time(story):
     assert story.broken() == set()
 
 
-def test_throughput_does_not_come_back(story):
+def test_detects_throughput_that_does_not_recover(story):
     story.event("phase", phase="load")
     for number in range(120):
         story.t = 10 + number * 0.1
@@ -291,34 +291,34 @@ def test_throughput_does_not_come_back(story):
     assert "throughput" in story.broken()
 
 
-def test_i15_a_worker_ends_by_itself(story):
+def test_i15_detects_an_unexpected_worker_exit(story):
     story.event("exit", slot="worker 0", pid=WORKER, code=1)
     assert story.broken() == {"I15"}
 
 
-def test_i15_not_if_it_was_killed(story):
+def test_i15_allows_the_exit_of_a_killed_worker(story):
     story.fault("kill", WORKER).event("exit", slot="worker 0", pid=WORKER, code=-9)
     assert story.broken() == set()
 
 
-def test_i19_a_worker_that_was_told_to_stop_fails(story):
+def test_i19_detects_a_nonzero_exit_code_after_sigterm(story):
     story.fault("term", WORKER).event("exit", slot="worker 0", pid=WORKER, code=1)
     assert story.broken() == {"I19"}
 
 
-def test_i19_a_worker_takes_long_to_stop(story):
+def test_i19_detects_a_slow_shutdown(story):
     story.fault("term", WORKER)
     story.t += 30
     story.event("exit", slot="worker 0", pid=WORKER, code=0)
     assert story.broken() == {"I19"}
 
 
-def test_i18_too_many_sessions(story):
+def test_i18_detects_too_many_sessions(story):
     story.event("sample", sessions=301)
     assert story.broken(sessions=300) == {"I18"}
 
 
-def test_i20_an_effect_without_a_completed_task_or_twice(story):
+def test_i20_detects_missing_or_extra_effects(story):
     story.enqueued(function="app.effect").ran()
     assert story.broken() == {"I20"}
     story.effects = [(A, 1)]
@@ -329,6 +329,6 @@ def test_i20_an_effect_without_a_completed_task_or_twice(story):
     assert story.broken() == {"I20"}
 
 
-def test_a_language_leaks(story):
+def test_detects_a_language_that_leaks_into_another_run(story):
     story.enqueued().claimed().started(lang="fr").ended().settled()
     assert story.broken() == {"clean"}

@@ -26,15 +26,15 @@ def samples(story, seconds, megabytes_of, step=10):
 # ------------------------------------------------------------------------------------------------------- I18: memory
 
 
-def test_i18_memory_that_grows_a_little_for_long(story):
+def test_i18_detects_slow_memory_growth_in_a_long_run(story):
     assert samples(story, 1800, lambda t: 60 + 6 * t / 3600).broken() == {"I18"}
 
 
-def test_i18_memory_that_stays_within_its_slope(story):
+def test_i18_allows_memory_growth_below_the_limit(story):
     assert samples(story, 1800, lambda t: 60 + 4 * t / 3600).broken() == set()
 
 
-def test_i18_a_short_run_may_fill_its_caches_and_no_more(story):
+def test_i18_allows_only_limited_memory_growth_in_a_short_run(story):
     assert samples(story, 120, lambda t: 60 + 20 * t / 120).broken() == set()
     assert samples(Story(), 120, lambda t: 60 + 40 * t / 120).broken() == {"I18"}
 
@@ -42,7 +42,7 @@ def test_i18_a_short_run_may_fill_its_caches_and_no_more(story):
 # ------------------------------------------------------------------------------------------------- I2: the statistics
 
 
-def test_i2_the_statistics_count_what_the_log_has(story):
+def test_i2_requires_the_statistics_to_match_the_log(story):
     story.enqueued().ran()
     story.minutes = [("app.work", 1)]
     assert story.broken() == set()
@@ -52,7 +52,7 @@ def test_i2_the_statistics_count_what_the_log_has(story):
     assert story.broken() == {"I2"}
 
 
-def test_i2_what_a_killed_worker_had_not_written_is_missing(story):
+def test_i2_allows_missing_statistics_from_a_killed_worker(story):
     story.enqueued().ran().fault("kill", WORKER)
     story.minutes = []
     assert story.broken() == set()
@@ -62,7 +62,7 @@ def test_i2_what_a_killed_worker_had_not_written_is_missing(story):
     assert late.broken() == {"I2"}
 
 
-def test_i2_what_was_written_on_a_session_that_broke_may_be_there_twice(story):
+def test_i2_allows_double_counts_after_a_broken_session(story):
     story.enqueued().ran().event("fault", kind="end sessions")
     story.minutes = [("app.work", 2)]
     assert story.broken() == set()
@@ -73,12 +73,12 @@ def test_i2_what_was_written_on_a_session_that_broke_may_be_there_twice(story):
 # ------------------------------------------------------------------------------------------ I8: rescues of live runs
 
 
-def test_i8_a_task_is_taken_from_a_run_that_is_well(story):
+def test_i8_detects_a_rescue_of_a_healthy_run(story):
     story.enqueued().claimed().started().rescued().ran(pid=OTHER)
     assert story.broken() == {"I8"}
 
 
-def test_i8_a_task_is_taken_while_the_database_is_disturbed(story):
+def test_i8_allows_a_rescue_during_a_database_fault(story):
     story.enqueued().claimed().started()
     story.event("fault", kind="slow writes").rescued().ran(pid=OTHER)
     assert story.broken() == set()
@@ -90,7 +90,7 @@ def crashed(story, seconds):
     return story.event("heal", kind="crash", down=True)
 
 
-def test_i8_a_task_is_taken_from_a_run_that_lived_through_a_crash(story):
+def test_i8_detects_a_rescue_of_a_run_that_survived_a_server_crash(story):
     crashed(story.enqueued().claimed().started(), 5).rescued().ran(pid=OTHER)
     assert story.broken() == {"I8"}
     assert story.verdict().figures["lived"] == {"n": 1, "taken": 1}
@@ -116,14 +116,14 @@ def test_a_run_whose_worker_was_killed_before_it_could_settle_does_not_count_eit
     assert story.broken() == set()
 
 
-def test_i8_a_step_of_the_servers_clock_explains_a_repeat(story):
+def test_i8_allows_a_rerun_after_a_server_clock_jump(story):
     story.enqueued().claimed().started().ended()
     story.event("fault", kind="clock forward").event("heal", kind="clock forward").rescued().ran(pid=OTHER)
     assert story.broken() == set()
 
 
 @pytest.mark.parametrize(("seconds", "rules"), [(0.5, set()), (5, {"I13"})])
-def test_i13_a_claim_that_a_step_of_the_clock_overtakes_is_not_early(story, seconds, rules):
+def test_i13_allows_an_early_claim_only_during_a_clock_jump(story, seconds, rules):
     story.enqueued().event("fault", kind="clock back")
     story.t += seconds - 1
     story.claimed(run_at=3600.0)
@@ -136,7 +136,7 @@ def test_i13_a_claim_that_a_step_of_the_clock_overtakes_is_not_early(story, seco
 
 
 @pytest.mark.parametrize(("seconds", "rules"), [(0.5, set()), (3.0, {"I19"})])
-def test_i19_what_was_given_back_is_claimed_soon(story, seconds, rules):
+def test_i19_requires_a_requeued_task_to_be_claimed_soon(story, seconds, rules):
     story.event("phase", phase="load").enqueued().claimed().started().fault("term", WORKER)
     story.event("settle", WORKER, began=story.t, runs=[[A, 1, "hand back", "PENDING"]])
     given = story.t
@@ -151,7 +151,7 @@ def test_i19_what_was_given_back_is_claimed_soon(story, seconds, rules):
 
 
 @pytest.mark.parametrize(("killers", "rules"), [(("k1", "k1", "k2"), set()), (("k1", "k1", "k1"), {"poison"})])
-def test_poison_costs_each_neighbour_two_runs_at_most(story, killers, rules):
+def test_a_poison_task_may_cost_each_other_task_at_most_two_runs(story, killers, rules):
     story.enqueued()
     for number, killer in enumerate(killers):
         if killer not in story.rows:
@@ -170,7 +170,7 @@ def test_poison_costs_each_neighbour_two_runs_at_most(story, killers, rules):
 
 
 @pytest.mark.parametrize(("seconds", "rules"), [(1.2, set()), (3.0, {"I15"})])
-def test_i15_harmless_tasks_wait_longer_beside_poison(story, seconds, rules):
+def test_i15_detects_harmless_tasks_delayed_by_poison_tasks(story, seconds, rules):
     def many(name, wait):
         for number in range(120):
             id_ = f"{name} {number}"
@@ -186,7 +186,7 @@ def test_i15_harmless_tasks_wait_longer_beside_poison(story, seconds, rules):
     assert story.broken() == rules
 
 
-def test_i15_a_wait_for_the_only_worker_to_start_is_not_the_queues(story):
+def test_i15_ignores_the_wait_for_the_only_worker_to_restart(story):
     story.event("started", slot="worker 0", pid=WORKER).event("poison").enqueued().ran()
     story.fault("kill", WORKER).event("exit", slot="worker 0", pid=WORKER, code=-9)
     story.event("started", slot="worker 0", pid=OTHER).enqueued(B)

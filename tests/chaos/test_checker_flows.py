@@ -32,7 +32,7 @@ STEPS = {
         ("succeeded", "succeeds released released", "I23 I6 I8"),
     ],
 )
-def test_a_task_after_another_is_released_in_time_and_once(when, steps, broken):
+def test_a_dependent_task_must_be_released_on_time_and_only_once(when, steps, broken):
     story = Story().enqueued(A).enqueued(B, "callback").event("waits", uid="callback", when=when, after=[A])
     story.rows[B] = story.rows[B]._replace(state="HELD")
     for step in steps.split():

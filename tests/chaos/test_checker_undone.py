@@ -37,7 +37,7 @@ STEPS = {
         ("once crash claim start second", {"I24"}, 1),
     ],
 )
-def test_what_may_follow_an_undone_claim(steps, broken, twice):
+def test_only_the_allowed_events_may_follow_an_undone_claim(steps, broken, twice):
     story = Story().enqueued()
     story.event("claimed", WORKER, began=story.t, worker="first", runs=[[A, 1]]).started(lease=1)
     for step in steps.split():

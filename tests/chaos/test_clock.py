@@ -20,7 +20,7 @@ def samples(offset, *ages):
 
 
 @pytest.mark.parametrize("age", [10, STEP * 0.6, STEP * 5])
-def test_a_run_of_any_length_is_in_one_time(age):
+def test_server_times_of_any_age_are_converted_to_history_times(age):
     offset = monotonic() - time()
     found = Clock([], offset, steps=False).change(change(time() - age, run_at=time() - age - 1))
     assert found.t == pytest.approx(monotonic() - age, abs=0.1)
@@ -28,13 +28,13 @@ def test_a_run_of_any_length_is_in_one_time(age):
 
 
 @pytest.mark.parametrize("steps", [0, 1, 5])
-def test_a_time_of_a_clock_that_was_ahead_is_told_by_its_hour(steps):
+def test_times_from_a_clock_that_jumped_ahead_are_corrected(steps):
     offset = monotonic() - time()
     found = Clock([], offset, steps=True).change(change(time() + STEP * steps - 60))
     assert found.t == pytest.approx(monotonic() - 60, abs=0.1)
 
 
-def test_a_clock_that_was_put_right_counts_as_it_was_then():
+def test_a_time_is_converted_with_the_clock_offset_that_applied_then():
     offset = monotonic() - time()
     clock = Clock([*samples(offset - 2, 300, 200), *samples(offset, 100, 50)], offset, steps=False)
     assert clock.change(change(time() + 2 - 250)).t == pytest.approx(monotonic() - 250, abs=0.1)

@@ -67,23 +67,23 @@ def only_message():
     return message
 
 
-def test_sound_settings_have_nothing_to_tell(tasks):
+def test_valid_settings_pass_the_checks(tasks):
     assert messages() == []
 
 
-def test_an_unknown_option_is_refused_with_the_one_that_was_meant(tasks):
+def test_an_unknown_option_is_refused_with_a_suggestion(tasks):
     tasks(OPTIONS={"CONCURENCY": 5})
     message = only_message()
     assert (message.id, message.hint) == ("dhara.E003", "Did you mean 'CONCURRENCY'?")
     assert message.msg == "TASKS['default']['OPTIONS']['CONCURENCY'] is not an option of django_dhara."
 
 
-def test_an_option_in_lower_case_is_told_how_to_write_it(tasks):
+def test_a_lowercase_option_gets_a_hint_with_the_right_spelling(tasks):
     tasks(OPTIONS={"lease_seconds": 5})
     assert only_message().hint == "Did you mean 'LEASE_SECONDS'?"
 
 
-def test_an_option_like_no_other_is_sent_to_the_documentation(tasks):
+def test_an_option_without_a_close_match_points_to_the_documentation(tasks):
     tasks(OPTIONS={"BROKER": "redis"})
     assert "docs/reference/settings.md" in only_message().hint
 
@@ -142,7 +142,7 @@ def test_queues_are_a_list_of_names(tasks, queues, reason):
 
 def test_functions_can_be_decorated_while_queues_are_wrong(tasks):
     tasks(QUEUES="email")
-    task(test_sound_settings_have_nothing_to_tell)
+    task(test_valid_settings_pass_the_checks)
 
 
 @pytest.mark.parametrize("queues", [[], ["default", "email"], ("default",), {"default"}])
@@ -199,28 +199,28 @@ def test_other_functions_run_at_any_isolation_level(tasks, monkeypatch):
     assert messages() == []
 
 
-def test_another_backend_is_a_choice_that_nobody_comments(settings):
+def test_another_backend_only_gets_warnings_about_schedules(settings):
     module = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     settings.TASKS = {"default": {"BACKEND": f"{module}.backends.dummy.DummyBackend"}}
     assert {message.msg.partition(" runs: ")[0][-5:] for message in messages()} == {"never"}  # the shop's schedule
 
 
 @pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "CONCURRENCY"])
-def test_a_key_of_tasks_that_django_ignores_is_told(tasks, key):
+def test_warns_about_a_tasks_key_that_django_ignores(tasks, key):
     tasks(**{key: True})
     message = only_message()
     assert (message.id, message.level) == ("dhara.W002", Warning("").level)
     assert message.msg == f"TASKS['default'][{key!r}] is ignored."
 
 
-def test_a_misspelt_environment_variable_is_told(tasks, monkeypatch):
+def test_warns_about_a_misspelled_environment_variable(tasks, monkeypatch):
     monkeypatch.setenv("DHARA_CONCURENCY", "5")
     monkeypatch.setenv("DHARA_IMAGE_TAG", "v1")
     message = only_message()
     assert (message.id, message.hint) == ("dhara.W003", "Did you mean DHARA_CONCURRENCY?")
 
 
-def test_the_backport_beside_djangos_own_tasks_is_told_and_says_nothing_twice(settings, tasks):
+def test_warns_about_an_unneeded_backport_without_repeating_messages(settings, tasks):
     pytest.importorskip("django_tasks")
     if django.VERSION < (6, 0):
         pytest.skip("this Django needs the backport")
@@ -229,12 +229,12 @@ def test_the_backport_beside_djangos_own_tasks_is_told_and_says_nothing_twice(se
     assert sorted(message.id for message in messages()) == ["dhara.E004", "dhara.W004"]
 
 
-def test_times_without_zones_are_told(settings, tasks):
+def test_warns_when_use_tz_is_false(settings, tasks):
     settings.USE_TZ = False
     assert only_message().id == "dhara.W005"
 
 
-def test_a_connection_for_each_task_is_told_once_for_each_database(settings, monkeypatch):
+def test_warns_once_per_database_about_conn_max_age_of_zero(settings, monkeypatch):
     settings.TASKS = {"default": {"BACKEND": BACKEND}, "mail": {"BACKEND": BACKEND}}
     monkeypatch.setitem(connections["default"].settings_dict, "CONN_MAX_AGE", 0)
     message = only_message()
@@ -247,7 +247,7 @@ def test_a_connection_for_each_task_is_told_once_for_each_database(settings, mon
 @pytest.mark.parametrize(
     ("pool", "size"), [(True, 4), ({"max_size": 9}, 9), ({"min_size": 5}, 5), ({"min_size": 5, "max_size": None}, 5)]
 )
-def test_a_pool_smaller_than_the_threads_of_a_worker_is_told(tasks, monkeypatch, pool, size):
+def test_warns_about_a_pool_smaller_than_the_concurrency(tasks, monkeypatch, pool, size):
     monkeypatch.setitem(connections["default"].settings_dict["OPTIONS"], "pool", pool)
     message = only_message()
     assert message.id == "dhara.W007"
@@ -271,14 +271,14 @@ class NoTables:
 
 
 @pytest.mark.parametrize(("name", "id"), [("Elsewhere", "dhara.W008"), ("NoTables", "dhara.W009")])
-def test_a_router_that_disagrees_is_told(settings, tasks, name, id):
+def test_warns_about_a_conflicting_router(settings, tasks, name, id):
     settings.DATABASE_ROUTERS = [f"{__name__}.{name}"]
     message = only_message()
     assert message.id == id
     assert message.msg.startswith("TASKS['default']['OPTIONS']['DATABASE'] is 'default', but ")
 
 
-def test_a_queue_database_that_no_router_knows_is_told(tasks, add_database):
+def test_warns_about_a_queue_database_without_a_router(tasks, add_database):
     add_database("queue")
     tasks(OPTIONS={"DATABASE": "queue"})
     assert only_message().id == "dhara.W008"
@@ -298,7 +298,7 @@ SOUND = checks.Server(18, False, "read committed", True, True, True, "")
         ({"not_durable": "fsync"}, "dhara.W012"),
     ],
 )
-def test_a_server_that_does_not_suit_is_told(tasks, monkeypatch, facts, id):
+def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
     monkeypatch.setattr(checks, "_ask", lambda database: SOUND._replace(**facts))
     [message] = checks.check_databases(databases=["default"])
     assert message.id == id
@@ -306,7 +306,7 @@ def test_a_server_that_does_not_suit_is_told(tasks, monkeypatch, facts, id):
     assert "DATABASES['default']" in message.msg
 
 
-def test_a_sound_server_before_the_first_migration_has_nothing_to_tell(tasks, monkeypatch):
+def test_a_suitable_server_passes_before_the_first_migration(tasks, monkeypatch):
     monkeypatch.setattr(checks, "_ask", lambda database: SOUND._replace(logged=None))
     assert list(checks.check_databases(databases=["default"])) == []
 
@@ -340,13 +340,13 @@ def test_the_server_of_the_tests_answers(tasks):
     assert (server.table_autovacuum, server.logged) == (False, False)
 
 
-def test_a_backend_of_another_make_is_not_asked(settings):
+def test_database_checks_skip_other_backends(settings):
     module = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     settings.TASKS = {"default": {"BACKEND": f"{module}.backends.immediate.ImmediateBackend"}}
     assert list(checks.check_databases(databases=["default"])) == []
 
 
-def test_without_the_backport_an_old_django_is_told_what_to_install(monkeypatch):
+def test_an_old_django_without_the_backport_gets_an_install_hint(monkeypatch):
     monkeypatch.setattr(checks, "_has_tasks_api", lambda: False)
     [message] = checks.check_project()
     assert message.id == "dhara.E002"
@@ -354,7 +354,7 @@ def test_without_the_backport_an_old_django_is_told_what_to_install(monkeypatch)
     assert list(checks.check_databases(databases=["default"])) == []
 
 
-def test_a_backend_made_by_the_backports_handler_is_left_to_djangos(tasks, monkeypatch):
+def test_a_backend_from_the_backports_handler_is_not_checked_twice(tasks, monkeypatch):
     tasks(OPTIONS={"CONCURRENCY": 0})
     backend = task_backends["default"]
     handler = SimpleNamespace(all=lambda initialized_only: [backend])
@@ -396,14 +396,14 @@ def test_a_project_without_the_admin_is_checked(manage_check):
     assert done.stderr.count("(dhara.E004)") == 1
 
 
-def test_a_project_with_everything_is_told_once(manage_check):
+def test_a_project_with_all_apps_gets_each_message_once(manage_check):
     apps = '["django.contrib.auth", "django.contrib.contenttypes", "django_dhara"]'
     done = manage_check(PROJECT + f'    INSTALLED_APPS = {apps} + ["django_tasks"] * (django.VERSION < (6, 0))')
     assert done.returncode == 1
     assert done.stderr.count("(dhara.") == 1
 
 
-def test_a_project_without_tasks_is_told_that_they_run_at_once(manage_check):
+def test_a_project_without_the_tasks_setting_gets_a_warning(manage_check):
     done = manage_check(PROJECT.replace("TASKS", "JOBS") + '    INSTALLED_APPS = ["django_dhara"]')
     assert done.returncode == 0
     assert done.stderr.count("(dhara.W001)") == done.stderr.count("(dhara.") == 1
@@ -454,14 +454,14 @@ def no_function(function, payload):
         ({"REDACT": "tests.checks.test_checks.ROOT"}, "which must be a function, not PosixPath", None),
     ],
 )
-def test_each_mistake_in_the_settings_of_the_project_is_told_once(tasks, settings, given, said, hint):
+def test_each_error_in_the_dhara_setting_is_reported_once(tasks, settings, given, said, hint):
     settings.DHARA = given
     [message] = [message for message in messages() if message.id == "dhara.E012"]
     assert said in message.msg
     assert hint is None or hint in message.hint
 
 
-def test_a_setting_of_the_project_is_read_and_a_mistake_stops_who_needs_it(settings):
+def test_read_raises_for_an_invalid_setting_and_usable_ignores_it(settings):
     assert project.read().redact == ""
     settings.DHARA = {"REDACT": "tests.checks.test_checks.no_function"}
     assert project.read().redact == "tests.checks.test_checks.no_function"

@@ -59,7 +59,7 @@ def second(order_id=0):
         (Limit(3, name="erp"), "same", False),
     ],
 )
-def test_a_name_of_a_limit_has_one_rule_in_a_backend(settings, other, backend, is_refused):
+def test_a_limit_name_has_one_rule_per_backend(settings, other, backend, is_refused):
     settings.TASKS = {**settings.TASKS, "same": settings.TASKS["default"]}
     task(limits=Limit(2, per="order_id", name="erp"))(first)
     task(limits=other, backend=backend)(second)
@@ -73,19 +73,19 @@ def test_a_schedule_without_a_dhara_backend_never_runs():
     ]
 
 
-def test_a_schedule_in_tests_may_have_their_backend(settings):
+def test_a_schedule_may_use_a_test_backend(settings):
     settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
     task(schedule=every(hours=1))(first)
     assert found() == []
 
 
 @pytest.mark.parametrize(("backend", "ids"), [("default", []), ("far", ["dhara.E013"]), ("now", ["dhara.E013"])])
-def test_a_subscriber_of_an_end_is_in_the_same_database(backend, ids):
+def test_a_follower_must_use_the_same_database(backend, ids):
     on(task()(first), "dead")(task(backend=backend)(second))
     assert [id_ for id_, _ in found()] == ids
 
 
-def test_tasks_that_follow_each_other_without_an_end():
+def test_warns_about_a_cycle_of_followers():
     one, two = task()(first), task()(second)
     on(one, "dead")(two)
     assert found() == []
@@ -94,7 +94,7 @@ def test_tasks_that_follow_each_other_without_an_end():
     assert found() == [("dhara.W014", f"Tasks follow each other in an endless loop: {way}.")]
 
 
-def test_subscribers_that_no_event_can_suit():
+def test_reports_subscribers_with_incompatible_signatures():
     def ship(order_id, priority=1):
         """Takes what it needs by name."""
 
@@ -115,7 +115,7 @@ def test_subscribers_that_no_event_can_suit():
     assert told[0][1].startswith("No event of 'order.placed' can be published")
 
 
-def test_a_module_that_cannot_be_imported_is_told(monkeypatch):
+def test_reports_a_module_that_cannot_be_imported(monkeypatch):
     monkeypatch.setattr(registry, "_problem", "ImportError: no\nsuch thing")
     [(id_, text)] = found()
     assert id_ == "dhara.W015"

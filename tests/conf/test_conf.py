@@ -27,7 +27,7 @@ def problems(**given):
 
 @pytest.mark.parametrize("name", NUMBERS)
 @pytest.mark.parametrize("value", NO_NUMBERS + OUT_OF_BOUNDS, ids=lambda value: type(value).__name__)
-def test_no_number_option_takes_what_is_no_number_or_far_off(name, value):
+def test_numeric_options_refuse_non_numbers_and_out_of_range_values(name, value):
     [problem] = problems(**{name: value})
     assert problem[:3] == ("value", name, f"TASKS['default']['OPTIONS']['{name.upper()}']")
     assert problem.message.startswith("must be ")
@@ -42,7 +42,7 @@ def test_a_whole_number_is_not_rounded(name, value):
 
 
 @pytest.mark.parametrize("name", NUMBERS)
-def test_a_limit_is_inside(name):
+def test_option_bounds_are_inclusive(name):
     low, high = conf.OPTIONS[name].metadata["at_least"], conf.OPTIONS[name].metadata["at_most"]
     to_type = type(conf.OPTIONS[name].default)
     for value in (low, high, conf.OPTIONS[name].default):
@@ -59,7 +59,7 @@ def test_a_real_number_may_be_given_as_an_int(name):
 
 
 @pytest.mark.parametrize("name", BOOLEAN)
-def test_a_truth_value_is_a_bool_or_a_word(name):
+def test_boolean_options_accept_bools_and_words(name):
     assert [conf.parse(name, word) for word in (True, "true", "YES", "on", "1")] == [True] * 5
     assert [conf.parse(name, word) for word in (False, "false", "No", "off", "0")] == [False] * 5
     for value in (1, 0, 2, None, "", "maybe", math.nan, []):
@@ -68,7 +68,7 @@ def test_a_truth_value_is_a_bool_or_a_word(name):
 
 
 @pytest.mark.parametrize("name", TEXT)
-def test_a_text_is_a_str(name):
+def test_text_options_accept_only_strings(name):
     for value in (1, None, True, b"default", math.nan, ["default"]):
         [problem] = problems(**{name: value})
         assert problem.message == f"must be a string, not {value!r}."
@@ -147,12 +147,12 @@ def test_the_first_delay_is_not_longer_than_the_longest():
     assert problem.message == "is 301, and must not be larger than BACKOFF_CAP_SECONDS, which is 300."
 
 
-def test_every_mistake_is_told_at_once():
+def test_all_errors_are_reported_at_once():
     given = {"CONCURRENCY": 0, "LEASE_SECONDS": "soon", "LEASES": 1}
     assert len(list(conf.problems("default", given, {"DHARA_NOTIFY": "perhaps"}))) == 4
 
 
-def test_what_can_be_used_is_used_beside_a_mistake():
+def test_valid_options_stay_usable_next_to_an_invalid_one():
     options = conf.usable("default", {"DATABASE": "queue", "CONCURRENCY": 0}, {})
     assert (options.database, options.concurrency) == ("queue", conf.Options().concurrency)
     assert conf.usable("default", None, {}) == conf.Options()

@@ -189,7 +189,7 @@ def test_a_backoff_policy_may_return_any_length_of_time(answer):
 
 
 @pytest.mark.parametrize("key", [uuid4(), 7, 0], ids=lambda key: type(key).__name__)
-def test_a_primary_key_is_an_idempotency_key(key):
+def test_an_integer_or_uuid_is_accepted_as_an_idempotency_key(key):
     assert add.using(idempotency_key=key).idempotency_key == str(key)
 
 

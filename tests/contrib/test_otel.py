@@ -107,7 +107,7 @@ def test_an_enqueue_belongs_to_the_trace_of_the_request(db, spans):
 
 
 @pytest.mark.parametrize("function", [tasks.enqueue_another, tasks.aenqueue_another], ids=["def", "async def"])
-def test_what_a_function_does_is_a_child_of_its_run(transactional_db, spans, function):
+def test_an_enqueue_inside_a_task_is_a_child_of_its_run_span(transactional_db, spans, function):
     function.enqueue("name")
     run_all()
     outer = next(span for span in consumed(spans) if span.attributes["messaging.django_dhara.function"] != COUNT)
@@ -135,7 +135,7 @@ def test_every_attempt_is_a_run_with_its_error(db, spans):
         assert "tests/app/tasks.py" in event.attributes["exception.stacktrace"]
 
 
-def test_an_exception_that_cannot_be_told_is_recorded_by_its_type(db, spans):
+def test_an_exception_whose_str_raises_is_recorded_by_its_type(db, spans):
     raise_what_cannot_be_told.using(max_attempts=1).enqueue()
     run_all()
     [run] = consumed(spans)
@@ -143,7 +143,7 @@ def test_an_exception_that_cannot_be_told_is_recorded_by_its_type(db, spans):
     assert len(run.events) == 1
 
 
-def test_a_bulk_is_one_span_and_every_task_is_linked_to_it(db, spans):
+def test_a_bulk_enqueue_is_one_span_that_every_run_links_to(db, spans):
     enqueue_many([tasks.add.using(queue_name=name).bind(1) for name in ("a", "b", "a")])
     run_all()
     [enqueue] = produced(spans)
@@ -167,7 +167,7 @@ def test_an_enqueue_that_fails_is_an_error(db, spans):
 # ------------------------------------------------------------------------------------------------- context propagation
 
 
-def test_the_context_travels_beside_the_callers_own_metadata(db, spans):
+def test_the_trace_context_is_stored_alongside_the_callers_metadata(db, spans):
     result = look_at_metadata.using(metadata={"tenant": "a", "n": [1]}).enqueue()
     plain = look_at_metadata.enqueue()
     stored = Task.objects.get(id=result.id).metadata
@@ -180,12 +180,12 @@ def test_the_context_travels_beside_the_callers_own_metadata(db, spans):
     assert SEEN == [{"tenant": "a", "n": [1]}, {}]
 
 
-def test_callers_cannot_use_its_name(db):
+def test_the_trace_key_is_reserved_in_metadata(db):
     with pytest.raises(PayloadError, match=r"dhara\.trace"):
         tasks.add.using(metadata={TRACE_KEY: {}}).enqueue(1)
 
 
-def test_it_plays_no_part_in_what_a_key_stands_for(db, spans):
+def test_the_trace_context_does_not_affect_idempotency(db, spans):
     first = tasks.add.using(idempotency_key="k").enqueue(1)
     second = tasks.add.using(idempotency_key="k").enqueue(1)
     assert second.id == first.id
@@ -193,14 +193,14 @@ def test_it_plays_no_part_in_what_a_key_stands_for(db, spans):
 
 
 @pytest.mark.parametrize("metadata", [None, "{}", '{"a": "}"}', '{"a": {"b": "{"}}'])
-def test_metadata_stay_json(metadata):
+def test_adding_the_trace_context_keeps_metadata_valid_json(metadata):
     told = json.loads(tracing.with_carrier(metadata, {"traceparent": '00-"x'}))
     assert told.pop(TRACE_KEY) == {"traceparent": '00-"x'}
     assert told == json.loads(metadata or "{}")
 
 
 @pytest.mark.parametrize("carried", ["x", {"traceparent": 7}, {"traceparent": "junk"}], ids=str)
-def test_what_somebody_else_wrote_there_does_no_harm(db, spans, carried):
+def test_an_invalid_trace_context_is_ignored(db, spans, carried):
     result = tasks.add.enqueue(1)
     Task.objects.filter(id=result.id).update(metadata={TRACE_KEY: carried})
     run_one()
@@ -210,7 +210,7 @@ def test_what_somebody_else_wrote_there_does_no_harm(db, spans, carried):
 
 
 @pytest.mark.parametrize("metadata", ["null", "5", "[1]", '"x"'])
-def test_metadata_that_are_no_object_harm_neither_the_run_nor_the_worker(db, spans, metadata):
+def test_a_task_completes_even_if_its_metadata_is_not_an_object(db, spans, metadata):
     result = tasks.add.enqueue(1)
     with connection.cursor() as cursor:
         cursor.execute("UPDATE dhara_task SET metadata = %s::jsonb WHERE id = %s", [metadata, result.id])

@@ -85,7 +85,7 @@ def test_a_dead_task_is_one_event(db, events, caplog):
     assert "announcements.py" not in json.dumps(error)
 
 
-def test_tasks_that_die_alike_are_one_issue(db, events):
+def test_tasks_that_die_with_the_same_error_share_a_fingerprint(db, events):
     for function in (tasks.fail, tasks.fail, tasks.fail_with):
         function.using(max_attempts=1).enqueue(*(["x"] if function is tasks.fail_with else []))
     run_all()
@@ -94,13 +94,13 @@ def test_tasks_that_die_alike_are_one_issue(db, events):
     assert first[:2] == ("django_dhara", "tests.app.tasks.fail")
 
 
-def test_a_failed_run_that_comes_again_is_none(db, events):
+def test_a_failed_run_that_is_retried_sends_no_event(db, events):
     tasks.fail_until.enqueue("again", 2)
     run_all(include_scheduled=True)
     assert events == []
 
 
-def test_failed_runs_are_events_where_that_is_asked_for(db, events_of_attempts):
+def test_failed_runs_send_events_with_sentry_attempts(db, events_of_attempts):
     tasks.fail.using(max_attempts=3).enqueue()
     run_all(include_scheduled=True)
     assert [event["level"] for event in events_of_attempts] == ["warning", "warning", "error"]
@@ -116,7 +116,7 @@ def test_no_argument_leaves_the_process(db, events):
     assert "INSERT INTO" in json.dumps(event["breadcrumbs"])  # the query that contained the secret was recorded
 
 
-def test_queries_in_an_event_of_the_projects_own_have_no_argument_of_what_was_enqueued(db, events):
+def test_task_arguments_are_removed_from_the_queries_in_other_events(db, events):
     tasks.fail_with.enqueue("the-secret")
     with connection.cursor() as cursor:
         cursor.execute("SELECT %s", ["the-projects-own"])
@@ -128,7 +128,7 @@ def test_queries_in_an_event_of_the_projects_own_have_no_argument_of_what_was_en
     assert ("the-projects-own" in queries) == sends_values
 
 
-def test_arguments_are_sent_where_our_setting_says_so(db, events_with_arguments):
+def test_arguments_are_sent_with_sentry_arguments(db, events_with_arguments):
     tasks.fail_with.using(max_attempts=1).enqueue("the-secret")
     run_all()
     [event] = events_with_arguments
@@ -146,7 +146,7 @@ def test_arguments_are_sent_where_our_setting_says_so(db, events_with_arguments)
         ({"data_collection": {"queues": True}}, False),  # the default in SDK 3
     ],
 )
-def test_no_default_of_the_sdk_lets_arguments_out(settings, options, sends):
+def test_sdk_defaults_never_enable_sending_arguments(settings, options, sends):
     assert arguments.may_send_arguments(options) is sends
     settings.DHARA = {"SENTRY_ARGUMENTS": True}
     assert arguments.may_send_arguments(options)
@@ -164,7 +164,7 @@ def test_a_task_that_died_with_its_workers_is_an_event_too(execute, events):
     assert event["message"].startswith("tests.app.tasks.add: ")
 
 
-def test_lines_of_others_are_left_to_sentry(db, events):
+def test_other_log_records_still_become_events(db, events):
     logging.getLogger("shop").error("an error of the shop's own")
     assert len(events) == 1
 
@@ -183,7 +183,7 @@ def test_without_a_client_nothing_happens(db):
     signals.task_dead.disconnect(dispatch_uid=listener._UID)
 
 
-def test_nothing_is_built_for_a_task_that_ends_well(db, events):
+def test_no_receiver_is_connected_to_task_finished(db, events):
     """We do not connect to `task_finished`, because it is sent for every task."""
     assert not signals.calls_user_code(task_finished)
 

@@ -16,7 +16,7 @@ from django_dhara.doctor import Severity
 from tests.support.processes import Process, free_port, url_of
 
 
-def test_all_is_well(crew):
+def test_a_healthy_database_prints_all_is_well(crew):
     command = crew.run("dhara_doctor", DHARA_DRAIN_SECONDS="60")
     assert command.ends(30) == 0
     assert command.log == "Examined default: all is well.\n"
@@ -32,7 +32,7 @@ def test_all_is_well(crew):
     ],
     ids=["error", "warning", "info"],
 )  # fmt: skip
-def test_the_exit_code_tells_how_bad_it_is(patient, crew, change, undo, codes):
+def test_the_exit_code_reflects_the_severity(patient, crew, change, undo, codes):
     patient.does(change)
     flags = ((), ("--fail-on", "warning"))
     commands = [crew.run("dhara_doctor", *more, DHARA_DRAIN_SECONDS="60") for more in flags]
@@ -41,7 +41,7 @@ def test_the_exit_code_tells_how_bad_it_is(patient, crew, change, undo, codes):
     assert ended == codes
 
 
-def test_json_for_programs(patient, crew):
+def test_findings_can_be_printed_as_json(patient, crew):
     patient.does("ALTER TABLE dhara_task RESET (fillfactor)")
     command = crew.run("dhara_doctor", "--format", "json", DHARA_DRAIN_SECONDS="60")
     assert command.ends(30) == 0
@@ -54,7 +54,7 @@ def test_json_for_programs(patient, crew):
     assert finding["title"] == title_of("dhara.D043")
 
 
-def test_a_database_out_of_reach_is_no_traceback(crew):
+def test_an_unreachable_database_is_reported_without_a_traceback(crew):
     command = crew.run("dhara_doctor", DATABASE_URL=f"postgresql://nobody@127.0.0.1:{free_port()}/none")
     assert command.ends(30) == 2
     assert "ERROR dhara.D001 in database 'default'" in command.log
@@ -70,7 +70,7 @@ def test_a_database_out_of_reach_is_no_traceback(crew):
         (["--fail-on", "info"], "must be warning or error, not 'info'"),
     ],
 )
-def test_flags_that_cannot_be_read_are_one_line(flags, message):
+def test_invalid_flags_raise_a_command_error(flags, message):
     with pytest.raises(CommandError, match=re.escape(message)):
         call_command("dhara_doctor", *flags)
 
@@ -80,7 +80,7 @@ def title_of(id_):
 
 
 @pytest.mark.skipif(shutil.which("script") is None, reason="needs script, of Debian's bsdutils")
-def test_colours_are_for_terminals(patient, tmp_path):
+def test_terminal_output_is_colored_unless_no_color_is_set(patient, tmp_path):
     patient.does("ALTER TABLE dhara_task RESET (fillfactor)")
     words = ["script", "-qec", f"{sys.executable} manage.py dhara_doctor", "/dev/null"]
     url = url_of(patient.database.parameters)
@@ -95,7 +95,7 @@ def test_colours_are_for_terminals(patient, tmp_path):
     assert colours == [True, False]
 
 
-def test_each_trouble_has_an_id_of_its_own_and_a_test():
+def test_each_check_has_a_unique_id_and_a_test():
     source = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
     ids = [trouble.id for trouble in doctor.troubles()]
     modules = Path(inspect.getfile(doctor)).parent.glob("*.py")

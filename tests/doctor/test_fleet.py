@@ -18,7 +18,7 @@ def waits(patient):
     return make
 
 
-def test_nobody_works(patient, waits):
+def test_reports_ready_tasks_without_a_live_worker(patient, waits):
     waits()
     finding = patient.has("dhara.D070")
     assert finding.what == "the oldest ready task has waited for 60 min"
@@ -26,7 +26,7 @@ def test_nobody_works(patient, waits):
     assert finding.backend == "default"
 
 
-def test_a_worker_lives_behind_1500_that_were_killed(patient, worker, waits):
+def test_finds_a_live_worker_among_1500_killed_ones(patient, worker, waits):
     waits()
     worker(name="zeta")
     patient.does(
@@ -39,7 +39,7 @@ def test_a_worker_lives_behind_1500_that_were_killed(patient, worker, waits):
     assert late.what.startswith("1500 in the last day (killed)")
 
 
-def test_a_queue_that_nobody_serves_is_found_among_thousands(patient, worker):
+def test_finds_an_unserved_queue_among_more_than_a_thousand(patient, worker):
     worker(exclude_queues='["zeta"]')
     patient.does(
         "INSERT INTO dhara_task (id, backend, queue, function, payload, run_at) SELECT gen_random_uuid(), 'default', "
@@ -51,7 +51,7 @@ def test_a_queue_that_nobody_serves_is_found_among_thousands(patient, worker):
     assert patient.has("dhara.D081").what.startswith("zeta (")
 
 
-def test_old_tasks_of_a_backend_that_keeps_them_hide_none(patient, worker):
+def test_old_tasks_of_another_backend_do_not_hide_unpruned_tasks(patient, worker):
     worker()
     for backend, days, number in (("archive", 300, 1100), ("default", 200, 1)):
         patient.does(
@@ -62,7 +62,7 @@ def test_old_tasks_of_a_backend_that_keeps_them_hide_none(patient, worker):
     assert "is 200 days old" in patient.has("dhara.D087").what
 
 
-def test_a_worker_was_killed(patient, crew):
+def test_reports_a_killed_worker(patient, crew):
     worker = crew.start("--name", "unlucky", DHARA_LEASE_SECONDS="3")
     until(patient.is_well_now)
     worker.kill()
@@ -70,7 +70,7 @@ def test_a_worker_was_killed(patient, crew):
     assert "1 in the last day (unlucky), the last one " in patient.has("dhara.D071").what
 
 
-def test_child_processes_do_not_start(patient, worker):
+def test_reports_child_processes_that_do_not_start(patient, worker):
     worker(name="works")
     assert patient.is_well()
     worker(name="hangs", concurrency=0)
@@ -79,7 +79,7 @@ def test_child_processes_do_not_start(patient, worker):
     assert finding.do.startswith("On here: ")
 
 
-def test_workers_of_two_versions_long_after_a_deploy(patient, worker):
+def test_reports_mixed_worker_versions_long_after_a_deploy(patient, worker):
     worker(name="old", version="0.0.9", age=90_000)
     worker(name="new", age=60)
     assert patient.is_well()
@@ -95,12 +95,12 @@ def test_versions_are_compared_as_numbers(patient, worker):
     assert patient.has("dhara.D072").do == "Replace the older workers: old."
 
 
-def test_a_heartbeat_from_the_future(patient, worker):
+def test_reports_a_heartbeat_in_the_future(patient, worker):
     worker(silent=-600)
     assert patient.has("dhara.D073").what == "a worker last reported 10 min from now"
 
 
-def test_functions_that_may_outlast_the_drain_time(patient):
+def test_reports_functions_that_may_outlast_the_drain_time(patient):
     patient.options["DRAIN_SECONDS"] = 20
     assert "tests.app.tasks." in patient.has("dhara.D074").what
 
@@ -111,14 +111,14 @@ MINUTE = """INSERT INTO dhara_minute (minute, worker_id, backend, queue, functio
                     '{{}}', '{{}}')"""
 
 
-def test_runs_were_interrupted(patient):
+def test_reports_interrupted_runs(patient):
     patient.does(MINUTE.format(2, 3, 0), MINUTE.format(30, 5, 0))
     finding = patient.has("dhara.D075")
     assert finding.what == "in the last day shop.mail 3 times"
     assert "now 60" in finding.do
 
 
-def test_functions_that_this_code_does_not_have(patient, worker):
+def test_reports_tasks_with_unknown_functions(patient, worker):
     worker()
     patient.database.add("count")
     patient.database.add("x", function="shop.tasks.gone", queue="mail", priority=5)
@@ -128,7 +128,7 @@ def test_functions_that_this_code_does_not_have(patient, worker):
     assert "aliases=" in finding.do
 
 
-def test_a_queue_that_nobody_serves(patient, worker, waits):
+def test_reports_a_queue_without_a_worker(patient, worker, waits):
     worker(queues='["mail"]')
     worker(exclude_queues='["reports"]')
     waits(queue="reports")
@@ -139,7 +139,7 @@ def test_a_queue_that_nobody_serves(patient, worker, waits):
     assert [finding.id for finding in patient.findings()] == ["dhara.D083"]
 
 
-def test_a_worker_that_drains_serves_nothing(patient, worker, waits):
+def test_a_draining_worker_does_not_count_as_serving_a_queue(patient, worker, waits):
     waits(queue="mail")
     worker(name="leaving", draining_at="now")
     assert patient.has("dhara.D081").what == "mail (its oldest ready task has waited for 60 min)"
@@ -147,7 +147,7 @@ def test_a_worker_that_drains_serves_nothing(patient, worker, waits):
     assert patient.has("dhara.D083").what.startswith("the oldest ready task of mail has waited")
 
 
-def test_a_paused_queue_with_tasks(patient, worker, waits):
+def test_reports_a_paused_queue_with_ready_tasks(patient, worker, waits):
     worker()
     waits(queue="mail")
     patient.does(
@@ -158,21 +158,21 @@ def test_a_paused_queue_with_tasks(patient, worker, waits):
     assert finding.do == "django_dhara.resume('mail', backend='default')"
 
 
-def test_a_queue_that_falls_behind(patient, worker, waits):
+def test_reports_a_queue_that_falls_behind(patient, worker, waits):
     worker()
     waits(queue="mail", priority=-5)
     patient.database.add("count", queue="mail", priority=5)
     assert "the oldest ready task of mail has waited for 60 min" in patient.has("dhara.D083").what
 
 
-def test_suspects(patient, worker):
+def test_reports_suspect_tasks(patient, worker):
     worker()
     patient.database.add("count", lost=1)
     patient.database.add("nap", lost=1, metadata='{"dhara.options": {"cleared_losses": 1}}')
     assert patient.has("dhara.D084").what == "1 of tests.app.tasks.count"
 
 
-def test_dead_letters_grow(patient):
+def test_reports_a_rising_number_of_dead_tasks(patient):
     patient.does(MINUTE.format(0, 0, 12), MINUTE.format(3, 0, 24))
     moved = """INSERT INTO dhara_quarter (start, backend, queue, function, dead, run_histogram, wait_histogram)
         SELECT minute, backend, queue, function, dead, '{}', '{}' FROM dhara_minute WHERE dead = 24"""
@@ -184,7 +184,7 @@ def test_dead_letters_grow(patient):
     assert patient.is_well()
 
 
-def test_runs_that_nobody_rescues(patient, worker, crew):
+def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
     worker()
     patient.does("""INSERT INTO dhara_task (id, backend, queue, function, payload, state, lease, lease_until, worker_id)
         VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{}', 'RUNNING', 1,
@@ -196,7 +196,7 @@ def test_runs_that_nobody_rescues(patient, worker, crew):
     assert {finding.id for finding in patient.findings()} <= {"dhara.D084", "dhara.D086"}
 
 
-def test_tasks_that_nobody_prunes(patient, worker, crew):
+def test_reports_finished_tasks_that_are_not_pruned(patient, worker, crew):
     worker()
     id_ = patient.database.add("count")
     ended = "UPDATE dhara_task SET state = 'COMPLETED', finished_at = now() - interval '9 days' WHERE id = %s"

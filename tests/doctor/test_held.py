@@ -6,7 +6,7 @@ from tests.support.doctor import worker
 __all__ = ["worker"]
 
 
-def test_a_line_is_found_with_the_first_thing_that_it_lacks(patient, worker):
+def test_reports_the_first_reason_why_held_tasks_cannot_start(patient, worker):
     patient.database.add("add")
     patient.does(
         f"UPDATE dhara_task SET state = 'HELD', line = E'pdf\\n', function = '{render.module_path}',"
@@ -29,7 +29,7 @@ def test_a_line_is_found_with_the_first_thing_that_it_lacks(patient, worker):
     assert [finding.id for finding in patient.findings()] == ["dhara.D080", "dhara.D082", "dhara.D103"]
 
 
-def test_a_task_waits_for_a_dead_one(patient):
+def test_reports_a_task_that_waits_for_a_dead_task(patient):
     dead, waiting = patient.database.add("add"), patient.database.add("add")
     patient.does(
         f"UPDATE dhara_task SET state = 'DEAD', finished_at = now() WHERE id = '{dead}'",

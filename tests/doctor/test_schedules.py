@@ -22,7 +22,7 @@ def schedule(patient):
     return make
 
 
-def test_a_late_schedule_without_workers(patient, schedule):
+def test_reports_a_late_schedule_without_workers(patient, schedule):
     schedule(due=50)
     assert patient.is_well()
     schedule(due=100, name="other")
@@ -31,33 +31,33 @@ def test_a_late_schedule_without_workers(patient, schedule):
     assert finding.do == "manage.py dhara_worker --backend default"
 
 
-def test_a_late_schedule_of_a_function_that_is_gone(patient, schedule, worker):
+def test_reports_a_late_schedule_with_an_unknown_function(patient, schedule, worker):
     worker()
     schedule(due=100, function="shop.tasks.gone")
     finding = patient.has("dhara.D091")
     assert "django_dhara.schedules.remove('report', backend='default')" in finding.do
 
 
-def test_a_late_schedule_that_no_worker_takes(patient, schedule, worker):
+def test_reports_a_late_schedule_that_no_worker_takes(patient, schedule, worker):
     worker()
     schedule(due=100)
     schedule(due=100, name="second")
     assert patient.has("dhara.D092").what == "report and 1 more (tests.app.tasks.add)"
 
 
-def test_a_schedule_that_skips_its_slots(patient, schedule):
+def test_reports_a_schedule_that_skips_its_slots(patient, schedule):
     schedule(skipped=3)
     assert patient.has("dhara.D093").what == "report (tests.app.tasks.add), 3 in a row"
 
 
-def test_the_last_task_of_a_schedule_is_dead(patient, schedule):
+def test_reports_a_schedule_whose_last_task_is_dead(patient, schedule):
     task = patient.database.add("add")
     patient.does(f"UPDATE dhara_task SET state = 'DEAD', finished_at = now(), lease = 1 WHERE id = '{task}'")
     schedule(last_task_id=task)
     assert patient.has("dhara.D094").what == "report (tests.app.tasks.add)"
 
 
-def test_a_topic_that_nobody_hears(patient):
+def test_reports_a_topic_without_subscribers(patient):
     patient.does(
         "INSERT INTO dhara_event (id, backend, topic, published_at, kept_until, tasks)"
         " VALUES (gen_random_uuid(), 'default', 'order.lost', now(), now(), '{}')"
@@ -69,13 +69,13 @@ def test_a_topic_that_nobody_hears(patient):
     )
 
 
-def test_before_schedules_have_tables(patient):
+def test_reports_only_the_migration_if_the_schedule_tables_are_missing(patient):
     patient.does("DROP TABLE dhara_schedule, dhara_slot, dhara_event")
     patient.does("DELETE FROM django_migrations WHERE name LIKE '0007%'")
     assert "0007" in patient.has("dhara.D030").what
 
 
-def test_a_schedule_that_a_worker_could_not_start(patient, schedule, worker):
+def test_reports_a_schedule_that_a_worker_could_not_start(patient, schedule, worker):
     worker()
     schedule(due=-3600)
     patient.does("UPDATE dhara_schedule SET next_slot = now() - interval '2 hours'")

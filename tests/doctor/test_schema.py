@@ -29,7 +29,7 @@ TASK = """INSERT INTO dhara_task (id, backend, queue, function, payload, idempot
         ("CREATE TABLE mine (task uuid CONSTRAINT its REFERENCES dhara_task)", "dhara.D048", "its of mine"),
     ],
 )  # fmt: skip
-def test_what_was_changed_is_found_and_mended(patient, change, id_, what):
+def test_a_schema_change_is_reported_and_the_advice_fixes_it(patient, change, id_, what):
     patient.does(change)
     found = patient.findings()
     assert {finding.id for finding in found} == {id_} | ({"dhara.D041"} if "snoozed" in change else set())
@@ -39,7 +39,7 @@ def test_what_was_changed_is_found_and_mended(patient, change, id_, what):
     assert patient.is_well()
 
 
-def test_a_table_is_missing(patient):
+def test_reports_a_missing_table(patient):
     patient.does("ALTER TABLE dhara_token RENAME TO elsewhere")
     finding = patient.has("dhara.D032")
     assert finding.what == "no table dhara_token"
@@ -47,14 +47,14 @@ def test_a_table_is_missing(patient):
 
 
 @pytest.mark.parametrize(("migration", "id_"), [("0001_initial", "dhara.D030"), ("0013_time_checks", "dhara.D031")])
-def test_migrations_are_not_applied(patient, migration, id_):
+def test_reports_unapplied_migrations(patient, migration, id_):
     patient.does(f"UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name = '{migration}'")
     finding = patient.has(id_)
     assert finding.what == f"{migration} not applied"
     assert finding.do == "manage.py dhara_migrate --database patient"
 
 
-def test_tables_of_an_older_version_are_no_drift(patient):
+def test_an_older_schema_is_reported_only_as_unapplied_migrations(patient):
     patient.does(
         "UPDATE django_migrations SET app = 'elsewhere' WHERE app = 'dhara' AND name > '0013'",
         "DROP TABLE dhara_unique_start",
@@ -62,12 +62,12 @@ def test_tables_of_an_older_version_are_no_drift(patient):
     assert patient.has("dhara.D031").what.startswith("0013_time_checks, 0014")
 
 
-def test_an_empty_database_has_one_trouble(patient):
+def test_an_empty_database_has_only_one_finding(patient):
     patient.settings["NAME"] = "postgres"
     assert patient.has("dhara.D030").what.startswith("0001_initial, 0002")
 
 
-def test_an_index_of_ours_is_invalid(patient):
+def test_reports_an_invalid_index(patient):
     patient.does("DROP INDEX dhara_task_key", TASK, TASK)
     command = "CREATE UNIQUE INDEX CONCURRENTLY dhara_task_key ON dhara_task (function, idempotency_key)"
     with pytest.raises(psycopg.errors.UniqueViolation):
@@ -79,7 +79,7 @@ def test_an_index_of_ours_is_invalid(patient):
     assert patient.is_well()
 
 
-def test_what_a_reindex_that_failed_leaves_behind(patient):
+def test_reports_an_index_left_by_a_failed_reindex(patient):
     with patient.session() as holder, patient.session(autocommit=True) as other:
         holder.execute("SELECT count(*) FROM dhara_task")
         other.execute("SET lock_timeout = '300ms'")
@@ -91,7 +91,7 @@ def test_what_a_reindex_that_failed_leaves_behind(patient):
     assert patient.is_well()
 
 
-def test_a_trigger_on_the_tasks(patient):
+def test_reports_a_trigger_on_the_task_table(patient):
     patient.does(
         "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'",
         "CREATE TRIGGER mine AFTER UPDATE ON dhara_task FOR EACH ROW EXECUTE FUNCTION nothing()",
@@ -108,7 +108,7 @@ def test_a_trigger_on_the_tasks(patient):
         ("REVOKE UPDATE ON dhara_task FROM stranger", "SELECT 1", "dhara.D047"),
     ],
 )  # fmt: skip
-def test_a_role_that_does_not_get_at_the_rows(patient, stranger, change, undo, id_):
+def test_reports_a_role_that_cannot_access_the_rows(patient, stranger, change, undo, id_):
     patient.does(change)
     finding = patient.has(id_)
     assert "stranger" in finding.what

@@ -19,14 +19,14 @@ def test_a_healthy_database_yields_nothing(patient):
     assert patient.is_well()
 
 
-def test_a_server_out_of_reach_is_one_finding(patient):
+def test_an_unreachable_server_has_only_one_finding(patient):
     patient.settings["PORT"], patient.settings["HOST"] = str(free_port()), "127.0.0.1"
     finding = patient.has("dhara.D001")
     assert "onnection refused" in finding.what
     assert "DATABASES['patient']" in finding.do
 
 
-def test_a_standby_is_no_database_to_work_with(pair):
+def test_reports_a_read_only_standby(pair):
     primary, standby = pair
     standby.has_all_of(primary)
     where = standby.parameters
@@ -36,7 +36,7 @@ def test_a_standby_is_no_database_to_work_with(pair):
     assert (finding.id, "standby" in finding.what) == ("dhara.D001", True)
 
 
-def test_questions_that_wait_for_a_lock_are_given_up_and_told(patient):
+def test_checks_that_wait_for_a_lock_time_out_and_are_reported(patient):
     with patient.session() as other:
         other.execute("LOCK TABLE dhara_worker IN ACCESS EXCLUSIVE MODE")
         found = patient.findings(table_lock_seconds=0.0)
@@ -47,19 +47,19 @@ def test_questions_that_wait_for_a_lock_are_given_up_and_told(patient):
     assert patient.is_well()
 
 
-def test_a_role_that_sees_only_itself_is_told(patient, stranger):
+def test_reports_a_role_that_cannot_see_other_sessions(patient, stranger):
     patient.does("REVOKE pg_read_all_stats FROM stranger")
     finding = patient.has("dhara.D003")
     patient.takes(finding)
     assert patient.is_well()
 
 
-def test_a_role_that_may_not_read_the_migrations(patient, stranger):
+def test_reports_a_role_that_cannot_read_the_migrations_table(patient, stranger):
     patient.does("REVOKE SELECT ON django_migrations FROM stranger")
     assert {finding.id for finding in patient.findings()} == {"dhara.D002"}
 
 
-def test_a_version_is_too_old_or_at_its_end(patient, monkeypatch):
+def test_reports_an_unsupported_or_end_of_life_postgresql_version(patient, monkeypatch):
     assert "maintained until 20" in patient.has("dhara.D011", end_of_life_days=10_000).what
     monkeypatch.setattr(server, "END_OF_LIFE", {99: date(2099, 1, 1)})  # no older server is available
     assert patient.has("dhara.D010").what.startswith("PostgreSQL 1")
@@ -91,7 +91,7 @@ def reloads(patient):
         ("track_counts", "dhara.D014"),
     ],
 )
-def test_settings_that_hurt(patient, reloads, name, id_):
+def test_reports_harmful_server_settings(patient, reloads, name, id_):
     reloads(name, "off")
     finding = patient.has(id_)
     assert finding.what.startswith(f"{name} is off")
@@ -100,7 +100,7 @@ def test_settings_that_hurt(patient, reloads, name, id_):
 
 
 @pytest.mark.parametrize("where", ["ROLE {user}", "DATABASE {dbname}", "ROLE {user} IN DATABASE {dbname}"])
-def test_a_setting_is_taken_back_where_it_was_made(patient, where):
+def test_the_advice_resets_a_setting_where_it_was_set(patient, where):
     where = where.format(**patient.database.parameters)
     patient.does(f"ALTER {where} SET default_transaction_isolation = 'serializable'")
     finding = patient.has("dhara.D015")
@@ -109,14 +109,14 @@ def test_a_setting_is_taken_back_where_it_was_made(patient, where):
     assert patient.is_well()
 
 
-def test_a_setting_of_django_is_taken_back_there(patient):
+def test_the_advice_points_to_django_settings_if_they_set_the_value(patient):
     patient.settings["OPTIONS"] = {"options": "-c lock_timeout=200"}
     finding = patient.has("dhara.D016")
     assert finding.what == "lock_timeout is 200 ms"
     assert finding.do == "Remove lock_timeout from DATABASES['patient']['OPTIONS']['options']."
 
 
-def test_a_short_statement_timeout(patient):
+def test_reports_a_short_statement_timeout(patient):
     name = patient.database.parameters["dbname"]
     patient.does(f"ALTER DATABASE {name} SET statement_timeout = '100ms'")
     patient.takes(patient.has("dhara.D016"))
@@ -124,7 +124,7 @@ def test_a_short_statement_timeout(patient):
 
 
 @pytest.mark.parametrize("name", ["idle_session_timeout", "idle_in_transaction_session_timeout", "transaction_timeout"])
-def test_timeouts_that_end_sessions(patient, name, monkeypatch):
+def test_reports_timeouts_that_end_sessions(patient, name, monkeypatch):
     monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
     task(atomic=True, timeout=100)(test_a_healthy_database_yields_nothing)
     patient.options["DRAIN_SECONDS"] = 100
@@ -138,7 +138,7 @@ def test_timeouts_that_end_sessions(patient, name, monkeypatch):
     assert patient.is_well()
 
 
-def test_a_transaction_without_a_limit(patient):
+def test_reports_a_missing_idle_transaction_timeout(patient):
     where = patient.database.parameters["dbname"]
     patient.does(f"ALTER DATABASE {where} SET idle_in_transaction_session_timeout = 0")
     patient.takes(patient.has("dhara.D018"))
@@ -150,12 +150,12 @@ WORKER = """INSERT INTO dhara_worker
     VALUES (gen_random_uuid(), 'default', 'big', 'here', 1, '0.1.0', '[]', '[]', 900, 30)"""
 
 
-def test_workers_that_may_open_more_connections_than_there_are(patient):
+def test_reports_workers_that_may_exceed_the_connection_limit(patient):
     patient.does(WORKER)
     assert "1 workers may open 903 connections" in patient.has("dhara.D019").what
 
 
-def test_hardly_a_connection_is_left(patient, stranger):
+def test_reports_when_connections_run_out(patient, stranger):
     patient.does("ALTER ROLE stranger CONNECTION LIMIT 4")
     patient.options["NOTIFY"] = False  # no connection is left to listen on
     with patient.session(user="stranger"), patient.session(user="stranger"), patient.session(user="stranger"):
@@ -163,7 +163,7 @@ def test_hardly_a_connection_is_left(patient, stranger):
     assert finding.what == "4 of 4 connections are used (the connection limit of role stranger)"
 
 
-def test_connections_of_roles_that_are_hidden_count(patient, stranger):
+def test_counts_the_connections_of_roles_that_it_cannot_see(patient, stranger):
     patient.does(
         "REVOKE pg_read_all_stats FROM stranger",
         f"ALTER DATABASE {patient.database.parameters['dbname']} CONNECTION LIMIT 4",
@@ -175,7 +175,7 @@ def test_connections_of_roles_that_are_hidden_count(patient, stranger):
     assert found[0].what.startswith("4 of 4 connections are used (the connection limit of database")
 
 
-def test_a_pooler_and_what_it_does_to_wake_ups(patient, database, pooler):
+def test_reports_a_pooler_and_its_effect_on_notifications(patient, database, pooler):
     with an_alias("pooled", HOST="127.0.0.1", PORT=str(pooler.port), ENGINE="django.db.backends.postgresql", OPTIONS={},
                   NAME=database.parameters["dbname"], USER=database.parameters["user"]):  # fmt: skip
         options = {"DATABASE": "pooled", **patient.options}
@@ -186,7 +186,7 @@ def test_a_pooler_and_what_it_does_to_wake_ups(patient, database, pooler):
         assert ids & {"dhara.D021", "dhara.D022"} == {"dhara.D021"}
 
 
-def test_a_listening_connection_that_leads_nowhere(patient):
+def test_reports_an_unreachable_listen_dsn(patient):
     patient.options["LISTEN_DSN"] = f"host=127.0.0.1 port={free_port()}"
     finding = patient.has("dhara.D023")
     assert "TASKS['default']" in finding.do
@@ -194,7 +194,7 @@ def test_a_listening_connection_that_leads_nowhere(patient):
     assert patient.is_well()
 
 
-def test_a_listener_that_stays_in_a_transaction_fills_the_queue(patient):
+def test_reports_a_notification_queue_that_fills_up(patient):
     with patient.session() as listener:
         listener.execute("LISTEN dhara_test")
         listener.commit()
@@ -207,7 +207,7 @@ def test_a_listener_that_stays_in_a_transaction_fills_the_queue(patient):
 
 
 @needs_faketime
-def test_the_clock_of_this_machine_is_wrong(crew):
+def test_reports_clock_skew(crew):
     wrong = crew.run("dhara_doctor", FAKETIME="-3h", DHARA_DRAIN_SECONDS="60", **FAKED)
     assert wrong.ends(30) == 0, wrong.log
     assert "WARNING dhara.D025" in wrong.log

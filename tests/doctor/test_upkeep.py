@@ -13,7 +13,7 @@ TASKS = """INSERT INTO dhara_task (id, backend, queue, function, payload)
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_dead_rows_that_nobody_removes(patient):
+def test_reports_dead_rows_that_are_not_vacuumed(patient):
     patient.does(TASKS.format(9000), "ANALYZE dhara_task", "DELETE FROM dhara_task")
     dead = "SELECT n_dead_tup >= 9000 FROM pg_stat_user_tables WHERE relname = 'dhara_task'"
     until(lambda: patient.value_anew(dead))
@@ -24,7 +24,7 @@ def test_dead_rows_that_nobody_removes(patient):
 
 
 @pytest.mark.thorough
-def test_rows_that_no_vacuum_has_seen(patient):
+def test_reports_many_inserts_since_the_last_vacuum(patient):
     patient.does("VACUUM dhara_attempt")
     patient.does("""INSERT INTO dhara_attempt (task_id, lease, number, worker_id, started_at, ended, error_class)
         SELECT gen_random_uuid(), 1, 1, gen_random_uuid(), now(), 'FAILED', 'x' FROM generate_series(1, 9000)""")
@@ -36,7 +36,7 @@ def test_rows_that_no_vacuum_has_seen(patient):
 
 
 @pytest.mark.thorough
-def test_the_index_of_ready_tasks_is_much_too_large(patient):
+def test_reports_a_bloated_ready_index(patient):
     patient.does(TASKS.format(20_000))
     assert patient.is_well_now(small_index_bytes=1e5, overdue_vacuums=1e9, ready_seconds=60)
     patient.does(
@@ -48,12 +48,12 @@ def test_the_index_of_ready_tasks_is_much_too_large(patient):
     assert patient.is_well(small_index_bytes=1e5, overdue_vacuums=1e9)
 
 
-def test_transaction_ids_run_out(patient):
+def test_reports_transaction_id_wraparound_risk(patient):
     patient.does("DO $$ BEGIN FOR n IN 1..3000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$")
     assert "transactions old" in patient.has("dhara.D052", xid_age=2500).what
 
 
-def test_a_session_holds_an_old_snapshot(patient):
+def test_reports_a_session_with_an_old_snapshot(patient):
     with patient.session(application_name="report") as session:
         session.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         session.execute("SELECT count(*) FROM app_note")
@@ -65,7 +65,7 @@ def test_a_session_holds_an_old_snapshot(patient):
     assert patient.is_well(held_seconds=0.2)
 
 
-def test_a_prepared_transaction_was_forgotten(patient):
+def test_reports_a_forgotten_prepared_transaction(patient):
     patient.does("BEGIN", "CREATE TABLE mine ()", "PREPARE TRANSACTION 'it''s mine'")
     until(lambda: not patient.is_well_now(held_seconds=0.2))
     finding = patient.has("dhara.D061", held_seconds=0.2)
@@ -74,7 +74,7 @@ def test_a_prepared_transaction_was_forgotten(patient):
     assert patient.is_well(held_seconds=0.2)
 
 
-def test_a_standby_holds_a_snapshot_and_a_slot_keeps_its_place(pair):
+def test_reports_standby_snapshots_and_inactive_replication_slots(pair):
     primary, standby = pair
     primary.database.rows("SELECT pg_create_physical_replication_slot('left', true)")
     standby.database.rows("ALTER SYSTEM SET hot_standby_feedback = on")
@@ -102,7 +102,7 @@ def test_a_standby_holds_a_snapshot_and_a_slot_keeps_its_place(pair):
 
 
 @pytest.mark.parametrize("id_", ["dhara.D064", "dhara.D065"])
-def test_a_transaction_holds_locks(patient, id_):
+def test_reports_a_transaction_that_holds_locks(patient, id_):
     with patient.session(application_name="deploy") as session:
         if id_ == "dhara.D064":
             session.execute(TASKS.format(1))

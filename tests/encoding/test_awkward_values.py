@@ -71,7 +71,7 @@ class Unspeakable:
 
 
 @pytest.mark.parametrize("mode", ["real", "inline", "manual"])
-def test_what_cannot_be_shown_breaks_no_logging(db, request, caplog, mode):  # E15
+def test_an_unprintable_value_does_not_break_logging(db, request, caplog, mode):  # E15
     backend = None if mode == "real" else request.getfixturevalue(f"dhara_{mode}")
     with caplog.at_level(logging.DEBUG):
         for value in (Unspeakable(), [Unspeakable()], {"a": Unspeakable()}):
@@ -89,7 +89,7 @@ def test_what_cannot_be_shown_breaks_no_logging(db, request, caplog, mode):  # E
 
 
 @pytest.mark.fast
-def test_nothing_of_ours_forks_and_only_children_are_pickled_to():  # C04, C16, E16, J03
+def test_the_package_never_forks_and_restricts_pickle_to_listed_modules():  # C04, C16, E16, J03
     banned = {"pickle", "marshal", "shelve", "multiprocessing", "subprocess"}
     # These modules use a socket pair between a process and a new interpreter that it starts.
     pipe = {"child_main.py", "child_process.py", "lease_backup.py"}

@@ -181,7 +181,7 @@ def test_a_json_value_stays_as_it_is(value):
         assert type(result) is type(value)
 
 
-def test_the_callers_own_containers_are_not_handed_on():
+def test_the_callers_containers_are_copied():
     rows = [[1]]
     result = encoded(rows).args
     rows[0].append(2)
@@ -243,7 +243,7 @@ def test_the_text_is_compact_and_not_escaped():
         pytest.param({None: "a", "null": "b"}, "the keys None and 'null' both become 'null'", id="None and str key"),
     ],
 )
-def test_what_postgresql_or_python_cannot_take_is_refused_with_its_path(value, says):
+def test_an_unstorable_value_is_refused_with_its_path(value, says):
     for wrapped, path in (
         (value, "args[0]"),
         ([value], "args[0][0]"),
@@ -286,7 +286,7 @@ def test_a_type_that_json_lacks_is_refused_with_its_name_and_a_remedy(value, nam
     assert remedy in message
 
 
-def test_payload_errors_are_also_what_python_programmers_catch():
+def test_payload_errors_subclass_the_matching_builtin_exceptions():
     with pytest.raises(ValueError):
         encoded("\0")
     with pytest.raises(TypeError):
@@ -345,7 +345,7 @@ def test_the_size_and_the_limit_are_in_the_message():
     assert "1,000,000" in message
 
 
-def test_a_lower_limit_of_digits_in_this_process_counts():
+def test_a_lower_process_limit_on_integer_digits_applies():
     value = 10**1000
     limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
@@ -356,7 +356,7 @@ def test_a_lower_limit_of_digits_in_this_process_counts():
     assert plain(value) == value
 
 
-def test_without_a_limit_of_digits_the_default_one_counts():
+def test_the_default_digit_limit_applies_if_the_process_has_none():
     limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(0)
     try:
@@ -422,7 +422,7 @@ def test_strict_refuses_what_does_not_come_back_unchanged(value):
     assert "strict" in message
 
 
-def test_strict_takes_the_arguments_as_python_collects_them():
+def test_strict_mode_accepts_a_tuple_of_args_and_a_mapping_of_kwargs():
     assert encode((1, "a"), MappingProxyType({"k": [2]}), max_bytes=MB, strict=True).kwargs == {"k": [2]}
 
 
@@ -437,7 +437,7 @@ def test_equal_calls_hash_equal_whatever_their_order_and_spelling():
 
 
 @pytest.mark.parametrize("other", [1.0, True, "1", [1], None])
-def test_what_the_function_could_tell_apart_hashes_differently(other):
+def test_distinguishable_arguments_hash_differently(other):
     assert canonical_hash(encoded(1)) != canonical_hash(encoded(other))
 
 
@@ -485,18 +485,18 @@ def test_a_row_that_was_read_back_hashes_like_the_call(kwargs):
         pytest.param('{"args": [], "kwargs": ' + '{"a":' * 300 + "1" + "}" * 301, "levels deep", id="300 objects"),
     ],
 )
-def test_a_row_that_cannot_be_called_has_a_reason(text, says):
+def test_decoding_an_invalid_payload_gives_the_reason(text, says):
     with pytest.raises(PayloadError) as caught:
         decode(text)
     assert says in str(caught.value)
 
 
-def test_the_deepest_call_that_was_taken_can_be_read():
+def test_the_deepest_accepted_payload_can_be_decoded():
     text = encoded(nested(MAX_DEPTH - 1)).text
     assert decode(text)[0] == [nested(MAX_DEPTH - 1)]
 
 
-def test_many_brackets_are_not_depth():
+def test_many_brackets_are_not_mistaken_for_deep_nesting():
     assert decode(encoded([[]] * 500, ["[" * 500]).text)[0] == [[[]] * 500, ["[" * 500]]
 
 
@@ -567,7 +567,7 @@ def test_a_clean_result_is_stored_without_a_warning():
     ],
     ids=ascii,
 )
-def test_an_awkward_result_is_mended_with_a_warning(value, stored):
+def test_an_unstorable_result_is_sanitized_with_a_warning(value, stored):
     text, warning = storable_result(value, max_bytes=MB)
     assert json.loads(text) == stored
     assert "changed" in warning
@@ -605,7 +605,7 @@ class Hostile(type):
         lambda: BrokenSequence(raised(Unprintable())),
     ],
 )
-def test_a_result_that_cannot_be_mended_is_null_with_a_warning_and_nothing_is_raised(make):
+def test_a_result_that_cannot_be_sanitized_is_stored_as_null_with_a_warning(make):
     text, warning = storable_result(make(), max_bytes=MB)
     assert text == "null"
     assert "stored as null" in warning
@@ -641,7 +641,7 @@ def test_the_name_of_a_file_that_is_not_utf8_can_still_be_read():
     assert told.traceback == "ValueError: cannot read caf\\udce9.txt\n"
 
 
-def test_of_a_long_text_both_ends_are_kept_and_the_gap_is_counted():
+def test_truncation_keeps_both_ends_and_counts_the_omitted_bytes():
     text = clean_text("A" * 5_000 + "Z" * 5_000, max_bytes=1_000)
     head, marker, tail = text.split("\n")
     assert set(head) == {"A"}
@@ -716,7 +716,7 @@ def test_local_classes_have_a_path():
 
 
 @pytest.mark.parametrize("kind", [Unprintable, NoAttributes, NotText])
-def test_an_exception_that_cannot_be_looked_at_has_placeholders(kind):
+def test_an_exception_that_cannot_be_inspected_gets_placeholders(kind):
     for exc in (kind(), raised(kind()), raised(ValueError("outer"), kind()), ExceptionGroup("g", [kind()])):
         result = described(exc)
         assert "could not be read" in result.traceback
@@ -729,7 +729,7 @@ def test_a_metaclass_that_raises_does_no_harm():
     assert "could not be read" in described(exc).class_path
 
 
-def test_causes_and_contexts_are_told_oldest_first():
+def test_causes_and_contexts_are_listed_oldest_first():
     try:
         try:
             raise KeyError("first")
@@ -749,7 +749,7 @@ def raised_in_context():
         return caught
 
 
-def test_a_suppressed_context_is_not_told():
+def test_a_suppressed_context_is_omitted():
     try:
         raise KeyError("hidden")
     except KeyError:
@@ -757,13 +757,13 @@ def test_a_suppressed_context_is_not_told():
     assert "hidden" not in described(exc).traceback
 
 
-def test_a_cause_that_is_its_own_cause_ends():
+def test_a_cyclic_cause_is_listed_once():
     exc = ValueError("me")
     exc.__cause__ = exc
     assert described(exc).traceback.count("ValueError: me") == 1
 
 
-def test_groups_are_told_with_their_members():
+def test_exception_groups_are_listed_with_their_members():
     group = ExceptionGroup("many", [raised(ValueError("one")), ExceptionGroup("in", [raised(KeyError("two"))])])
     report = described(raised(group)).traceback
     assert "ExceptionGroup: many (2 sub-exceptions)" in report
@@ -814,14 +814,14 @@ def endless_recursion():
     ],
     ids=["ascii", "text", "lines, cause", "list", "syntax", "groups", "chain", "recursion"],
 )
-def test_a_gigantic_exception_is_described_in_a_moment(make):
+def test_a_huge_exception_is_described_quickly(make):
     exc = make()
     started = time.perf_counter()
     described(exc)
     assert time.perf_counter() - started < 2
 
 
-def test_of_a_deep_stack_both_ends_are_shown():
+def test_a_deep_traceback_keeps_both_ends():
     report = described(endless_recursion(), max_bytes=100_000).traceback
     assert "in endless_recursion" in report
     assert "frames left out" in report
@@ -846,19 +846,19 @@ def caught_in_library(text):
         return caught
 
 
-def test_the_fingerprint_tells_class_and_place_and_nothing_else():
+def test_the_fingerprint_depends_only_on_the_class_and_location():
     first = described(caught_at_place(ValueError("order 1"))).fingerprint
     assert described(caught_at_place(ValueError("order 2"))).fingerprint == first
     assert described(raised(ValueError("order 1"))).fingerprint != first
     assert described(caught_at_place(KeyError("order 1"))).fingerprint != first
 
 
-def test_the_fingerprint_goes_by_our_frame_not_the_librarys():
+def test_the_fingerprint_uses_the_application_frame_not_the_library_frame():
     frames = {described(caught_in_library(text)).fingerprint for text in ("{", '{"a"', "[1", "x", '"\n')}
     assert len(frames) == 1
 
 
-def test_an_exception_without_our_frames_has_a_fingerprint_of_the_librarys():
+def test_the_fingerprint_falls_back_to_a_library_frame():
     exc = caught_in_library("{")
     library = described(exc.with_traceback(exc.__traceback__.tb_next)).fingerprint
     assert library != described(exc.with_traceback(None)).fingerprint

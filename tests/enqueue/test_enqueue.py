@@ -141,7 +141,9 @@ def test_a_task_is_rolled_back_with_the_row_beside_it(commits):
 @pytest.mark.parametrize("outer_fails", [False, True])
 @pytest.mark.parametrize("inner_fails", [False, True])
 @pytest.mark.parametrize("savepoint", [False, True])
-def test_a_task_of_a_savepoint_fares_like_the_row_beside_it(commits, outer_fails, inner_fails, savepoint):
+def test_a_task_in_a_savepoint_commits_or_rolls_back_with_the_other_writes(
+    commits, outer_fails, inner_fails, savepoint
+):
     with suppress(RuntimeError), transaction.atomic():
         outer = write("outer")
         with suppress(RuntimeError), transaction.atomic(savepoint=savepoint):
@@ -213,7 +215,7 @@ def test_a_block_that_was_told_to_roll_back_says_not_committed(commits):  # F19 
     assert result.committed is False
 
 
-def test_what_was_not_committed_is_not_committed_by_a_later_block(other_session):
+def test_a_later_transaction_does_not_mark_a_lost_task_as_committed(other_session):
     with suppress(DatabaseError), transaction.atomic():
         lost = write("a")
         _end_backend(other_session)
@@ -245,7 +247,7 @@ def test_an_enqueue_in_an_aborted_transaction_raises_djangos_usual_error(commits
 
 
 @pytest.mark.parametrize("ends_with", ["commit", "rollback"])
-def test_who_commits_by_hand_can_enqueue(commits, ends_with):
+def test_enqueue_works_with_manual_transaction_management(commits, ends_with):
     transaction.set_autocommit(False)
     try:
         one = write("a")
@@ -304,7 +306,7 @@ def test_the_time_is_the_insert_and_not_the_start_of_the_transaction(commits):  
         assert cursor.fetchone() == (True,)
 
 
-def test_a_task_knows_the_task_whose_run_enqueued_it(db):
+def test_a_task_enqueued_by_another_task_records_its_parent(db):
     parent = uuid4()
     token = current_task.set(parent)
     try:
@@ -316,7 +318,7 @@ def test_a_task_knows_the_task_whose_run_enqueued_it(db):
     assert [row.parent_id for row in Task.objects.order_by("payload__args__0")] == [parent, parent, parent, None]
 
 
-def test_ids_are_of_version_seven_and_ascend_in_a_bulk(db):
+def test_bulk_enqueue_gives_ascending_uuid7_ids(db):
     ids = [UUID(result.id) for result in enqueue_many(*(add.bind(n) for n in range(1500)))]
     assert {id_.version for id_ in ids} == {7}
     assert ids == sorted(set(ids))
@@ -503,7 +505,7 @@ def test_a_replay_returns_the_task_that_is_there_and_harms_no_transaction(db):  
 
 
 @pytest.mark.parametrize("state", State)
-def test_a_replay_tells_the_state_of_the_task(db, state):
+def test_a_replay_returns_the_current_state_of_the_task(db, state):
     first = keyed("k").enqueue(1)
     row = a_task(state)
     columns = {f.attname: getattr(fresh(row), f.attname) for f in Task._meta.fields}
@@ -557,7 +559,7 @@ def test_a_key_is_free_again_once_its_task_is_pruned(db):
     assert (again.id == first.id, again.duplicate) == (False, False)
 
 
-def test_a_task_that_is_pruned_while_it_is_looked_up_is_made_anew(db, monkeypatch):
+def test_a_task_pruned_during_the_key_lookup_is_created_again(db, monkeypatch):
     first = keyed("k").enqueue(1)
     look = enqueue_module._read_taken
 
@@ -649,7 +651,7 @@ def test_racers_whose_transactions_roll_back_or_replay_make_one_task_and_keep_th
         Note.objects.all().delete()
 
 
-def test_racers_notice_a_key_that_is_looked_up_and_then_inserted(callers, monkeypatch):
+def test_the_race_test_detects_a_lookup_followed_by_an_insert(callers, monkeypatch):
     look_then_insert(monkeypatch)
     with pytest.raises(IntegrityError):
         race_in_transactions(callers(50), "k")
@@ -681,7 +683,7 @@ def test_a_racer_learns_the_state_that_was_committed_while_it_waited(callers, se
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-def test_above_read_committed_a_race_for_a_key_is_a_typed_error(callers, level):
+def test_a_key_race_above_read_committed_raises_isolation_error(callers, level):
     [other] = callers(1)
     with pytest.raises(IsolationError) as caught, transaction.atomic():
         with connection.cursor() as cursor:
@@ -692,7 +694,7 @@ def test_above_read_committed_a_race_for_a_key_is_a_typed_error(callers, level):
     assert caught.value.__cause__.__cause__.sqlstate == "40001"
 
 
-def test_above_read_committed_what_is_seen_is_found(commits):
+def test_a_visible_key_is_found_above_read_committed(commits):
     first = keyed("k").enqueue(1)
     with transaction.atomic():
         with connection.cursor() as cursor:
@@ -742,7 +744,7 @@ def test_results_of_a_bulk_come_in_the_order_of_its_calls(db):
     assert Task.objects.count() == 5
 
 
-def test_what_no_key_decides_answers_with_one_row_and_results_are_made_when_looked_at(db, quiet):
+def test_a_bulk_enqueue_without_keys_builds_its_results_lazily(db, quiet):
     later = add.using(run_after=timedelta(minutes=5))
     results = enqueue_many(add.bind(1), later.bind(2), add.using(run_after=FUTURE).bind(3))
     assert not any(row.result for row in results._rows)
@@ -754,21 +756,21 @@ def test_what_no_key_decides_answers_with_one_row_and_results_are_made_when_look
     assert [each.id for each in results[:2]] == [results[0].id, results[1].id]
 
 
-def test_a_result_that_is_looked_at_after_the_commit_knows_of_it(commits, quiet):
+def test_a_result_first_accessed_after_the_commit_is_marked_committed(commits, quiet):
     with transaction.atomic():
         results = enqueue_many(add.bind(1), add.bind(2))
         assert results[0].committed is False
     assert [result.committed for result in results] == [True, True]
 
 
-def test_a_bulk_of_nothing_does_nothing(db, quiet):
+def test_an_empty_bulk_enqueue_runs_no_query(db, quiet):
     with CaptureQueriesContext(connection) as queries:
         assert list(enqueue_many()) == []
     assert len(queries) == 0
 
 
 @pytest.mark.parametrize("keyed_ones", [0, 3])
-def test_a_large_bulk_goes_in_by_the_thousand_and_all_at_once(commits, quiet, keyed_ones):
+def test_a_large_bulk_enqueue_inserts_batches_in_one_transaction(commits, quiet, keyed_ones):
     calls = [(keyed(f"k{n}") if n < keyed_ones else add).bind(n) for n in range(2500)]
     with CaptureQueriesContext(connection) as queries:
         results = enqueue_many(*calls)
@@ -814,7 +816,7 @@ def test_a_conflict_between_two_calls_of_one_bulk_enqueues_neither(db):
     assert tasks() == []
 
 
-def test_arguments_by_position_and_by_name_are_not_the_same_and_the_error_says_so(db):
+def test_positional_and_keyword_arguments_conflict_and_the_error_explains_why(db):
     keyed("k").enqueue(1)
     with pytest.raises(IdempotencyConflict, match="positional and keyword arguments count as different") as caught:
         keyed("k").enqueue(a=1)
@@ -862,7 +864,7 @@ def waits(caller):
 
 
 @pytest.mark.parametrize("in_atomic", [False, True])
-def test_a_bulk_whose_key_is_pruned_and_taken_meanwhile_begins_anew(callers, monkeypatch, in_atomic):
+def test_a_bulk_enqueue_restarts_if_its_key_is_pruned_and_reused_meanwhile(callers, monkeypatch, in_atomic):
     """The first bulk enqueue inserts b and finds that a exists. Then a is pruned, and the second bulk enqueue inserts a
     and waits for b.
     """
@@ -990,7 +992,7 @@ def _done():
 
 
 @pytest.mark.fast
-def test_an_open_transaction_on_another_alias_only_is_warned_about_where_the_enqueue_stands(database):  # F05
+def test_a_transaction_only_on_another_alias_gives_a_warning_at_the_call_site(database):  # F05
     database("other")
     for call in (lambda: add.enqueue(1), lambda: enqueue_many(add.bind(2))):
         with transaction.atomic(using="other"), pytest.warns(AliasWarning, match="'other'.*'default'") as caught:
@@ -1015,7 +1017,7 @@ def test_a_task_goes_to_the_alias_of_its_backend(database, settings):
     assert (notes(), tasks(), result.committed) == (["on default"], [], False)
 
 
-def test_without_our_tables_it_is_said_what_to_do(db):
+def test_missing_tables_raise_an_error_that_suggests_migrate(db):
     result = add.enqueue(1)
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE dhara_task RENAME TO elsewhere")
@@ -1028,7 +1030,7 @@ def test_without_our_tables_it_is_said_what_to_do(db):
         assert told.value.__cause__.sqlstate == "42P01"
 
 
-def test_on_sqlite_it_is_said_that_the_queue_needs_postgresql(django_db_blocker, options, monkeypatch, tmp_path):
+def test_sqlite_raises_an_error_that_asks_for_postgresql(django_db_blocker, options, monkeypatch, tmp_path):
     lite = {**connections.settings["default"], "ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "lite"}
     monkeypatch.setitem(connections.settings, "lite", lite)
     options(DATABASE="lite")
@@ -1045,7 +1047,7 @@ def test_on_sqlite_it_is_said_that_the_queue_needs_postgresql(django_db_blocker,
         del connections["lite"]
 
 
-def test_a_task_of_another_backend_cannot_be_in_our_bulk(settings):
+def test_backend_of_refuses_a_task_of_a_foreign_backend(settings):
     from django_dhara.tasks.backends import backend_of
 
     package = BaseTaskBackend.__module__.partition(".backends")[0]
@@ -1154,7 +1156,7 @@ def clock(monkeypatch):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("size", [1, 8_100, 900_000])
-def test_a_commit_wakes_the_workers_by_the_name_of_the_queue_alone(ear, size):  # E13
+def test_the_notification_is_sent_on_commit_and_holds_only_the_queue_name(ear, size):  # E13
     with transaction.atomic():
         add.using(queue_name="mail").enqueue("x" * size)
         assert ear.heard() == []
@@ -1183,7 +1185,7 @@ def test_a_savepoint_that_is_rolled_back_wakes_nobody_and_the_rest_does(ear):  #
     assert ear.heard() == ["outer"]
 
 
-def test_a_queue_is_announced_once_in_ten_milliseconds(ear, clock):
+def test_a_queue_is_notified_at_most_once_in_ten_milliseconds(ear, clock):
     for _ in range(20):
         add.using(queue_name="a").enqueue(1)
         add.using(queue_name="b").enqueue(1)

@@ -90,13 +90,13 @@ def test_a_task_that_was_valid_is_checked_again(db, monkeypatch):
 
 
 @pytest.mark.parametrize("columns", [{"run_at": Now()}, {"run_at": ago(5), "started_at": ago(9)}])
-def test_a_claim_has_the_times_of_its_row(db, columns):
+def test_a_claim_has_the_timestamps_of_its_row(db, columns):
     task, times = a_task(**columns), attrgetter("enqueued_at", "run_at", "started_at", "attempted_at")
     [claim] = verbs.claim(here, task)
     assert times(claim) == times(Task.objects.get())
 
 
-def test_a_form_that_has_fitted_excuses_no_other(db):
+def test_a_valid_call_does_not_skip_the_argument_check_of_other_calls(db):
     add.enqueue(1, b=2)
     for wrong in (add.bind(1, 2, b=2), add.bind(1, c=2), add.bind(b=2)) * 2:
         with pytest.raises(ArgumentsError):
@@ -104,7 +104,7 @@ def test_a_form_that_has_fitted_excuses_no_other(db):
 
 
 @pytest.mark.parametrize("options", [{}, {"run_after": timedelta(hours=1), "timeout": 2.5, "metadata": {"%s": "'"}}])
-def test_calls_of_one_task_get_the_rows_that_they_get_one_by_one(db, options):
+def test_bulk_and_single_enqueues_store_the_same_rows(db, options):
     task, texts = add.using(priority=3, **options), ["a\nb", '\\"{},', "\r\u2028%(id)s", "NULL"]
     rows = [stored(each) for each in [*enqueue_many(map(task.bind, texts)), *map(task.enqueue, texts)]]
     assert rows[:4] == rows[4:]
@@ -112,7 +112,7 @@ def test_calls_of_one_task_get_the_rows_that_they_get_one_by_one(db, options):
 
 @pytest.mark.parametrize("columns", [{}, {"started_at": ago(99)}, {"started_at": None, "attempted_at": None}])
 @pytest.mark.parametrize("result", ["null", '"null"', '{"a": "\\\\"}'])
-def test_a_success_is_stored_alike_alone_and_beside_a_failure(db, columns, result):
+def test_a_success_is_stored_the_same_way_alone_or_in_a_batch_with_a_failure(db, columns, result):
     read = """SELECT state, result, lease_until, worker_id, finished_at - attempted_at, started_at = attempted_at
               FROM dhara_task WHERE id = %(id)s"""
     rows = []
@@ -166,7 +166,7 @@ def test_a_prepared_enqueue_is_a_query_of_the_callers_transaction(preparing, dja
     assert prepared_after_enqueues() == ["INSERT"]
 
 
-def test_discarded_statements_are_told_once(preparing):
+def test_deallocated_statements_raise_one_error_and_turn_preparing_off(preparing):
     prepared_after_enqueues()
     here("DO 'BEGIN DEALLOCATE ALL; END'", {})
     with pytest.raises(DatabaseError) as raised:

@@ -371,7 +371,7 @@ EXCEPTIONS = {
 }
 
 
-def test_the_exceptions_name_what_exists():
+def test_exceptions_name_only_existing_origins_and_options():
     assert set(EXCEPTIONS) <= set(ORIGINS)
     assert {name for each in EXCEPTIONS.values() for name in each} <= set(OPTIONS)
 
@@ -437,7 +437,7 @@ def test_an_option_takes_effect_or_the_user_is_told(db, settings, declare, origi
     EXCEPTIONS.get(origin_name, {}).get(option_name, takes_effect)(make, option)
 
 
-def test_invalid_metadata_of_a_follower_does_not_fail_the_end_that_it_follows(db, declare):
+def test_invalid_follower_metadata_does_not_stop_the_upstream_task_from_finishing(db, declare):
     subject = declare().using(metadata={"not JSON": object()})
     by_follower(subject, {})
     assert [row.metadata for row in rows_of(subject)] == [None]

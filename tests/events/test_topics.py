@@ -83,7 +83,7 @@ def test_each_subscriber_gets_a_task(db):
     assert event.payload is None
 
 
-def test_a_topic_that_keeps_its_events_keeps_them_for_whoever_publishes(db):
+def test_keep_also_applies_when_publishing_by_the_topics_name(db):
     publish(KEPT.name, order_id=1)
     assert Event.objects.get().payload == {"args": [], "kwargs": {"order_id": 1}}
 
@@ -97,7 +97,7 @@ def test_a_follower_of_another_backend_does_not_stop_the_settle(execute, follows
 
 
 @pytest.mark.promise
-def test_an_event_vanishes_with_its_transaction(db):
+def test_an_event_is_rolled_back_with_its_transaction(db):
     with transaction.atomic():
         publish("test.placed", order_id=7)
         transaction.set_rollback(True)
@@ -105,7 +105,7 @@ def test_an_event_vanishes_with_its_transaction(db):
     assert not Event.objects.exists()
 
 
-def test_a_topic_without_subscribers_is_no_error_and_is_seen(db):
+def test_an_event_without_subscribers_is_recorded_without_an_error(db):
     assert list(publish("test.nobody", a=1)) == []
     assert Event.objects.get().tasks == {}
 
@@ -117,7 +117,7 @@ def test_arguments_that_a_subscriber_does_not_take_publish_nothing(db):
     assert not Event.objects.exists()
 
 
-def test_a_module_that_cannot_be_imported_is_not_passed_over(db, monkeypatch):
+def test_publish_fails_if_a_task_module_cannot_be_imported(db, monkeypatch):
     """Its subscribers would miss the event, and nobody would notice."""
     monkeypatch.setattr(registry, "_problem", "SyntaxError: shop/tasks.py")
     with pytest.raises(ImportError, match="SyntaxError"):
@@ -162,7 +162,7 @@ def test_a_replay_waits_for_a_publisher_that_has_not_committed(other_session, mo
 
 
 @pytest.mark.slow
-def test_a_replay_beside_a_publisher_that_takes_a_minute(callers):
+def test_a_replay_waits_for_a_publisher_that_takes_a_minute(callers):
     [caller] = callers(1)
     publish(KEPT, order_id=1)
     with transaction.atomic():
@@ -220,7 +220,7 @@ def test_two_replays_at_once_send_each_event_once(commits):
     assert sum(sent) == Task.objects.count() == 20
 
 
-def test_a_replay_goes_on_after_a_batch_that_another_one_has_sent(commits, monkeypatch):
+def test_a_replay_continues_after_a_batch_that_another_replay_has_sent(commits, monkeypatch):
     """The replay waited for the lock, and then found nothing left in the batch."""
     publish(KEPT, order_id=1)
     batches, real = [0], topics._replay_batch
@@ -228,7 +228,7 @@ def test_a_replay_goes_on_after_a_batch_that_another_one_has_sent(commits, monke
     assert replay(KEPT, newcomer, since=timedelta(hours=1)) == 1
 
 
-def test_events_are_deleted_when_they_need_not_be_kept(execute):
+def test_expired_events_are_pruned(execute):
     publish(KEPT, order_id=1)
     publish("test.nobody")
     Event.objects.filter(topic="test.nobody").update(kept_until=ago(1))
@@ -239,7 +239,7 @@ def test_events_are_deleted_when_they_need_not_be_kept(execute):
 # ----------------------------------------------------------------------------------------------------- ends of a task
 
 
-def test_who_follows_a_dead_task_gets_its_result(db, follows):
+def test_the_follower_of_a_dead_task_gets_its_result(db, follows):
     follows(fail, "dead")
     dead, fine = fail.using(max_attempts=1).enqueue(), add.enqueue(1)
     run_all()
@@ -249,7 +249,7 @@ def test_who_follows_a_dead_task_gets_its_result(db, follows):
     assert fine.id not in {str(id_) for id_ in Task.objects.values_list("parent_id", flat=True)}
 
 
-def test_an_async_function_follows_too(db, follows):
+def test_an_async_function_can_be_a_follower(db, follows):
     follows(add, "succeeded", atell)
     done = add.enqueue(1)
     run_all()
@@ -268,7 +268,7 @@ def test_an_async_function_follows_too(db, follows):
     ids=["complete", "discard", "rescue", "cancel"],
 )
 @pytest.mark.parametrize("when", ["succeeded", "dead", "canceled", "ended"])
-def test_each_way_to_end_is_followed_by_its_subscribers(execute, follows, end, state, when):
+def test_every_way_of_ending_a_task_starts_the_matching_followers(execute, follows, end, state, when):
     follows(add, when)
     is_waiting = state == "canceled"
     row = a_task(State.PENDING if is_waiting else State.RUNNING, max_attempts=1)
@@ -280,14 +280,14 @@ def test_each_way_to_end_is_followed_by_its_subscribers(execute, follows, end, s
     assert all(follower.payload["ended"] == str(row.id) for follower in followers)
 
 
-def test_who_ends_a_task_need_not_have_imported_its_followers(db, follows, monkeypatch):
+def test_followers_are_discovered_when_a_task_is_canceled(db, follows, monkeypatch):
     monkeypatch.setattr(registry, "_discovered", False)
     monkeypatch.setattr(registry, "autodiscover_modules", lambda name: follows(add, "canceled"))
     cancel(add.enqueue(1))
     assert Task.objects.filter(function=tell.module_path).exists()
 
 
-def test_what_does_not_end_a_task_starts_nobody(execute, follows):
+def test_retries_snoozes_and_cancel_requests_start_no_followers(execute, follows):
     follows(add, "ended")
     settle("fail", execute, a_task(State.RUNNING))
     settle("snooze", execute, a_task(State.RUNNING))
@@ -295,7 +295,7 @@ def test_what_does_not_end_a_task_starts_nobody(execute, follows):
     assert Task.objects.count() == 3
 
 
-def test_an_end_that_is_written_twice_is_followed_once(execute, follows):
+def test_settling_a_task_twice_starts_its_follower_once(execute, follows):
     """The worker repeats the statement because the response to the first one was lost."""
     follows(add, "ended")
     row = a_task(State.RUNNING)
@@ -308,7 +308,7 @@ def test_an_end_that_is_written_twice_is_followed_once(execute, follows):
     ("what", "when", "words"),
     [(add, "died", "one of succeeded"), (7, "dead", "a topic or a task"), (tell, "dead", "its own end")],
 )
-def test_mistakes_of_subscribers(what, when, words):
+def test_invalid_subscriptions_raise_helpful_errors(what, when, words):
     with pytest.raises(InvalidTask, match=words):
         on(what, when)(tell)
 
@@ -323,7 +323,7 @@ def test_a_topic_needs_a_name():
 def renamed_subscriber(**arguments): ...
 
 
-def test_a_replay_does_not_repeat_what_a_subscriber_had_under_an_earlier_name(commits):
+def test_a_replay_skips_events_that_a_subscriber_received_under_an_earlier_name(commits):
     topic = Topic("renamed", keep=timedelta(days=1))
     publish(topic, order_id=1)
     Event.objects.update(tasks={"stock.hold": str(uuid4())})

@@ -73,7 +73,7 @@ def test_a_dead_upstream_holds_the_flow_until_it_is_retried(verb):
     assert ship.wait() == "paid"
 
 
-def test_a_revived_member_has_not_ended():
+def test_a_batch_waits_again_for_a_revived_member():
     closing = batch([echo.bind()] * 12, then=echo.bind(), when="ended")
     one, *others = claim()
     end([one], "discard")
@@ -98,7 +98,7 @@ def test_an_upstream_that_will_never_succeed_cancels_its_branch(how):
         assert (now(first).state, first.reason, first.attempts) == ("CANCELED", "no alert matches", 0)
 
 
-def test_callers_follow_up_on_their_own_changes(commits):
+def test_enqueue_and_cancel_advance_flows_without_a_worker(commits):
     done, other = echo.enqueue(), echo.enqueue()
     end(claim(1))
     late, waiting = echo.using(after=done).enqueue(), echo.using(after=other).enqueue()
@@ -126,7 +126,7 @@ def test_two_last_members_that_end_at_once_release_the_closing_task(sessions, or
     assert released == [[], [closing.id]]
 
 
-def test_a_release_that_comes_late_changes_nothing(sessions):
+def test_a_late_second_release_changes_nothing(sessions):
     last = chain(echo.bind(), echo.bind())
     [first], (late, watcher) = claim(), sessions(2)
     settle([first])
@@ -142,7 +142,7 @@ def test_a_release_that_comes_late_changes_nothing(sessions):
 
 @pytest.mark.promise
 @pytest.mark.parametrize("statements", [0, 1, 2])
-def test_the_sweep_releases_what_a_killed_worker_has_left(statements, monkeypatch):
+def test_the_sweep_releases_tasks_that_a_killed_worker_left_held(statements, monkeypatch):
     for module, name in [(sweep, "SLICE"), (links, "CHUNK"), (advance, "BATCH")]:
         monkeypatch.setattr(module, name, 12 if module is not sweep else 5)
     last = chain([echo.bind()] * 11, [echo.bind()] * 30)
@@ -183,7 +183,7 @@ def test_empty_steps_keep_the_order():
 
 
 @pytest.mark.parametrize("last", ["echo", "charge"])
-def test_who_waits_for_a_step_waits_for_its_parts(last):
+def test_a_task_that_waits_for_a_step_also_waits_for_its_parts(last):
     step = grow.enqueue(2, last)
     early = echo.using(after=step, priority=9).enqueue()
     run_one()
@@ -317,7 +317,7 @@ def test_a_retry_does_not_expire():
         (lambda: batch([echo.bind()], then=echo.bind(), when="done"), "not 'done'"),
     ],
 )
-def test_mistakes_are_named_and_enqueue_nothing(mistake, words):
+def test_invalid_flow_arguments_raise_helpful_errors_and_enqueue_nothing(mistake, words):
     with pytest.raises((TypeError, InvalidTask, TaskResultDoesNotExist)) as raised:
         mistake()
     assert words in str(raised.value)

@@ -25,7 +25,7 @@ def any_backend(request, settings):
 
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("what", CAUSES)
-def test_whoever_reads_the_value_gets_the_cause(any_backend, what, atomic):
+def test_reading_a_missing_result_raises_an_error_with_the_cause(any_backend, what, atomic):
     given = (give_atomically if atomic else give).enqueue(what)
     run_all()
     assert (now(given).state, given.attempts) == ("COMPLETED", 1)
@@ -34,7 +34,7 @@ def test_whoever_reads_the_value_gets_the_cause(any_backend, what, atomic):
             read()
 
 
-def test_a_task_that_takes_the_value_is_dead_and_one_that_only_waits_runs(any_backend):
+def test_a_missing_result_fails_tasks_that_use_it_but_not_those_that_only_wait(any_backend):
     given = give.enqueue("decimal")
     taker, waiter = echo.enqueue(given), echo.using(after=given).enqueue("ran")
     reader = report.using(when="ended").enqueue(given)
@@ -43,13 +43,13 @@ def test_a_task_that_takes_the_value_is_dead_and_one_that_only_waits_runs(any_ba
     assert "Decimal" in taker.errors[0].traceback.splitlines()[-1]
 
 
-def test_a_follower_that_reads_the_value_gets_the_cause(monkeypatch):
+def test_a_follower_that_reads_a_missing_result_gets_an_error(monkeypatch):
     monkeypatch.setitem(registry.followers, (give.module_path, "COMPLETED"), {use_result.module_path: use_result})
     give.enqueue("decimal")
     assert run_all()[1].errors[0].exception_class_path == "django_dhara.errors.ResultMissing"
 
 
-def test_a_receiver_gets_the_cause():
+def test_a_signal_receiver_that_reads_a_missing_result_gets_an_error():
     heard = []
     task_finished.connect(receiver := lambda task_result, **named: heard.append(task_result))
     give.enqueue("decimal")
@@ -60,7 +60,7 @@ def test_a_receiver_gets_the_cause():
 
 
 @pytest.mark.parametrize(("what", "value"), [("none", None), ("nul", "\ufffd")])
-def test_none_and_a_changed_value_are_results(any_backend, what, value):
+def test_none_and_a_sanitized_value_do_not_count_as_missing(any_backend, what, value):
     given = give.enqueue(what)
     run_all()
     assert (given.wait(), given.reason) == (value, None)
@@ -75,7 +75,7 @@ def test_a_result_that_the_database_has_refused_is_missing():
         refused.wait()
 
 
-def test_the_page_of_the_task_says_why(admin_client):
+def test_the_task_page_explains_a_missing_result(admin_client):
     given = give.enqueue("decimal")
     run_one()
     page = admin_client.get(f"/admin/dhara/task/{given.id}/change/", follow=True).text

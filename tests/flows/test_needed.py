@@ -167,7 +167,7 @@ def test_the_pruner_sees_an_enqueue_that_commits_after_its_snapshot(sessions, st
 
 
 @pytest.mark.parametrize("size", [1, 12])
-def test_a_flow_is_not_deleted_under_an_enqueue_that_waits_for_it(sessions, callers, size):
+def test_a_flow_is_not_deleted_while_a_task_that_waits_for_it_is_being_enqueued(sessions, callers, size):
     [watcher], [operator] = sessions(1), callers(1)
     members = enqueue_many([charge.bind()] * size)
     echo.using(after=members, when="ended").enqueue()
@@ -290,7 +290,7 @@ def test_the_pruner_discards_one_batch_at_a_time_and_comes_back(followed, pruner
     assert discarded() == 5
 
 
-def test_the_pruner_continues_behind_the_tasks_that_it_has_kept(followed, pruner):
+def test_the_pruner_continues_after_the_tasks_that_it_has_kept(followed, pruner):
     die_one_by_one(5)
     for _ in ("COMPLETED", "CANCELED"):
         prune_one_state(pruner)
@@ -321,7 +321,7 @@ def test_pinned_tasks_do_not_stall_pruning(callers, pruner, way, pinned):
         assert Task.objects.finished().count() == pinned
 
 
-def test_a_task_is_not_deleted_without_a_link_that_is_locked(sessions):
+def test_a_task_is_not_deleted_while_one_of_its_links_is_locked(sessions):
     [other] = sessions(1)
     batch([echo.bind()] * 2, then=echo.bind())
     run_all()

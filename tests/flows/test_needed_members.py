@@ -29,7 +29,7 @@ def as_a_part():
 
 @every_way
 @pytest.mark.parametrize("build", [in_a_set, as_a_part])
-def test_a_handler_does_not_miss_a_death_that_is_deleted_at_once(build, remove):
+def test_a_handler_runs_even_if_the_dead_task_is_deleted_immediately(build, remove):
     dead, handler = build()
     settle(claim(1), "discard")
     links.mark(here, [UUID(dead.id)])

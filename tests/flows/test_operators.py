@@ -28,7 +28,7 @@ _LOCK = "SELECT true FROM dhara_task WHERE id = %(id)s FOR UPDATE"
 @pytest.mark.fast
 @pytest.mark.parametrize("verb", ["cancel", "revive", "delete"])
 @pytest.mark.parametrize("first", [0, 1])
-def test_a_change_of_a_flow_holds_no_row_while_it_waits_for_one(sessions, callers, verb, first):
+def test_a_flow_change_holds_no_row_lock_while_it_waits_for_another(sessions, callers, verb, first):
     (other, watcher), [operator] = sessions(2), callers(1)
     members = enqueue_many([echo.bind()] * 2)
     flow = echo.using(after=members).enqueue().flow
@@ -44,7 +44,7 @@ def test_a_change_of_a_flow_holds_no_row_while_it_waits_for_one(sessions, caller
 
 
 @pytest.mark.fast
-def test_a_cancel_gives_back_its_rows_if_a_member_that_joins_meanwhile_is_locked(sessions, callers, monkeypatch):
+def test_a_cancel_releases_its_locks_if_a_newly_joined_member_is_locked(sessions, callers, monkeypatch):
     (other, watcher), [operator] = sessions(2), callers(1)
     first, late = enqueue_many([echo.bind()] * 2)
     states = Flow._states
@@ -113,7 +113,7 @@ def repeat(act, seed, rounds, done):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(times(1)))
-def test_operators_at_once_get_no_deadlock_and_leave_nothing_behind(callers, seed):
+def test_concurrent_operators_cause_no_deadlock_and_leave_no_rows_behind(callers, seed):
     acts, done = [work, work, change_flow, change_flow, change_some, cancel_some, tidy], Event()
     others = [
         caller.start(repeat, act, f"{seed} {n}", -1, done)

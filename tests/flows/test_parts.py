@@ -79,7 +79,7 @@ def test_parts_that_wait_for_each_others_steps_are_canceled(callers, monkeypatch
     assert [each.id for each in run_all()] == [innocent.id, later.id]
 
 
-def test_parts_that_wait_in_a_row_are_left_alone(commits):
+def test_a_chain_of_waiting_parts_is_not_mistaken_for_a_cycle(commits):
     enqueue_many([echo.bind()] * 2)
     one, two = claim()
     [first] = add(two, echo.bind())
@@ -89,7 +89,7 @@ def test_parts_that_wait_in_a_row_are_left_alone(commits):
 
 @pytest.mark.parametrize("size", [2, 12])
 @pytest.mark.parametrize("closing_is", ["PENDING", "DEAD", "CANCELED"])
-def test_a_revived_flow_closes_after_its_revived_members(commits, size, closing_is):
+def test_a_revived_batch_runs_its_closing_task_after_its_members(commits, size, closing_is):
     closing = batch([echo.bind()] * size, then=echo.using(priority=9).bind(), when="ended")
     end(claim(), "discard")
     {"DEAD": lambda: end(claim(), "discard"), "CANCELED": lambda: cancel(closing)}.get(closing_is, str)()
@@ -133,7 +133,7 @@ def test_a_released_task_that_is_not_revived_does_not_wait_again(commits, retry)
 
 
 @pytest.mark.parametrize(("second_try", "state"), [("complete", "CANCELED"), ("discard", "PENDING")])
-def test_a_revived_handler_waits_for_another_death(commits, second_try, state):
+def test_a_revived_handler_runs_only_if_its_upstream_dies_again(commits, second_try, state):
     handler = echo.using(after=echo.enqueue(), when="dead").enqueue()
     for _ in range(2):
         end(claim(), "discard")

@@ -39,7 +39,7 @@ def collisions(first, second, how):
 @pytest.mark.parametrize("how", ["commit", "rollback", "snapshot"])
 @pytest.mark.parametrize("first", PARTIES)
 @pytest.mark.thorough
-def test_two_parties_at_once_come_to_what_one_after_the_other_would(table, first, how):
+def test_concurrent_operations_match_a_serial_order(table, first, how):
     for second in PARTIES:
         found = list(collisions(first, second, how))
         assert found, f"{first} and {second} never meet"
@@ -135,7 +135,7 @@ def test_a_planted_bug_is_noticed(table, bug):
         table.collide(*collision, planted)
 
 
-def test_a_key_that_is_looked_up_and_then_inserted_is_noticed(table, monkeypatch):
+def test_detects_a_check_then_insert_race_on_the_idempotency_key(table, monkeypatch):
     look_then_insert(monkeypatch)
     with pytest.raises(IntegrityError):
         table.collide("absent", "enqueue", "enqueue", "commit")

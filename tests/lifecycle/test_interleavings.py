@@ -111,7 +111,7 @@ def check(players, order):
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_four_at_once_come_to_what_some_order_of_them_would(sessions, end):
+def test_four_concurrent_operations_match_some_serial_order(sessions, end):
     verbs = ("claim", end, "rescue", "cancel")
     players, orders = Players(verbs, sessions(5)), all_orders(verbs)
     assert len(orders) == 2520
@@ -122,7 +122,7 @@ def test_four_at_once_come_to_what_some_order_of_them_would(sessions, end):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("end", ENDS)
-def test_four_at_once_come_to_what_some_order_of_them_would_in_all_2520_orders(sessions, end):
+def test_four_concurrent_operations_match_some_serial_order_in_all_2520_interleavings(sessions, end):
     verbs = ("claim", end, "rescue", "cancel")
     players = Players(verbs, sessions(5))
     for order in all_orders(verbs):

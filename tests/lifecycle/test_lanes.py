@@ -41,7 +41,7 @@ def ids(haul):
 
 @pytest.mark.parametrize("wanted", WANTED)
 @pytest.mark.parametrize("before", [{}, {"priority": 3}, {"queue": "b", "priority": -3}], ids=str)
-def test_what_comes_now_is_seen_by_the_next_look_in_whatever_lane(execute, wanted, before):
+def test_partial_scan_finds_new_tasks_in_any_lane(execute, wanted, before):
     a_task(**before)
     view = look(execute, wanted=wanted).view
     assert not view.is_whole
@@ -53,7 +53,7 @@ def test_what_comes_now_is_seen_by_the_next_look_in_whatever_lane(execute, wante
 
 
 @pytest.mark.parametrize("wanted", WANTED)
-def test_a_look_takes_the_first_of_the_order_from_a_lane_that_it_did_not_know(execute, wanted):
+def test_partial_scan_prefers_a_higher_priority_task_in_a_new_lane(execute, wanted):
     for n in range(5):
         a_task(run_at=ago(100 - n))
     view = look(execute, wanted=wanted, limit=1).view
@@ -61,7 +61,7 @@ def test_a_look_takes_the_first_of_the_order_from_a_lane_that_it_did_not_know(ex
     assert ids(look(execute, view, wanted, limit=1)) == [urgent.id]
 
 
-def test_a_task_whose_time_comes_is_seen(execute):
+def test_partial_scan_finds_a_scheduled_task_once_it_is_due(execute):
     task = a_task(run_at=ahead(0.3))
     view = look(execute).view
     wait_for(lambda: fresh(task).run_at < now())
@@ -75,7 +75,7 @@ def now():
 
 
 @pytest.mark.parametrize("others", [0, 3])
-def test_what_comes_in_behind_a_place_waits_for_a_whole_look(execute, others):
+def test_task_before_the_saved_position_is_only_found_by_a_full_scan(execute, others):
     for _ in range(2 + others):
         a_task(run_at=ago(20))
     view = look(execute, limit=2).view
@@ -85,13 +85,13 @@ def test_what_comes_in_behind_a_place_waits_for_a_whole_look(execute, others):
     assert ids(look(execute, ClaimView(places=view.places))) == [late.id]
 
 
-def test_a_transaction_that_commits_soon_is_seen_by_the_next_look(execute):
+def test_partial_scan_finds_a_task_that_commits_slightly_late(execute):
     view = look(execute).view
     task = a_task(run_at=ago(LATE_SECONDS * 0.8))
     assert ids(look(execute, view)) == [task.id]
 
 
-def test_what_could_not_be_taken_holds_its_place(execute, other_session):
+def test_saved_position_does_not_advance_past_skipped_tasks(execute, other_session):
     paused, unknown, locked = [a_task(queue=queue, run_at=ago(50)) for queue in "abc"]
     a_task(run_at=ago(40), queue="b")
     Queue.objects.create(backend="default", name="a", paused_at=Now())
@@ -113,13 +113,13 @@ def on(session):
     return execute
 
 
-def test_a_look_for_commands_only_changes_no_view(execute):
+def test_claim_that_only_reads_commands_keeps_the_saved_positions(execute):
     a_task()
     view = look(execute).view
     assert look(execute, view, limit=0).view == view
 
 
-def test_places_of_too_many_lanes_are_not_remembered(execute):
+def test_positions_are_not_saved_for_too_many_lanes(execute):
     fill(MAX_LANES, queue="'q' || n")
     assert not look(execute).view.is_whole
     fill(11, queue="'r' || n")
@@ -127,7 +127,7 @@ def test_places_of_too_many_lanes_are_not_remembered(execute):
 
 
 @pytest.mark.parametrize("wanted", WANTED)
-def test_a_look_from_places_takes_what_a_whole_look_would_take(execute, wanted):
+def test_partial_scan_claims_the_same_tasks_as_a_full_scan(execute, wanted):
     draw, priority, view = random.Random(7), count(), ClaimView()
     lanes_ = [(queue, next(priority)) for queue in ("a", "b", "default") for _ in range(3)]
     for _ in range(60):
@@ -164,7 +164,7 @@ def clock(monkeypatch):
     return clock
 
 
-def test_whole_looks_are_as_frequent_as_they_are_cheap(clock):
+def test_pause_between_full_scans_is_proportional_to_their_cost(clock):
     mine, view = claim_scope.ClaimScope(), ClaimView("2026-01-01", "[1]")
     assert mine.look() == ClaimView()
     clock[0] += 0.1  # the duration of the scan
@@ -186,7 +186,7 @@ def test_whole_looks_are_as_frequent_as_they_are_cheap(clock):
     assert mine.may_bring(EVERYTHING)
 
 
-def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, monkeypatch):
+def test_empty_claim_for_one_kind_of_function_does_not_delay_other_kinds(clock, monkeypatch):
     monkeypatch.setattr(registry, "async_paths", {"a"})
     mine = claim_scope.ClaimScope()
     one_sided = a_demand("async", "suspect", left_out=["p"])
@@ -208,7 +208,7 @@ def test_a_look_in_vain_for_one_kind_of_function_holds_up_no_other_kind(clock, m
 
 
 @pytest.mark.thorough
-def test_a_late_task_starts_with_the_next_whole_look_of_an_idle_worker(commits, monkeypatch):
+def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long
     backend = task_backends["default"]
     worker = Worker(backend, backend.settings, Wanted("default"))

@@ -76,7 +76,7 @@ def columns_for(arrow):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("arrow", ARROWS, ids=lambda arrow: f"{arrow.source} {arrow.verb} {arrow.target}")
-def test_every_arrow_happens(run, arrow):
+def test_every_listed_transition_can_happen(run, arrow):
     task = a_task(arrow.source, **columns_for(arrow))
     VERBS[arrow.verb](run, task)
     assert fresh(task).state == arrow.target
@@ -85,7 +85,7 @@ def test_every_arrow_happens(run, arrow):
 @pytest.mark.parametrize(
     ("state", "verb"), [pair for pair in product(State, VERBS) if pair not in DOES_SOMETHING], ids=str
 )
-def test_no_other_verb_changes_anything(run, state, verb):
+def test_operation_in_the_wrong_state_changes_nothing(run, state, verb):
     # The caller has the right lease number and the lease has expired, so only the state can prevent the change.
     overdue = {"lease_until": ago(5), "run_at": ago(5)} if state == State.RUNNING else {}
     task = a_task(state, **{"lease": 1, "worker_id": WORKER, "lost": 1, **overdue})
@@ -95,7 +95,7 @@ def test_no_other_verb_changes_anything(run, state, verb):
     assert everything() == before
 
 
-def test_there_is_no_arrow_that_the_table_does_not_show(run):
+def test_no_unlisted_transition_can_happen(run):
     seen = set()
     spent = {"max_attempts": 1, "lost": MAX_LOST - 1, "interrupted": MAX_INTERRUPTED - 1}
     cancel, waits = {"cancel_requested_at": Now()}, [{"awaits": "dead"}, {"awaits": "ended"}]
@@ -145,7 +145,7 @@ def test_a_result_of_none_is_null_in_json(run):
 
 
 @pytest.mark.parametrize("verb", ["fail", "time out"])
-def test_a_failure_waits_its_delay_by_the_clock_of_the_database(run, verb):
+def test_retry_delay_uses_the_database_clock(run, verb):
     task = a_task(State.RUNNING)
     assert settle(verb, run, task) == Settled(State.PENDING)
     [[waits]] = run("SELECT run_at - statement_timestamp() FROM dhara_task", {})
@@ -155,14 +155,14 @@ def test_a_failure_waits_its_delay_by_the_clock_of_the_database(run, verb):
 
 @pytest.mark.parametrize("verb", ["fail", "time out"])
 @pytest.mark.parametrize("lost", [0, 2])
-def test_failed_runs_alone_use_up_the_attempts(run, verb, lost):
+def test_only_failed_runs_count_toward_max_attempts(run, verb, lost):
     last = a_task(State.RUNNING, failures=2, lost=lost, max_attempts=3)
     not_last = a_task(State.RUNNING, failures=1, lost=lost, max_attempts=3)
     assert settle(verb, run, last).state == State.DEAD
     assert settle(verb, run, not_last).state == State.PENDING
 
 
-def test_a_budget_that_was_lowered_below_what_is_spent_ends_at_the_next_failure(run):
+def test_task_already_over_max_attempts_dies_at_its_next_failure(run):
     assert settle("fail", run, a_task(State.RUNNING, failures=9, max_attempts=2)).state == State.DEAD
 
 
@@ -170,7 +170,7 @@ def test_a_budget_that_was_lowered_below_what_is_spent_ends_at_the_next_failure(
 @pytest.mark.parametrize(
     ("verb", "counter"), [("snooze", "snoozed"), ("hand back", None), ("interrupt", "interrupted")]
 )
-def test_what_is_no_failure_spends_no_attempt(run, verb, counter):
+def test_snooze_requeue_and_interruption_do_not_use_an_attempt(run, verb, counter):
     task = a_task(State.RUNNING, max_attempts=1)
     assert settle(verb, run, task).state == State.PENDING
     counted = {name: getattr(fresh(task), name) for name in ("failures", "lost", "interrupted", "snoozed")}
@@ -189,7 +189,7 @@ def test_interruptions_have_a_budget_of_their_own(run, failures):
 @pytest.mark.parametrize(
     ("verb", "state"), [(verb, State.COMPLETED if verb == "complete" else State.CANCELED) for verb in OUTCOMES]
 )
-def test_of_a_run_that_was_asked_to_stop_only_a_success_counts(run, verb, state):
+def test_run_that_was_asked_to_stop_ends_canceled_unless_it_succeeds(run, verb, state):
     task = a_task(State.RUNNING, cancel_requested_at=Now())
     assert settle(verb, run, task) == Settled(state)
     assert fresh(task).finished_at is not None
@@ -204,26 +204,26 @@ def test_a_lost_run_that_was_asked_to_stop_ends_canceled(run):
 
 
 @pytest.mark.parametrize("verb", ["interrupt", "hand back", "rescue"])
-def test_a_task_that_was_taken_from_its_run_keeps_its_place(run, verb):
+def test_requeued_task_keeps_its_position_in_the_queue(run, verb):
     task = a_task(State.RUNNING, lease_until=ago(1), run_at=ago(500))
     before = fresh(task).run_at
     VERBS[verb](run, task)
     assert (fresh(task).state, fresh(task).run_at) == (State.PENDING, before)
 
 
-def test_a_retry_without_delay_stands_behind_who_waits_already(run):
+def test_retry_without_delay_queues_behind_waiting_tasks(run):
     failing, waiting = a_task(State.RUNNING, run_at=ago(500)), a_task(run_at=ago(5))
     lifecycle.settle(run, WORKER, [an_ending(failing, outcome=Failed(BOOM, 0.0))], max_interrupted=3)
     assert [task.id for task in Task.objects.ready()] == [waiting.id, failing.id]
 
 
-def test_a_hand_back_with_a_delay_moves_the_task(run):
+def test_requeue_with_a_delay_postpones_the_task(run):
     task = a_task(State.RUNNING)
     lifecycle.settle(run, WORKER, [an_ending(task, outcome=HandedBack(30.0), seconds=None)], max_interrupted=3)
     assert not Task.objects.ready().exists()
 
 
-def test_a_task_that_was_handed_back_unstarted_was_never_started(run):
+def test_task_requeued_before_it_started_has_no_start_time(run):
     task = a_task()
     [claimed] = claim(run).claims
     ending = Ending(task.id, claimed.lease, HandedBack(), None)
@@ -231,7 +231,7 @@ def test_a_task_that_was_handed_back_unstarted_was_never_started(run):
     assert (fresh(task).started_at, fresh(task).attempted_at, fresh(task).lease) == (None, None, 1)
 
 
-def test_a_first_run_keeps_its_start_when_later_ones_come(run):
+def test_started_at_is_not_changed_by_later_runs(run):
     task = a_task(State.RUNNING, started_at=ago(900), attempted_at=ago(5))
     before = fresh(task).started_at
     settle("fail", run, task)
@@ -273,7 +273,7 @@ def test_two_hundred_endings_of_all_kinds_are_settled_in_one_statement(execute):
     assert Attempt.objects.count() == sum(verb in ("fail", "time out", "discard") for verb in verbs)
 
 
-def test_answers_come_in_the_order_of_the_endings(run):
+def test_settle_returns_results_in_input_order(run):
     tasks = [a_task(State.RUNNING) for _ in range(20)]
     kept = [task for n, task in enumerate(tasks) if n % 3]
     Task.objects.exclude(pk__in=[task.pk for task in kept]).delete()
@@ -281,7 +281,7 @@ def test_answers_come_in_the_order_of_the_endings(run):
     assert [answer.refused for answer in answers] == [task not in kept for task in tasks]
 
 
-def test_an_old_run_is_not_told_the_success_of_the_new_one_in_the_same_batch(run):
+def test_old_run_is_refused_when_settled_in_one_batch_with_the_new_run(run):
     task = a_task(State.RUNNING, lease=2)
     endings = [an_ending(task, "fail", lease=1), an_ending(task, lease=2)]
     answers = lifecycle.settle(run, WORKER, endings, max_interrupted=3)
@@ -307,7 +307,7 @@ def test_only_a_lease_that_is_gone_is_refused(run):
 
 
 @pytest.mark.parametrize("ends", [State.PENDING, State.DEAD, State.CANCELED, State.COMPLETED])
-def test_who_has_completed_a_task_is_not_told_that_it_is_lost(run, ends):
+def test_renewal_is_not_refused_for_a_task_that_the_run_has_completed(run, ends):
     """The response to an atomic function's COMMIT may still be in transit on the function's own connection."""
     task = a_task(ends, lease=4, worker_id=WORKER)
     renewal = lifecycle.renew(run, WORKER, [(task.id, 4)], lease_seconds=30.0)
@@ -326,7 +326,7 @@ def test_a_renewal_is_the_heartbeat_of_the_worker(run):
     assert Worker.objects.filter(heartbeat_at__gt=ago(10)).exists()
 
 
-def test_a_report_keeps_what_it_does_not_mention(run):
+def test_report_leaves_omitted_fields_unchanged(run):
     task = a_task(State.RUNNING, progress={"done": 1}, checkpoint="start")
     assert lifecycle.report(run, [Report(task.id, 1, '{"done": 2}', None)]) == {(task.id, 1)}
     assert (fresh(task).progress, fresh(task).checkpoint) == ({"done": 2}, "start")
@@ -372,7 +372,7 @@ def test_a_second_cancel_does_not_move_the_time_of_the_first(run):
 
 
 @pytest.mark.parametrize("state", FINAL)
-def test_a_cancel_that_comes_too_late_says_so(run, state):
+def test_cancel_of_a_finished_task_returns_finished(run, state):
     task = a_task(state)
     assert lifecycle.cancel(run, task.id) == "finished"
 
@@ -405,7 +405,7 @@ def test_a_revived_task_counts_its_attempts_from_one_and_appends_to_its_history(
 
 
 @pytest.mark.parametrize("state", [State.PENDING, State.RUNNING, State.COMPLETED])
-def test_what_did_not_fail_cannot_be_revived(run, state):
+def test_only_dead_or_canceled_tasks_can_be_revived(run, state):
     assert lifecycle.revive(run, a_task(state).id) is False
 
 
@@ -445,7 +445,7 @@ def test_a_bulk_action_counts_rows_that_somebody_has_locked_as_busy(sessions):
 
 
 @pytest.mark.fast
-def test_a_claim_brings_what_the_run_needs(run):
+def test_claim_returns_all_columns_that_the_run_needs(run):
     task = a_task(
         payload={"args": [{"ä": [1, None]}], "kwargs": {"b": 2.5}},
         function="shop.send",
@@ -472,7 +472,7 @@ def test_a_claim_brings_what_the_run_needs(run):
     assert after.lease_until - after.attempted_at == timedelta(seconds=30)
 
 
-def test_a_claim_brings_every_attempt_and_the_newest_tracebacks(run):
+def test_claim_returns_every_attempt_but_only_the_newest_tracebacks(run):
     """270 attempts with the largest tracebacks that may be kept: more than PostgreSQL can hold in one JSON value."""
     task, neighbour = a_task(failures=270, max_attempts=1000), a_task()
     run(
@@ -499,7 +499,7 @@ def test_every_claim_of_a_task_has_a_higher_lease_than_the_one_before(run):
     assert claim(run).claims[0].lease == 43
 
 
-def test_waiting_time_counts_from_when_the_task_was_both_due_and_there(run):
+def test_waiting_time_counts_from_the_later_of_run_at_and_enqueued_at(run):
     a_task(run_at=ago(500), enqueued_at=ago(40))
     a_task(run_at=ago(20), enqueued_at=ago(900))
     assert [round(claimed.waited) for claimed in claim(run).claims] == [40, 20]
@@ -523,7 +523,7 @@ def _an_hour_ago(execute):
     return moment
 
 
-def test_a_small_claim_takes_the_first_of_that_order(run):
+def test_small_claims_take_tasks_in_priority_order(run):
     tasks = [a_task(priority=n % 3, run_at=ago(100 - n), queue=f"q{n % 2}") for n in range(12)]
     best = sorted(tasks, key=lambda task: (-task.priority, fresh(task).run_at))
     taken = [task for _ in range(6) for task in ids(claim(run, limit=2).claims)]
@@ -544,7 +544,7 @@ def test_a_claim_takes_no_more_than_its_limit(run):
     assert Task.objects.running().count() == 10
 
 
-def test_a_claim_of_nothing_reads_the_commands_only(run):
+def test_claim_with_limit_zero_only_reads_commands(run):
     a_task(), a_task(lost=1)
     mine = Command.objects.create(worker_id=WORKER, verb="DRAIN", argument={"why": "deploy"})
     Command.objects.create(worker_id=OTHER_WORKER, verb="DRAIN")
@@ -555,7 +555,7 @@ def test_a_claim_of_nothing_reads_the_commands_only(run):
     assert not Task.objects.running().exists()
 
 
-def test_commands_are_read_in_their_order_beside_the_tasks(run):
+def test_claim_returns_commands_in_order_along_with_tasks(run):
     task = a_task()
     made = [Command.objects.create(worker_id=WORKER, verb=verb) for verb in ("STACKS", "CANCEL", "DRAIN")]
     haul = claim(run)
@@ -585,7 +585,7 @@ def test_a_worker_takes_from_its_queues_and_its_backend_only(run, wanted, taken,
     assert claimed == set(taken)
 
 
-def test_a_queue_that_is_named_twice_costs_no_task(run):
+def test_naming_a_queue_twice_does_not_shrink_the_claim(run):
     for _ in range(10):
         a_task(queue="a")
     assert len(claim(run, Wanted("default", ("a", "a")), limit=10).claims) == 10
@@ -593,7 +593,7 @@ def test_a_queue_that_is_named_twice_costs_no_task(run):
 
 @pytest.mark.parametrize("wanted", [Wanted("default"), Wanted("default", ("open", "paused"))], ids=str)
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_paused_queue_gives_nothing_until_it_is_opened_again(run, wanted, lost):
+def test_paused_queue_is_not_claimed_from_until_it_is_resumed(run, wanted, lost):
     open_, paused = a_task(queue="open", lost=lost), a_task(queue="paused", lost=lost)
     queue = Queue.objects.create(backend="default", name="paused", paused_at=Now())
     Queue.objects.create(backend="other", name="open", paused_at=Now())
@@ -603,7 +603,7 @@ def test_a_paused_queue_gives_nothing_until_it_is_opened_again(run, wanted, lost
     assert ids(claim(run, wanted).claims) == [paused.id]
 
 
-def test_unknown_functions_are_left_for_others_and_stand_in_nobodys_way(run):
+def test_unknown_functions_are_skipped_and_do_not_block_other_tasks(run):
     unknown = [a_task(function="later.release", run_at=ago(99), lost=n % 2) for n in range(6)]
     known = a_task()
     assert ids(claim(run, limit=3, unknown={"later.release"}).claims) == [known.id]
@@ -611,7 +611,7 @@ def test_unknown_functions_are_left_for_others_and_stand_in_nobodys_way(run):
     assert Task.objects.pending().count() == len(unknown) - 4
 
 
-def test_a_worker_takes_as_many_suspects_as_it_asks_for_and_their_neighbours_go_on(run):
+def test_claim_limits_suspects_without_blocking_other_tasks(run):
     suspects = [a_task(lost=1, run_at=ago(99)) for _ in range(3)]
     innocent = [a_task() for _ in range(4)]
     first = claim(run, suspects=1).claims
@@ -621,7 +621,7 @@ def test_a_worker_takes_as_many_suspects_as_it_asks_for_and_their_neighbours_go_
     assert len(claim(run, suspects=1).claims) == 1
 
 
-def test_a_suspect_stands_in_the_order_like_anybody(run):
+def test_suspects_are_ordered_by_priority_like_other_tasks(run):
     suspect = a_task(lost=1, priority=3)
     higher, lower = a_task(priority=4), a_task(priority=2)
     assert ids(claim(run).claims) == [higher.id, suspect.id, lower.id]
@@ -655,7 +655,7 @@ def test_queues_of_one_priority_share_a_claim_fairly(run):
     assert {queue: taken.count(queue) for queue in set(taken)} == {"q0": 10, "q1": 10, "q2": 10}
 
 
-def test_a_claim_of_one_starves_no_queue_of_that_priority(run):
+def test_single_task_claims_starve_no_queue_of_equal_priority(run):
     for n in range(400):
         a_task(queue=f"q{n % 4}")
     taken = [claimed.queue for _ in range(100) for claimed in claim(run, limit=1).claims]
@@ -663,7 +663,7 @@ def test_a_claim_of_one_starves_no_queue_of_that_priority(run):
     assert all(taken.count(f"q{n}") >= 5 for n in range(4))
 
 
-def test_what_a_queue_leaves_of_its_share_goes_to_the_others_of_its_priority_first(run):
+def test_unused_share_goes_to_queues_of_the_same_priority_first(run):
     for n in range(20):
         a_task(queue="long", run_at=ago(100 - n))
         a_task(queue="low", priority=-1, run_at=ago(1000))
@@ -682,7 +682,7 @@ def test_many_nearly_empty_queues_do_not_make_a_claim_small(run):
     assert all(taken.count(f"q{n}") >= 7 for n in range(3))  # a share is a 33rd of 200
 
 
-def test_a_queue_that_is_nearly_empty_leaves_its_share_to_higher_and_lower_priorities(run):
+def test_lower_priority_tasks_fill_the_rest_of_a_claim(run):
     high, low = [a_task(priority=9) for _ in range(3)], [a_task(queue="low") for _ in range(20)]
     taken = ids(claim(run, limit=10).claims)
     assert taken[:3] == [task.id for task in sorted(high, key=lambda task: (fresh(task).run_at, task.id))]
@@ -714,7 +714,7 @@ def test_a_claim_of_ten_changes_ten_rows_whatever_the_plan(run, settings, queues
     assert Task.objects.running().count() == 15
 
 
-def test_the_obvious_claim_changes_more_than_its_limit_in_that_plan(run):
+def test_naive_claim_query_can_exceed_its_limit(run):
     """This is why claims use a materialized CTE. If PostgreSQL ever changes this behavior, the CTE is not needed."""
     Task.objects.bulk_create(_rows(300))
     for name in ("hashjoin", "mergejoin", "material", "memoize", "hashagg", "sort"):
@@ -789,7 +789,7 @@ def lose(run, task):
     return claimed
 
 
-def test_a_run_that_never_started_costs_no_attempt_where_that_would_be_the_last(run):
+def test_losing_an_unstarted_run_does_not_use_the_last_attempt(run):
     task = a_task(interrupted=1, max_attempts=1, started_at=ago(50), error_class="tests.Boom")
     before = fresh(task)
     late = lose(run, task)
@@ -802,7 +802,7 @@ def test_a_run_that_never_started_costs_no_attempt_where_that_would_be_the_last(
     assert answer == Settled(None, refused=True)
 
 
-def test_a_run_that_never_started_is_free_twenty_times(run):
+def test_task_dies_after_more_than_twenty_lost_unstarted_runs(run):
     task, states = a_task(max_attempts=1), []
     while State.DEAD not in states:
         lose(run, task)
@@ -810,7 +810,7 @@ def test_a_run_that_never_started_is_free_twenty_times(run):
     assert states == [State.PENDING] * 20 + [State.DEAD]
 
 
-def test_a_run_that_started_costs_an_attempt(run):
+def test_losing_a_started_run_uses_an_attempt(run):
     task = a_task(max_attempts=1)
     claimed = lose(run, task)
     assert claimed.tells_start
@@ -820,7 +820,7 @@ def test_a_run_that_started_costs_an_attempt(run):
     assert lifecycle.start(run, [key]) == set()
 
 
-def test_a_start_is_written_only_where_a_loss_would_be_the_last(run):
+def test_run_records_its_start_only_if_losing_it_would_kill_the_task(run):
     a_task(max_attempts=2)
     a_task(max_attempts=9, priority=-1)
     assert [claimed.tells_start for claimed in claim(run, max_lost=MAX_LOST).claims] == [False, False]
@@ -830,7 +830,7 @@ def test_a_start_is_written_only_where_a_loss_would_be_the_last(run):
     assert [claimed.tells_start for claimed in claim(run).claims] == [False]
 
 
-def test_what_was_handed_back_unstarted_keeps_the_start_of_its_first_run(run):
+def test_requeueing_an_unstarted_run_keeps_the_earlier_started_at(run):
     task = a_task(max_attempts=1, started_at=ago(50))
     before = fresh(task)
     [claimed] = claim(run, max_lost=MAX_LOST).claims
@@ -838,7 +838,7 @@ def test_what_was_handed_back_unstarted_keeps_the_start_of_its_first_run(run):
     assert fresh(task).started_at == before.started_at
 
 
-def test_what_is_settled_after_an_outage_began_when_it_began(run):
+def test_outcome_written_after_an_outage_keeps_its_real_start_and_end_times(run):
     task = a_task(State.RUNNING)
     ending = an_ending(task, "fail", seconds=2.0)._replace(ended=monotonic() - 50)
     lifecycle.settle(run, WORKER, [ending], max_interrupted=MAX_INTERRUPTED)
@@ -852,7 +852,7 @@ def a_worker(**columns):
     return Worker.objects.create(id=WORKER, name="w", host="h", pid=1, concurrency=1, lease_seconds=30, **columns)
 
 
-def test_a_worker_that_gives_signs_of_life_has_another_lease_to_renew(run):
+def test_worker_with_a_recent_heartbeat_gets_extra_time_to_renew(run):
     worker = a_worker(heartbeat_at=ago(29))
     task = a_task(State.RUNNING, lease_until=ago(29))
     assert rescue(run, task) == []
@@ -861,17 +861,17 @@ def test_a_worker_that_gives_signs_of_life_has_another_lease_to_renew(run):
 
 
 @pytest.mark.parametrize("columns", [{"heartbeat_at": ago(30)}, {"heartbeat_at": ago(0), "stopped_at": ago(0)}])
-def test_what_a_silent_or_stopped_worker_held_is_taken_when_its_lease_runs_out(run, columns):
+def test_tasks_of_a_silent_or_stopped_worker_are_rescued_when_the_lease_expires(run, columns):
     a_worker(**columns)
     assert len(rescue(run, a_task(State.RUNNING, lease_until=ago(0.001)))) == 1
 
 
-def test_a_worker_that_never_renews_a_task_loses_it_for_all_its_signs_of_life(run):
+def test_task_that_is_never_renewed_is_rescued_despite_heartbeats(run):
     a_worker(heartbeat_at=ago(0))
     assert len(rescue(run, a_task(State.RUNNING, lease_until=ago(30)))) == 1
 
 
-def test_a_rescue_that_comes_too_late_takes_nothing(run):
+def test_rescue_statement_does_nothing_after_its_deadline(run):
     a_task(State.RUNNING, lease_until=ago(3600))
     [[now]] = run("SELECT extract(epoch FROM statement_timestamp())::float8", {})
     budget = {"max_lost": 3, "grace_seconds": 0.0}
@@ -879,7 +879,7 @@ def test_a_rescue_that_comes_too_late_takes_nothing(run):
     assert len(lifecycle.rescue(run, "default", "default", **budget, until=now + 60)) == 1
 
 
-def test_what_is_spared_keeps_its_run_and_is_abandoned_no_more(run):
+def test_extending_expired_leases_prevents_their_rescue(run):
     task, live = a_task(State.RUNNING, lease_until=ago(1)), a_task(State.RUNNING, lease_until=ahead(1))
     assert lifecycle.spare(run, "default", "default", lease_seconds=60.0) == 1
     assert [fresh(each).lease for each in (task, live)] == [task.lease, live.lease]
@@ -892,7 +892,7 @@ def test_what_is_spared_keeps_its_run_and_is_abandoned_no_more(run):
     assert rescue(run, task) == []
 
 
-def test_nothing_is_rescued_in_the_grace_after_a_start_of_the_server(run):
+def test_nothing_is_rescued_in_the_grace_period_after_a_server_start(run):
     task = a_task(State.RUNNING, lease_until=ago(3600))
     [[up]] = run("SELECT extract(epoch FROM statement_timestamp() - pg_postmaster_start_time())::float8", {})
     assert rescue(run, task, grace_seconds=up + 60) == []
@@ -910,7 +910,7 @@ def seen(seconds, grace=-60, backend="default"):
     ReaperContact.objects.create(backend=backend, seen_at=ago(seconds), grace_until=ahead(grace))
 
 
-def test_the_grace_of_an_outage_is_one_lease_for_whichever_reaper_comes_first(run):
+def test_all_reapers_share_a_grace_period_of_one_lease_after_an_outage(run):
     [[up]] = run("SELECT extract(epoch FROM statement_timestamp() - pg_postmaster_start_time())::float8", {})
     sleep(max(5.6 - up, 0))  # a server start has a grace period, too
     assert [meet(run), meet(run)] == [5, 5]  # no earlier check-in is recorded
@@ -923,13 +923,13 @@ def test_the_grace_of_an_outage_is_one_lease_for_whichever_reaper_comes_first(ru
     assert meet(run, "other") == 5
 
 
-def test_a_clock_that_was_wrong_for_a_while_does_not_stop_rescues_for_longer_than_a_lease(run):
+def test_clock_that_was_ahead_delays_rescues_by_at_most_one_lease(run):
     seen(-5000, grace=5000)
     assert meet(run) == 5
     assert ReaperContact.objects.filter(seen_at__lte=Now(), grace_until__lte=ahead(5)).exists()
 
 
-def test_a_reaper_does_not_wait_for_a_contact_that_somebody_has_locked(sessions):
+def test_reaper_does_not_wait_for_a_locked_check_in_row(sessions):
     seen(4)
     holder, reaper, watcher = sessions(3)
     holder.begin()
@@ -938,7 +938,7 @@ def test_a_reaper_does_not_wait_for_a_contact_that_somebody_has_locked(sessions)
     holder.end()
 
 
-def test_a_rescue_takes_at_most_its_limit_and_no_live_run_stands_in_its_way(run):
+def test_rescue_respects_its_limit_and_skips_live_runs(run):
     for n in range(20):
         a_task(State.RUNNING, id=UUID(int=n + 1), lease_until=ahead(60))
     for n in range(20):
@@ -952,7 +952,7 @@ def test_a_rescue_leaves_other_backends_alone(run):
     assert rescue(run, Task(backend="default")) == []
 
 
-def test_a_lease_runs_by_the_clock_of_the_database_not_by_the_start_of_the_transaction(run):
+def test_lease_expiry_uses_statement_time_rather_than_transaction_time(run):
     # now() is constant within a transaction, but statement_timestamp() advances.
     task = a_task()
     [claimed] = lifecycle.claim(
@@ -962,7 +962,7 @@ def test_a_lease_runs_by_the_clock_of_the_database_not_by_the_start_of_the_trans
     assert [rescued.id for rescued in rescue(run, task)] == [claimed.id]
 
 
-def test_no_statement_asks_a_clock_that_stands_still_or_runs_on():
+def test_statements_use_only_statement_timestamp():
     """now() is the transaction's start; clock_timestamp() changes from row to row and can't be an index condition."""
     claim_module = _module("claim")
     statements = [claim_module._statement("default", named=named) for named in (True, False)]
@@ -999,7 +999,7 @@ def test_pruning_deletes_old_tasks_of_one_state_with_their_attempts(run, state):
     assert set(Attempt.objects.values_list("task_id", flat=True)) == left
 
 
-def test_keyed_tasks_stay_longer_and_never_shorter(run):
+def test_tasks_with_an_idempotency_key_use_the_longer_retention(run):
     keyed = a_task(State.COMPLETED, finished_at=ago(100), idempotency_key="k")
     a_task(State.COMPLETED, finished_at=ago(100))
     assert lifecycle.prune(run, "default", "default", State.COMPLETED, older_than=50, keyed_older_than=200) == 1
@@ -1022,7 +1022,7 @@ def test_pruning_leaves_other_backends_alone(run):
 # ------------------------------------------------------------------------------------------------------- the whole
 
 
-def test_a_whole_life_on_a_session_like_a_workers(sessions):
+def test_full_lifecycle_works_on_a_worker_session(sessions):
     """A worker's session uses server-side parameters and psycopg's own type adapters, not Django's."""
     [session] = sessions(1)
     task, run = a_task(max_attempts=2, metadata={"a": 1}), session.execute
@@ -1048,7 +1048,7 @@ def test_a_whole_life_on_a_session_like_a_workers(sessions):
     assert everything()[:2] == [[], []]
 
 
-def test_an_interruption_that_costs_nothing_leaves_no_error_on_the_task(run):
+def test_interruption_within_the_limit_records_no_error(run):
     task = a_task()
     claimed = claim(run).claims[0]
     lifecycle.settle(run, WORKER, [Ending(task.id, claimed.lease, OUTCOMES["interrupt"], 1.0)], max_interrupted=3)
@@ -1075,7 +1075,7 @@ def test_a_running_task_that_is_canceled_twice_gets_one_command(run):
         ("text", []),
     ],
 )
-def test_an_array_reads_back_as_it_was(run, type_, values):
+def test_array_parameters_round_trip(run, type_, values):
     [[found]] = run(f"SELECT %(values)s::{type_}[]", {"values": array(values)})
     expected = [UUID(value) if type_ == "uuid" and isinstance(value, str) else value for value in values]
     assert found == expected

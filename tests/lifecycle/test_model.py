@@ -51,7 +51,7 @@ OPERATORS = {"cancel": cancel, "revive": revive, "run_now": run_now}
 
 
 @pytest.mark.fast
-def test_the_model_takes_the_arrows_of_the_table_and_no_others():
+def test_model_makes_exactly_the_listed_transitions():
     cancels, budgets = (None, -200.0), ({}, {"max_attempts": 1, "lost": 2, "interrupted": 2})
     seen = set()
     for start, verb, canceled_at, budget in product(filter(None, STARTS.values()), PURE, cancels, budgets):

@@ -237,7 +237,7 @@ def test_no_statement_costs_more_because_the_table_is_large(without_statistics, 
 
 
 @pytest.mark.timeout(600)
-def test_the_overview_reads_no_table_of_tasks_as_a_whole(without_statistics):
+def test_overview_does_no_sequential_scan_of_tasks(without_statistics):
     fill(150_000, State.COMPLETED)
     fill(3000, State.DEAD)
     fill(20_000, queue="'queue ' || n % 50", priority="n % 3")
@@ -256,7 +256,7 @@ def test_the_overview_reads_no_table_of_tasks_as_a_whole(without_statistics):
         run("VACUUM ANALYZE dhara_task")
 
 
-def test_while_a_snapshot_is_held_a_look_from_its_place_walks_over_no_claimed_task(without_statistics, other_session):
+def test_partial_scan_skips_dead_index_entries_while_an_old_snapshot_is_held(without_statistics, other_session):
     wanted = Wanted("default", ("default",))
     fill(40_000)
     with other_session.cursor() as cursor:
@@ -278,7 +278,7 @@ def test_while_a_snapshot_is_held_a_look_from_its_place_walks_over_no_claimed_ta
         cursor.execute("ROLLBACK")
 
 
-def test_the_end_of_a_member_costs_no_more_because_its_set_is_large(transactional_db):
+def test_cost_of_ending_a_member_does_not_grow_with_its_set(transactional_db):
     fill(20_000)
     run(f"INSERT INTO dhara_link (owner_id, upstream_id, kind) SELECT '{WORKER}', id, 'PART' FROM dhara_task")
     run("ANALYZE dhara_link, dhara_task")

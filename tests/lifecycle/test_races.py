@@ -61,7 +61,7 @@ def test_eight_workers_claim_five_hundred_tasks_each_exactly_once(sessions, susp
     assert len(taken) == 500
 
 
-def test_nobody_waits_for_a_due_row_that_somebody_has_locked(sessions):
+def test_claim_skips_locked_rows_without_waiting(sessions):
     holder, worker, watcher = sessions(3)
     held, free = a_task(priority=9), a_task()
     suspect = a_task(priority=9, lost=1)
@@ -77,7 +77,7 @@ def test_nobody_waits_for_a_due_row_that_somebody_has_locked(sessions):
 
 
 @pytest.mark.fast
-def test_a_failure_after_a_cancel_is_no_retry(sessions):
+def test_failure_after_a_cancel_is_not_retried(sessions):
     operator, worker, watcher = sessions(3)
     task = a_task(State.RUNNING)
     operator.begin()
@@ -87,7 +87,7 @@ def test_a_failure_after_a_cancel_is_no_retry(sessions):
     assert settle("fail", worker.execute, task) == Settled(State.CANCELED)
 
 
-def test_a_cancel_waits_for_the_settle_and_tells_what_came_of_it(sessions):
+def test_cancel_waits_for_a_concurrent_settle_and_reports_the_result(sessions):
     operator, worker, watcher = sessions(3)
     for how, answer, state in (("COMMIT", "finished", State.COMPLETED), ("ROLLBACK", "requested", State.RUNNING)):
         task = a_task(State.RUNNING)
@@ -145,7 +145,7 @@ def test_a_late_run_neither_renews_nor_reports_once_another_run_has_the_task(ses
 
 
 @pytest.mark.parametrize("verb", ["complete", "renew", "report"])
-def test_a_missing_fence_is_noticed(sessions, verb):
+def test_detects_a_missing_lease_check(sessions, verb):
     late, others = sessions(2)
     late.planted = [(f"AND task.lease = {row}.lease", "") for row in ("ending", "held", "mine", "report")]
     with pytest.raises(AssertionError, match="not its own"):
@@ -208,7 +208,7 @@ def _renew(execute, leases):
     return lifecycle.renew(execute, WORKER, leases, lease_seconds=30.0)
 
 
-def test_a_worker_whose_own_row_is_locked_renews_all_the_same(sessions):
+def test_worker_renews_leases_even_if_its_own_row_is_locked(sessions):
     from django_dhara.models import Worker
 
     admin, worker, watcher = sessions(3)
@@ -259,7 +259,7 @@ def copies_of(task):
 
 
 @pytest.mark.fast
-def test_a_copy_is_the_call_anew_and_the_task_stays_as_it_was(sessions):
+def test_copy_is_a_new_task_and_leaves_the_original_unchanged(sessions):
     [one] = sessions(1)
     options = {"queue": "mail", "priority": 3, "max_attempts": 2, "timeout": 9.0, "metadata": {"tenant": 1}}
     task = a_task(State.DEAD, idempotency_key="k", lease=4, failures=2, checkpoint="here", **options)
@@ -304,7 +304,7 @@ def test_a_task_is_copied_again_after_another_run_or_when_its_copy_is_gone(sessi
 
 
 @pytest.mark.parametrize("state", [State.PENDING, State.RUNNING, State.COMPLETED])
-def test_what_is_neither_dead_nor_canceled_is_not_copied(sessions, state):
+def test_only_dead_or_canceled_tasks_are_copied(sessions, state):
     [one] = sessions(1)
     task = a_task(state)
     tally = lifecycle.copy_all(one.execute, {task.id: UUID(int=1), UUID(int=5): UUID(int=2)})
@@ -312,7 +312,7 @@ def test_what_is_neither_dead_nor_canceled_is_not_copied(sessions, state):
     assert not copies_of(task)
 
 
-def test_a_task_that_is_being_revived_is_copied_by_nobody(sessions):
+def test_task_that_is_being_revived_is_not_copied(sessions):
     operator, other, watcher = sessions(3)
     task = a_task(State.DEAD)
     operator.begin()
@@ -345,7 +345,7 @@ def test_a_task_that_is_being_revived_is_not_pruned(sessions):
     assert (fresh(task).state, Attempt.objects.count()) == (State.PENDING, 1)
 
 
-def test_who_revives_a_task_that_is_being_pruned_learns_that_it_is_gone(sessions):
+def test_reviving_a_task_that_is_being_pruned_reports_it_missing(sessions):
     operator, pruner, watcher = sessions(3)
     task = a_task(State.DEAD, finished_at=ago(900))
     pruner.begin()
@@ -431,7 +431,7 @@ class Player:
         self.dice.choice((lifecycle.cancel, lifecycle.revive, lifecycle.run_now))(self.execute, some[0])
 
 
-def test_six_players_with_thirty_tasks_take_only_arrows_and_never_deadlock(sessions, changes):
+def test_random_concurrent_operations_make_only_valid_transitions_and_never_deadlock(sessions, changes):
     seed = random.randrange(1_000_000)  # derived from pytest-randomly's seed, which is printed
     for n in range(30):
         a_task(max_attempts=1000, priority=n % 3, queue=f"q{n % 2}")

@@ -31,7 +31,7 @@ def contact(**columns):
     apps.get_model("dhara", "ReaperContact").objects.update_or_create(backend="default", defaults=columns)
 
 
-def test_a_reaper_that_starts_after_an_outage_takes_nothing_for_a_lease(db):
+def test_reaper_started_after_an_outage_rescues_nothing_for_one_lease(db):
     task = a_task(State.RUNNING, lease_until=ago(60))
     first = a_reaper()
     first.tick(on("default"))
@@ -47,14 +47,14 @@ def test_a_reaper_that_starts_after_an_outage_takes_nothing_for_a_lease(db):
     assert (fresh(task).state, third.is_waiting) == (State.PENDING, False)
 
 
-def test_a_reaper_waits_for_nothing_where_no_lease_has_run_out(db):
+def test_reaper_does_not_wait_if_no_lease_has_expired(db):
     a_task(State.RUNNING)
     reaper = a_reaper()
     reaper.tick(on("default"))
     assert not reaper.is_waiting
 
 
-def test_a_reaper_that_looks_once_stays_until_the_grace_is_over(db):
+def test_reaper_with_once_waits_until_the_grace_period_is_over(db):
     contact(seen_at=ago(0), grace_until=ahead(1))
     task = a_task(State.RUNNING, lease_until=ago(60))
     said = io.StringIO()
@@ -63,7 +63,7 @@ def test_a_reaper_that_looks_once_stays_until_the_grace_is_over(db):
     assert fresh(task).state == State.PENDING
 
 
-def test_a_reaper_does_without_the_table_of_this_version(db):
+def test_reaper_works_before_its_table_is_migrated(db):
     on("default")("DROP TABLE dhara_reaper", {})
     task = a_task(State.RUNNING, lease_until=ago(60))
     a_reaper().tick(on("default"))

@@ -46,7 +46,7 @@ def is_kept(execute, task):
 
 
 @pytest.mark.parametrize(("durable", "setting"), [(True, "on"), (False, "off")])
-def test_only_the_claim_itself_does_not_wait_for_the_disk(session, durable, setting):
+def test_non_durable_claim_turns_off_synchronous_commit_only_for_itself(session, durable, setting):
     task = a_task()
     session.connection.execute("SET synchronous_commit = on")
     session.begin()
@@ -84,7 +84,7 @@ def test_a_task_with_one_attempt_still_has_to_store_its_start(session):
 
 
 @pytest.mark.parametrize("verb", ["claim", "cancel"])
-def test_it_is_too_late_after_another_claim_or_a_cancel(session, verb):
+def test_claim_is_not_repeated_after_another_claim_or_a_cancel(session, verb):
     task = undone(session)
     VERBS[verb](session.execute, task)
     before = row(task)
@@ -92,7 +92,7 @@ def test_it_is_too_late_after_another_claim_or_a_cancel(session, verb):
     assert row(task) == before
 
 
-def test_a_task_that_was_put_off_meanwhile_waits(session):
+def test_claim_is_not_repeated_if_the_task_was_postponed(session):
     task = undone(session)
     assert VERBS["put off"](session.execute, task)
     assert not is_kept(session.execute, task)
@@ -100,7 +100,7 @@ def test_a_task_that_was_put_off_meanwhile_waits(session):
 
 
 @pytest.mark.parametrize("lock", ["UPDATE", "KEY SHARE"])
-def test_a_locked_task_is_given_up_without_waiting(sessions, lock):
+def test_reclaim_gives_up_a_locked_task_without_waiting(sessions, lock):
     mine, other, watcher = sessions(3)
     task = undone(mine)
     other.begin()
@@ -123,14 +123,14 @@ def test_a_unique_task_starts_anew_and_its_old_run_cannot_end_it(session):
 
 @pytest.mark.parametrize("state", [State.RUNNING, State.COMPLETED])
 @pytest.mark.parametrize("verb", ["complete", "fail"])
-def test_the_same_lease_of_another_worker_is_refused(session, verb, state):
+def test_settle_by_another_worker_with_the_same_lease_number_is_refused(session, verb, state):
     task = a_task(state, worker_id=OTHER_WORKER)
     before = row(task)
     assert settle(verb, session.execute, task) == REFUSED
     assert row(task) == before
 
 
-def test_of_two_atomic_runs_with_the_same_lease_and_worker_one_commits(sessions):
+def test_only_one_of_two_atomic_runs_with_the_same_lease_and_worker_commits(sessions):
     first, second, watcher = sessions(3)
     ending = an_ending(a_task(State.RUNNING))
     first.begin()
@@ -169,7 +169,7 @@ def test_an_old_outcome_does_not_settle_the_next_claim_of_the_same_worker(sessio
     assert lifecycle.settle(mine.execute, WORKER, [*runs.endings.values()], max_interrupted=1) == [REFUSED]
 
 
-def test_a_lost_run_reports_nothing_to_the_run_with_the_same_lease(session):
+def test_lost_run_cannot_write_reports_to_a_new_run_with_the_same_lease_number(session):
     task, reports = a_task(State.RUNNING, worker_id=OTHER_WORKER, attempted_at=None), Reports(lambda: None)
     run, before = Mock(key=(task.id, task.lease), worker=WORKER, lost=True), row(task)
     reports.progress(run, "1")

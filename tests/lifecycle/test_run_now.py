@@ -28,7 +28,7 @@ def run_once(row, ending, execute=here):
 
 @pytest.mark.parametrize("ending", ["snooze", "fail", "time out"])
 @pytest.mark.parametrize("state", [State.RUNNING, State.PENDING])
-def test_the_next_snooze_or_retry_is_due_at_once_and_only_that_one(db, state, ending):
+def test_run_now_makes_only_the_next_snooze_or_retry_due_immediately(db, state, ending):
     row = a_task(state)
     assert run_now(row.id) is False
     if state is State.RUNNING:
@@ -40,7 +40,7 @@ def test_the_next_snooze_or_retry_is_due_at_once_and_only_that_one(db, state, en
     assert not is_due(row)
 
 
-def test_it_outlasts_a_run_that_was_handed_back(db):
+def test_run_now_still_applies_after_the_run_is_requeued(db):
     row = a_task(State.RUNNING)
     run_now(row.id)
     settle("hand back", here, row)

@@ -115,7 +115,7 @@ def milliseconds(function, times=20):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("number", HISTORIES)
-def test_finished_rows_cost_a_claim_nothing(commits, number):  # K04
+def test_finished_rows_do_not_slow_down_a_claim(commits, number):  # K04
     many(number, State.COMPLETED)
     for _ in range(100):
         a_task()
@@ -131,7 +131,7 @@ def test_finished_rows_cost_a_claim_nothing(commits, number):  # K04
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("number", BACKLOGS)
-def test_a_backlog_of_ready_rows_costs_a_claim_nothing(commits, number):  # K06
+def test_backlog_does_not_slow_down_a_claim(commits, number):  # K06
     many(number)
     task = Task.objects.first()
     with explained() as explain:
@@ -145,7 +145,7 @@ def test_a_backlog_of_ready_rows_costs_a_claim_nothing(commits, number):  # K06
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("number", HISTORIES)
-def test_counts_for_people_stop_early_and_the_admin_opens_at_once(commits, number):  # K01, K05
+def test_counts_are_capped_and_the_admin_loads_quickly(commits, number):  # K01, K05
     many(number, State.DEAD)
     many(20_000)
     assert stats.standing("default", "default").ready == stats.COUNT_LIMIT
@@ -162,7 +162,7 @@ def test_counts_for_people_stop_early_and_the_admin_opens_at_once(commits, numbe
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("number", [pytest.param(50_000), pytest.param(2_000_000, marks=pytest.mark.slow)])
-def test_pruning_goes_in_short_statements_while_claims_go_on(commits, sessions, number):  # K03
+def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessions, number):  # K03
     many(number, State.COMPLETED)
     with connection.cursor() as cursor:
         cursor.execute(_MANY, {"number": number // 10, "state": State.PENDING, "final": False})
@@ -262,7 +262,7 @@ def most_at_once(times, seconds):
 # ------------------------------------------------------------------------------------------------------- numbers
 
 
-def test_numbers_that_grow_go_beyond_31_bits(commits):  # F13
+def test_ids_and_lease_numbers_can_exceed_31_bits(commits):  # F13
     beyond = 2**31
     for table in ("dhara_attempt", "dhara_command", "dhara_minute"):
         with connection.cursor() as cursor:

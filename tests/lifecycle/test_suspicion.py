@@ -30,7 +30,7 @@ def cleared_at(lost):
     return {"dhara.options": {"cleared_losses": lost}}
 
 
-def test_a_claim_takes_many_first_suspects_and_one_repeated_one():
+def test_claim_takes_many_first_time_suspects_but_only_one_repeated_suspect():
     for lost in (1, 1, 1, 2, 2, 5):
         a_task(lost=lost)
     assert sorted(each.suspicion for each in claim()) == [FIRST, FIRST, FIRST, REPEATED]
@@ -110,7 +110,7 @@ def test_a_worker_starts_only_the_children_that_fit_into_its_memory(monkeypatch,
     assert room_after(count, monkeypatch, available=available) == room
 
 
-def test_a_worker_without_room_for_suspects_still_claims_cleared_tasks():
+def test_worker_at_its_suspect_limit_still_claims_cleared_tasks():
     suspects = HeldSuspects(1, lambda: Mock(children=[]))
     suspects.add(Mock(claim=Mock(suspicion=FIRST)), needs_child=True)
     _, cleared = a_task(lost=1), a_task(lost=1, metadata=cleared_at(1))
@@ -133,7 +133,7 @@ SERVICE = {"self/cgroup": "0::/a.service\n", "a.service/memory.stat": "anon 300\
         (MACHINE | {"memory/memory.limit_in_bytes": "1000\n", "memory/memory.stat": "rss 1\ntotal_rss 200\n"}, 800),
     ],
 )
-def test_the_available_memory_is_the_least_of_machine_and_container(monkeypatch, tmp_path, files, available):
+def test_available_memory_is_the_minimum_of_machine_and_container(monkeypatch, tmp_path, files, available):
     monkeypatch.setattr(memory, "_PROC", tmp_path)
     monkeypatch.setattr(memory, "_CGROUP", tmp_path)
     for name, text in files.items():

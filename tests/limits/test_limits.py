@@ -50,7 +50,7 @@ def rooms_of(key, execute=here):
     return Capacities(execute, "default", rules.current_rules(execute, "default"), [key], render.module_path)
 
 
-def test_functions_share_the_slots_of_a_name():
+def test_functions_with_the_same_limit_name_share_its_slots():
     *_, last = enqueue_many([preview.bind(), render.bind(), render.bind()])
     assert (last.state, last.status) == ("HELD", "READY")
     first = taken()
@@ -61,14 +61,14 @@ def test_functions_share_the_slots_of_a_name():
     assert last.waits_for() is None
 
 
-def test_a_task_needs_room_under_all_its_limits():
+def test_a_task_needs_capacity_under_all_its_limits():
     enqueue_many([sync.bind(7), sync.bind(customer="7"), *map(sync.bind, "abcd")])
     assert arguments(taken()) == [[7], ["a"], ["b"]]
 
 
 @pytest.mark.promise
 @pytest.mark.parametrize("has_row", [False, True])
-def test_of_two_workers_that_have_seen_a_free_slot_one_takes_it(has_row):
+def test_only_one_of_two_workers_gets_a_free_slot(has_row):
     enqueue_many([render.bind()] * 6)
     if has_row:
         end(taken())
@@ -77,7 +77,7 @@ def test_of_two_workers_that_have_seen_a_free_slot_one_takes_it(has_row):
     assert [(len(claims), missed) for claims, missed in answers] == [(2, set()), (0, {"pdf\n"})]
 
 
-def test_no_worker_waits_for_another_one_or_for_a_request(sessions):
+def test_a_claim_is_not_blocked_by_another_claim_or_an_open_transaction(sessions):
     one, other, watcher = sessions(3)
     enqueue_many([render.bind()] * 6)
     end(taken())
@@ -100,7 +100,7 @@ def test_no_worker_waits_for_another_one_or_for_a_request(sessions):
         lambda rooms: setattr(rooms, "_now", rooms._now - 3600),
     ],
 )
-def test_a_worker_that_was_frozen_takes_nothing_by_what_it_read_before(meanwhile):
+def test_a_claim_based_on_an_outdated_read_gets_no_tasks(meanwhile):
     enqueue_many([render.bind()] * 2)
     rooms = rooms_of("pdf")
     meanwhile(rooms)
@@ -109,7 +109,7 @@ def test_a_worker_that_was_frozen_takes_nothing_by_what_it_read_before(meanwhile
 
 @pytest.mark.promise
 @pytest.mark.parametrize("verb", ["fail", "time out", "snooze", "interrupt", "hand back", "rescue", "revive", "copy"])
-def test_a_task_that_waits_again_is_held_and_has_no_slot(verb):
+def test_a_requeued_task_is_held_and_frees_its_slot(verb):
     first = sync.enqueue(1)
     claims = taken()
     if verb == "rescue":
@@ -125,7 +125,7 @@ def test_a_task_that_waits_again_is_held_and_has_no_slot(verb):
     assert [str(claim.id) for claim in taken()] == [second.id] != [first.id]
 
 
-def test_what_cannot_start_has_no_slot():
+def test_tasks_that_cannot_start_do_not_occupy_slots():
     pause("shut")
     waiting = [render.using(queue_name="shut"), preview, render.using(run_after=timedelta(seconds=3650))]
     results = enqueue_many(each.bind() for each in waiting * 2)
@@ -147,7 +147,7 @@ def test_a_task_that_an_old_worker_made_pending_has_a_slot_until_it_is_held_agai
 
 
 @pytest.mark.parametrize("line", [None, "tests.app.limited.sync\n", "removed\n"])
-def test_a_new_limit_holds_for_tasks_that_wait_already(line):
+def test_a_new_limit_applies_to_tasks_that_are_already_waiting(line):
     sync.enqueue(1)
     running = taken()
     a_task("HELD" if line else "PENDING", function=sync.module_path, line=line)
@@ -156,7 +156,7 @@ def test_a_new_limit_holds_for_tasks_that_wait_already(line):
     assert [(each.return_value, each.attempts) for each in run_all()] == [(1, 1)]
 
 
-def test_cleared_tasks_need_no_room_among_the_suspects():
+def test_cleared_tasks_do_not_count_as_suspects():
     enqueue_many([render.bind()] * 2)
     Task.objects.update(lost=1, metadata={"dhara.options": {"cleared_losses": 1}})
     assert len(taken()) == 2
@@ -170,14 +170,14 @@ def test_a_worker_takes_one_suspect_at_most():
 
 
 @pytest.mark.promise
-def test_keys_take_turns():
+def test_keys_are_served_round_robin():
     enqueue_many([mail.bind("a@large")] * 50 + [mail.bind("a@small"), mail.bind("b@small")])
     taker = LimitClaimer(Wanted("default"), 1)
     order = [arguments(taken(1, taker=taker))[0][0] for _ in range(5)]
     assert order == ["a@large", "a@small", "a@large", "b@small", "a@large"]
 
 
-def test_keys_take_turns_for_the_slots_of_a_common_limit():
+def test_keys_share_the_slots_of_a_common_limit_round_robin():
     limits.set(sync.module_path, 1)
     enqueue_many(map(sync.bind, "aaabbbccc"))
     taker, order = LimitClaimer(Wanted("default"), 1), ""
@@ -187,12 +187,12 @@ def test_keys_take_turns_for_the_slots_of_a_common_limit():
     assert order == "abcabcabc"
 
 
-def test_a_key_that_has_just_become_free_waits_for_its_turn():
+def test_a_freed_key_does_not_overtake_other_keys():
     enqueue_many(map(sync.bind, "aaabbbccc"))
     assert "".join(each.return_value for each in run_all()) == "abcabcabc"
 
 
-def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
+def test_a_freed_slot_goes_to_the_higher_priority():
     enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
     taker = LimitClaimer(Wanted("default"), 1)
     end(taken(2, taker=taker)[:1])  # frees a slot without telling the claimer, as when a rate earns a token
@@ -200,7 +200,7 @@ def test_room_that_a_lower_priority_finds_goes_to_the_higher_one():
     assert [claim.priority for claim in claims] == [9]
 
 
-def test_a_limit_that_has_lost_its_per_counts_the_old_keys_together():
+def test_old_keys_count_together_after_per_is_removed_from_a_limit():
     enqueue_many([render.bind()] * 2)
     taken()
     a_task("HELD", function=render.module_path, line="pdf\tcustomer\n")
@@ -215,14 +215,14 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
     assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12
 
 
-def test_a_worker_that_was_frozen_during_a_look_looks_again_at_once(monkeypatch):
+def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.monotonic", iter([100.0, 160.0]).__next__)
     taker = LimitClaimer(Wanted("default"), 1)
     taker.look(here)
     assert taker.look_at < 160
 
 
-def test_a_new_key_does_not_wait_for_an_expensive_look(monkeypatch):
+def test_a_new_key_is_found_without_waiting_for_a_slow_scan(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.WOKEN_RATIO", 1000)
     enqueue_many([sync.bind("full")] * 2)
     taker = LimitClaimer(Wanted("default"), 1000)
@@ -232,7 +232,7 @@ def test_a_new_key_does_not_wait_for_an_expensive_look(monkeypatch):
     assert (arguments(taken(taker=taker)), taker._cost >= 1) == ([["new"]], True)
 
 
-def test_with_fifo_no_task_passes_an_older_one_of_its_key():
+def test_with_fifo_no_task_overtakes_an_older_one_with_its_key():
     book.enqueue("a", 0)
     first = book.enqueue("a", 1)
     end(taken(), "discard")
@@ -249,7 +249,7 @@ def test_held_and_pending_tasks_run_by_priority():
     assert [each.args[0] for each in run_all()] == [4, 3, 2, 1]
 
 
-def test_a_number_of_a_key_wins_over_that_of_its_limit_and_both_over_the_code():
+def test_a_key_override_beats_a_limit_override_and_both_beat_the_code():
     name = f"{mail.module_path}:key"
     assert [limits.set(name, 1), limits.set(name, 1), limits.set(name, 2, key="gold")] == [True, False, True]
     enqueue_many([mail.bind("a@gold"), mail.bind("a@free")] * 3)
@@ -260,7 +260,7 @@ def test_a_number_of_a_key_wins_over_that_of_its_limit_and_both_over_the_code():
     assert Override.objects.get().value == "gold"
 
 
-def test_the_newest_rule_holds_as_long_as_one_of_its_workers_lives():
+def test_the_newest_rule_applies_while_one_of_its_workers_is_alive():
     def start(number):
         worker = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
         rules.declare(here, "default", {"x": rules.Declared(rules.Rule(number), ["f"])}, [worker.id])
@@ -298,7 +298,7 @@ def each_minute(): ...
 
 
 @pytest.mark.promise
-def test_a_rate_has_its_burst_and_no_more_after_any_break():
+def test_a_rate_never_exceeds_its_burst_after_an_idle_period():
     *_, last = enqueue_many([each_minute.bind()] * 20)
     assert (len(taken()), len(taken())) == (3, 0)  # each call acts as a newly started worker
     assert last.waits_for().startswith("slow allows the next start in ")
@@ -311,7 +311,7 @@ def test_a_rate_has_its_burst_and_no_more_after_any_break():
     assert len(taken()) == 3
 
 
-def test_a_clock_that_is_set_back_gives_no_tokens_and_takes_none():
+def test_setting_the_clock_back_neither_adds_nor_costs_tokens():
     enqueue_many([each_minute.bind()] * 9)
     taken()
     pass_seconds(-86_400)
@@ -320,7 +320,7 @@ def test_a_clock_that_is_set_back_gives_no_tokens_and_takes_none():
     assert len(taken()) == 1
 
 
-def test_a_key_is_not_forgotten_before_its_bucket_is_full():
+def test_a_key_is_not_pruned_before_its_bucket_is_full():
     each_minute.enqueue()
     taken()
     assert LimitKey.objects.filter(kept_until__gt=ahead(3600 + 170)).count() == 1
@@ -328,7 +328,7 @@ def test_a_key_is_not_forgotten_before_its_bucket_is_full():
     assert prune_limits(here) == 1
 
 
-def test_a_throttle_holds_one_key_back_although_the_run_is_rolled_back(commits):
+def test_a_throttle_blocks_one_key_even_if_the_run_is_rolled_back(commits):
     result = be_refused.enqueue("a")
     run_one()
     enqueue_many([call.bind("a"), be_refused.bind("b")])
@@ -336,7 +336,7 @@ def test_a_throttle_holds_one_key_back_although_the_run_is_rolled_back(commits):
     assert result.waits_for().startswith("api for a is throttled for ")
 
 
-def test_take_waits_in_line_for_the_tokens_that_tasks_use_too():
+def test_take_shares_a_rates_tokens_with_tasks_and_serves_waiters_in_order():
     [rate] = each_minute.limits
     each_minute.enqueue()
     rate.take()
@@ -351,7 +351,7 @@ def test_take_waits_in_line_for_the_tokens_that_tasks_use_too():
     assert next(second) == rate_tokens.POLL_SECONDS
 
 
-def test_tests_do_not_wait_for_tokens():
+def test_run_all_does_not_wait_for_tokens():
     enqueue_many([each_minute.bind()] * 5)
     assert len(run_all()) == 5
 
@@ -373,7 +373,7 @@ def test_a_pause_holds_tasks_and_says_why(function, what, key, ends_by_itself):
     assert [(each.id, each.attempts) for each in run_all()] == [(result.id, 1)]
 
 
-def test_a_unique_task_waits_once_behind_a_long_run():
+def test_a_unique_task_is_still_deduplicated_while_it_waits_behind_a_long_run():
     reindex.enqueue(1)
     taken()
     waiting = reindex.enqueue(1)
@@ -395,7 +395,7 @@ def test_operators_change_held_tasks_like_pending_ones():
     assert [(claim.queue, claim.priority) for claim in taken()] == [("q", 3)]
 
 
-def test_any_values_are_keys():
+def test_any_argument_value_can_be_a_key():
     values = ["", " ", "a\nb", "a\tb", "a", "%s'\\\"{,}", "é" * 5000, "é" * 5001, None, "NULL", [1], {"a": 1}, 1.5]
     limits.set(sync.module_path, 99)
     enqueue_many(map(sync.bind, values * 2))
@@ -434,7 +434,7 @@ def plain(a): ...
         (lambda: sync.enqueue(add.enqueue(1)), "cannot be the result of another task"),
     ],
 )
-def test_mistakes_are_named(mistake, words):
+def test_invalid_limit_arguments_raise_helpful_errors(mistake, words):
     with pytest.raises((ValueError, InvalidTask)) as raised:
         mistake()
     assert words in str(raised.value)

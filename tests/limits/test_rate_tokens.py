@@ -98,7 +98,7 @@ def test_canceled_coroutines_return_their_tokens(rate):
     assert reserved() == 0
 
 
-def test_a_returned_token_is_not_due_together_with_a_later_one(wait):
+def test_a_returned_token_is_reused_without_exceeding_the_rate(wait):
     (first, _), (_, later) = wait(), wait()
     first.close()
     assert (later, reserved()) == (2, 2)
@@ -111,7 +111,7 @@ def test_only_a_few_tokens_are_reserved_ahead(wait):
     assert 2 <= reserved() <= 4
 
 
-def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
+def test_a_waiter_that_cannot_reserve_a_token_gets_one_later(rate, wait):
     LimitKey.objects.update(tokens=-5)  # beyond any waiter's random bound, which is at most four tokens
     waiter, _ = wait()
     assert reserved() == 5
@@ -120,7 +120,7 @@ def test_a_waiter_beyond_the_bound_gets_its_token_later(rate, wait):
 
 
 @pytest.mark.parametrize("line_seconds", [2.5, 4.0])
-def test_a_waiter_beyond_the_bound_sleeps_long_but_is_back_before_the_tokens_run_out(line_seconds):
+def test_a_waiter_that_cannot_reserve_backs_off_but_wakes_before_the_reservations_end(line_seconds):
     rate = Rate(10, name=f"busy {uuid4()}")
     rate.take()
     for _ in range(20):
@@ -129,7 +129,7 @@ def test_a_waiter_beyond_the_bound_sleeps_long_but_is_back_before_the_tokens_run
         assert line_seconds / 2 <= next(rate_tokens.waits("default", rate, rate.name, None)) <= line_seconds
 
 
-def test_a_timeout_is_raised_at_once_beyond_the_bound(rate, wait):
+def test_a_waiter_that_cannot_get_a_token_in_time_fails_immediately(rate, wait):
     for _ in range(6):
         wait()
     with pytest.raises(TimeoutError):
@@ -184,7 +184,7 @@ def test_throttle_takes_every_form_of_retry_after(function, form, settings):
     assert throttled_for() == pytest.approx(2 * HOUR, abs=60)
 
 
-def test_a_date_in_the_past_holds_nothing_back():
+def test_a_date_in_the_past_does_not_throttle():
     API.throttle("Wed, 21 Oct 2015 07:28:00 GMT")
     assert throttled_for() == pytest.approx(0, abs=60)
 
@@ -197,6 +197,6 @@ def test_a_date_may_be_years_ahead():
 @pytest.mark.parametrize(
     "value", ["", "soon", "-1", "nan", "Wed, 32 Oct 2037 07:28:00 GMT", "1 Jan 9999 0:00", None, True]
 )
-def test_throttle_names_a_value_that_it_cannot_read(value):
+def test_throttle_reports_an_invalid_value(value):
     with pytest.raises(ValueError, match=f"a Retry-After header, not {value!r}"):
         API.throttle(value)

@@ -21,7 +21,7 @@ with psycopg.connect(dbname="dhara", host=str(place.sockets), port=place.port, u
 """
 
 
-def test_postmaster_killed_under_a_live_process_is_back_with_its_rows(durable_lab):
+def test_a_killed_postmaster_is_restarted_with_its_data(durable_lab):
     lab = durable_lab
     user = lab.user()
     lab.run(QUERY.format("connection.execute('CREATE TABLE kept AS SELECT 42 AS answer')"))
@@ -71,7 +71,7 @@ def test_damaged_postmaster_pid_does_not_matter(lab, left):
     "after_s",
     [0.25, *(pytest.param(s, marks=pytest.mark.slow) for s in (0.05, 0.1, 0.15, 0.2, 0.3, 0.35, 0.4, 0.5, 0.7, 1.0))],
 )
-def test_kill_at_any_moment_of_the_first_start_is_recovered_from(empty_lab, after_s, whole_group):
+def test_recovers_from_a_kill_at_any_moment_of_the_first_start(empty_lab, after_s, whole_group):
     first = empty_lab.spawn(USER)
     time.sleep(after_s)  # The test is about this timing; there is no event to wait for.
     (os.killpg if whole_group else os.kill)(first.pid, signal.SIGKILL)
@@ -81,7 +81,7 @@ def test_kill_at_any_moment_of_the_first_start_is_recovered_from(empty_lab, afte
     assert not empty_lab.cluster.place.half_made.exists()
 
 
-def test_folder_removed_under_a_live_server_is_made_anew(lab):
+def test_the_cluster_is_recreated_if_its_folder_is_deleted_while_it_runs(lab):
     user = lab.user()
     old = lab.cluster.pid()
     shutil.rmtree(lab.base)
@@ -104,7 +104,7 @@ def test_server_whose_socket_was_removed_is_restarted(lab):
     assert lab.postmasters() == [lab.cluster.pid()] != [old]
 
 
-def test_server_launched_by_a_killed_process_is_waited_for_not_doubled(lab):
+def test_a_server_launched_by_a_killed_process_is_reused(lab):
     leave(lab.user())
     first = lab.spawn(USER)
     until(lab.cluster.place.pid_file.exists)
@@ -116,7 +116,7 @@ def test_server_launched_by_a_killed_process_is_waited_for_not_doubled(lab):
 
 
 @pytest.mark.slow
-def test_frozen_starter_is_waited_for(empty_lab):
+def test_waits_for_a_frozen_process_that_is_starting_the_server(empty_lab):
     first = empty_lab.spawn(USER)
     until((empty_lab.base / "lock").exists)
     first.send_signal(signal.SIGSTOP)

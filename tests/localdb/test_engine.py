@@ -45,7 +45,7 @@ except django.db.OperationalError as error:
     assert lab.run(DJANGO + code) == "test_dhara\ngone\n"
 
 
-def test_server_has_what_the_project_counts_on(lab):
+def test_server_has_the_settings_that_the_project_needs(lab):
     code = """
 with connection.cursor() as c:
     for sql in ("SHOW max_connections", "SHOW fsync", "SHOW synchronous_commit", "SHOW server_encoding",
@@ -82,7 +82,7 @@ with ThreadPoolExecutor(8) as pool: print(len(set(pool.map(ask, range(32)))))
     assert lab.run(DJANGO + code) == "1\n"
 
 
-def test_start_survives_its_process_and_others_until_stop(lab):
+def test_the_start_command_keeps_the_server_running_until_stop(lab):
     started = lab.command("start")
     assert started.returncode == 0
     assert lab.command("start").stdout == started.stdout, "starting twice is no error"
@@ -97,7 +97,7 @@ def test_start_survives_its_process_and_others_until_stop(lab):
     assert lab.command("stop").stdout == "not running\n"
 
 
-def test_kept_server_that_crashed_is_not_kept_in_its_next_life(lab):
+def test_the_start_command_does_not_keep_a_server_that_restarted_after_a_crash(lab):
     lab.command("start")
     lab.kill_server()
     leave(lab.user())
@@ -112,7 +112,7 @@ def test_url_works_with_django_environ_and_the_plain_backend(lab):
     assert lab.run(code, DATABASE_URL=url) == "dhara\n"
 
 
-def test_unknown_word_is_a_usage_error(lab):
+def test_unknown_argument_is_a_usage_error(lab):
     assert lab.command("dance").returncode == 2
     assert lab.command("stop", "--now").returncode == 2
 
@@ -123,7 +123,7 @@ def test_psql_passes_its_arguments_on(lab):
     assert lab.postmasters() == []
 
 
-def test_interrupted_start_is_no_traceback(empty_lab):
+def test_interrupted_start_prints_no_traceback(empty_lab):
     process = empty_lab.spawn("from example_project.localdb.__main__ import main; raise SystemExit(main(['start']))")
     while not (empty_lab.base / "lock").exists():
         assert process.poll() is None

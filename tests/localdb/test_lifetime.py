@@ -30,7 +30,7 @@ def test_six_processes_at_once_on_an_empty_folder_share_one_server(empty_lab):
 
 
 @pytest.mark.parametrize("word", [signal.SIGKILL, signal.SIGTERM])
-def test_killed_user_leaves_the_server_to_the_next_clean_exit(lab, word):
+def test_after_a_process_is_killed_the_next_clean_exit_stops_the_server(lab, word):
     killed = lab.user()
     killed.send_signal(word)
     killed.wait()
@@ -39,7 +39,7 @@ def test_killed_user_leaves_the_server_to_the_next_clean_exit(lab, word):
     assert lab.postmasters() == []
 
 
-def test_killed_user_does_not_take_the_server_from_another(lab):
+def test_a_killed_process_does_not_stop_the_server_for_others(lab):
     killed, other = lab.user(), lab.user()
     killed.kill()
     killed.wait()
@@ -93,7 +93,7 @@ def test_process_forked_before_its_first_connection_is_a_user_of_its_own(lab):
     assert lab.postmasters() == []
 
 
-def test_exit_handlers_of_others_cannot_wake_the_server_again(lab):
+def test_later_exit_handlers_cannot_restart_the_server(lab):
     code = "import atexit\natexit.register(lambda: local.ensure('dhara'))" + USER
     process = lab.spawn(code)
     heard(process)
@@ -102,7 +102,7 @@ def test_exit_handlers_of_others_cannot_wake_the_server_again(lab):
     assert lab.postmasters() == []
 
 
-def test_ctrl_c_in_one_terminal_leaves_the_server_to_the_other(lab):
+def test_ctrl_c_keeps_the_server_running_for_other_processes(lab):
     runner = lab.spawn("from example_project.localdb.__main__ import main; raise SystemExit(main(['run']))")
     assert runner.stdout.readline().startswith("postgresql://")
     other = lab.user()

@@ -124,7 +124,7 @@ local.ensure()
 
 
 @pytest.mark.skipif(ROOT, reason="every folder is root's to give")
-def test_stranger_owning_the_short_socket_folder_is_refused():
+def test_a_socket_folder_owned_by_another_user_is_refused():
 
     with pytest.raises(LocalDatabaseError, match="belongs to somebody else"):
         place._own(Path("/etc"), 0o700, None)

@@ -88,7 +88,7 @@ except NoPostgres as error:
     assert "DATABASE_URL=" in empty_lab.run(code)
 
 
-def test_wrong_localdb_bin_is_named(lab, tmp_path):
+def test_an_invalid_localdb_bin_is_reported(lab, tmp_path):
     answer = lab.command("start", LOCALDB_BIN=str(tmp_path))
     assert (answer.returncode, answer.stderr) == (
         1,
@@ -96,7 +96,7 @@ def test_wrong_localdb_bin_is_named(lab, tmp_path):
     )
 
 
-def test_cluster_of_another_version_is_named(lab):
+def test_a_cluster_of_another_version_is_reported(lab):
     leave(lab.user())
     (lab.cluster.place.data / "PG_VERSION").write_text("14\n")
     answer = lab.command("start")
@@ -142,7 +142,7 @@ def test_settings_check_and_help_start_nothing(empty_lab, script):
 
 
 @pytest.mark.parametrize("word", ["status", "url", "stop"])
-def test_asking_and_stopping_start_nothing(empty_lab, word):
+def test_status_url_and_stop_do_not_start_the_server(empty_lab, word):
     empty_lab.command(word)
     assert list(empty_lab.home.iterdir()) == []
 

@@ -197,7 +197,7 @@ def given(monkeypatch, words, way, value, after):
 
 @pytest.mark.parametrize(("words", "way", "after"), CASES)
 @pytest.mark.thorough
-def test_no_value_of_an_option_ends_in_a_traceback_or_half_way(scene, monkeypatch, words, way, after):
+def test_no_option_value_causes_a_traceback_or_a_partial_write(scene, monkeypatch, words, way, after):
     wrong = []
     for kind, value in some(NASTY.items(), 2):
         if way.startswith("$") and "\0" in value:
@@ -230,7 +230,7 @@ def amiss(code, out, err):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("command", ["dhara_pause", "dhara_resume"])
-def test_of_several_queues_none_is_changed_where_one_is_misspelt(scene, command):
+def test_no_queue_is_changed_if_one_name_is_invalid(scene, command):
     before = snapshot()
     code, out, err = manage(command, "paused", "mail", "a,b")
     assert (code, out) == (1, "")
@@ -254,7 +254,7 @@ def test_of_several_queues_none_is_changed_where_one_is_misspelt(scene, command)
     ],
     ids=lambda value: " ".join(value)[:40].encode("ascii", "backslashreplace").decode() if type(value) is list else "",
 )
-def test_what_must_not_start_does_not(crew, database, words, code, says):
+def test_commands_with_invalid_options_do_not_start(crew, database, words, code, says):
     command = crew.run(*words)
     assert command.ends(30) == code
     line = command.log.splitlines()[-1]

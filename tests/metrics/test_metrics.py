@@ -59,14 +59,14 @@ def told(look):
 
 
 @pytest.mark.parametrize("token", ["", "Bearer wrong"])
-def test_the_page_is_closed_and_asks_nothing_of_the_database(token):
+def test_metrics_need_credentials_and_a_refusal_runs_no_query(token):
     response = Client().get("/dhara/metrics", headers={"Authorization": token})
     assert (response.status_code, response["Content-Type"]) == (401, "application/problem+json")
     assert b"dhara_" not in response.content
 
 
 @pytest.mark.parametrize(("queues", "status"), [([], 200), (["mail"], 403)])
-def test_a_token_for_some_queues_does_not_see_the_whole(db, queues, status):
+def test_a_queue_restricted_token_is_refused(db, queues, status):
     _, secret = tokens.create("prometheus", ["read"], queues=queues)
     response = Client().get("/dhara/metrics", headers={"Authorization": f"Bearer {secret}"})
     assert response.status_code == status
@@ -75,20 +75,20 @@ def test_a_token_for_some_queues_does_not_see_the_whole(db, queues, status):
         assert "limited to some queues" in response.json()["detail"]
 
 
-def test_the_page_is_in_prometheus_own_text(db):
+def test_metrics_use_the_prometheus_text_format(db):
     worker_row()
     response = scrape()
     assert (response.status_code, response["Content-Type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
     assert samples(response.content.decode())["dhara_workers", "default", "alive"] == 1
 
 
-def test_the_page_speaks_openmetrics_where_that_is_asked_for(db):
+def test_metrics_use_openmetrics_on_request(db):
     response = scrape(Accept="application/openmetrics-text; version=1.0.0")
     assert response["Content-Type"].startswith("application/openmetrics-text")
     assert response.content.endswith(b"# EOF\n")
 
 
-def test_what_is_wrong_with_a_part_leaves_out_that_part(db, monkeypatch, caplog):
+def test_a_failing_part_is_omitted_and_flagged(db, monkeypatch, caplog):
     def slow(*args):
         raise stats.TooSlow
 
@@ -146,7 +146,7 @@ def test_schedules_by_status(look):
     assert found["dhara_schedule_skipped_slots", "default"] == 4
 
 
-def test_before_schedules_have_tables_they_are_missing_and_all_else_is_told(look):
+def test_only_schedule_metrics_are_missing_before_the_migration(look):
     with without_tables():
         found = told(look)
     assert ("dhara_schedule_late_seconds", "default") not in found
@@ -154,9 +154,7 @@ def test_before_schedules_have_tables_they_are_missing_and_all_else_is_told(look
     assert ("dhara_tasks", "default", "ready") in found
 
 
-def test_events_are_counted_at_their_commit_by_topic_and_whether_somebody_hears_them(
-    db, monkeypatch, django_capture_on_commit_callbacks
-):
+def test_events_are_counted_on_commit_by_topic_and_subscription(db, monkeypatch, django_capture_on_commit_callbacks):
     monkeypatch.setattr(counters, "PUBLISHED", counters.Counts("backend", "topic", "heard"))
     publish("order.lost", order=0)  # never commits
     with django_capture_on_commit_callbacks(execute=True):
@@ -215,7 +213,7 @@ def a_silent_database(db, settings):
         del connections.databases["silent"]
 
 
-def test_a_silent_database_costs_one_deadline_and_the_others_are_told(a_silent_database):
+def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(a_silent_database):
     a_task()
     since = monotonic()
     found = told(QueueFamilies(health.backends))
@@ -233,7 +231,7 @@ def test_a_silent_database_costs_one_deadline_and_the_others_are_told(a_silent_d
     assert not any(value for (alias, _), value in failed.items() if alias == "default")
 
 
-def test_it_looks_once_in_five_seconds(db, django_assert_num_queries):
+def test_the_database_is_read_at_most_every_five_seconds(db, django_assert_num_queries):
     class Clock:
         now = 0.0
 
@@ -251,7 +249,7 @@ def test_it_looks_once_in_five_seconds(db, django_assert_num_queries):
     assert told(look)["dhara_tasks", "default", "ready"] == 1
 
 
-def test_a_look_is_a_bounded_number_of_statements(look):
+def test_a_scrape_runs_a_bounded_number_of_statements(look):
     for number in range(50):
         a_task(queue=f"queue {number}")
     counter = Counter()
@@ -275,7 +273,7 @@ class Counter:
         return execute(*args)
 
 
-def test_queues_beyond_the_limit_are_one(db, monkeypatch):
+def test_queues_beyond_the_series_limit_are_merged(db, monkeypatch):
     monkeypatch.setattr(counters, "most_series", 2)
     for number in range(5):
         a_task(queue=f"tenant {number}")
@@ -292,7 +290,7 @@ def test_no_statement_reads_the_table_from_end_to_end(db):
 # ------------------------------------------------------------------------------------------------------------- counting
 
 
-def test_only_what_was_committed_is_enqueued(commits):
+def test_only_committed_enqueues_are_counted(commits):
     with transaction.atomic():
         tasks.add.using(queue_name="email").enqueue(1)
         enqueue_many([tasks.add.using(queue_name="email").bind(number) for number in (2, 3)])
@@ -309,7 +307,7 @@ def test_only_what_was_committed_is_enqueued(commits):
     assert told(ProcessFamilies())["dhara_tasks_enqueued_total", "default", "email", "tests.app.tasks.add"] == 3
 
 
-def test_what_may_be_enqueued_is_zero_before_it_is(monkeypatch):
+def test_enqueue_counters_of_known_functions_start_at_zero(monkeypatch):
     add = "dhara_tasks_enqueued_total", "default", "default", "tests.app.tasks.add"
     assert told(ProcessFamilies())[add] == 0
     monkeypatch.setattr(counters, "most_series", 3)
@@ -319,7 +317,7 @@ def test_what_may_be_enqueued_is_zero_before_it_is(monkeypatch):
     assert sorted(found) == [0, 1, 1], "zeros take no place from what happens"
 
 
-def test_series_beyond_the_limit_are_one_and_nothing_goes_back(monkeypatch):
+def test_series_beyond_the_limit_are_merged_and_existing_ones_keep_counting(monkeypatch):
     monkeypatch.setattr(counters, "most_series", 2)
     counts = counters.Counts("backend", "queue", "function")
     for number in range(5):
@@ -332,7 +330,7 @@ def test_series_beyond_the_limit_are_one_and_nothing_goes_back(monkeypatch):
     }
 
 
-def test_what_is_settled_is_added_up_beyond_each_flush(execute, monkeypatch):
+def test_totals_accumulate_across_flushes(execute, monkeypatch):
     monkeypatch.setattr(counters, "most_series", 2)
     recorder = Recorder(WORKER)
     for round_ in (1, 2, 3):

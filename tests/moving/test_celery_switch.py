@@ -154,7 +154,7 @@ def test_every_order_gets_one_receipt(start_celery, shop):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_every_order_of_a_minute_gets_one_receipt_on_the_way_back_too(start_celery, shop):
+def test_every_order_gets_one_receipt_when_switching_back_too(start_celery, shop):
     ours, web = move_in(shop, start_celery(), 1500)
     start_celery()
     web = serve(shop, "old", 1500, web)

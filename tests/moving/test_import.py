@@ -43,7 +43,7 @@ def locked(own_registry):
     return task(limits=Limit(1, per="customer", fifo=True), unique=Unique("customer"))(sync).module_path
 
 
-def test_the_preview_says_everything_and_changes_nothing(theirs):
+def test_the_preview_lists_everything_and_changes_nothing(theirs):
     for name in ("gone.tasks.mail", "shop.pdf", "tests.moving.tables.mail"):
         add(JOBS, task_name=name, priority=500)
     assert [line.strip() for line in dhara_import("procrastinate").splitlines()] == [
@@ -122,7 +122,7 @@ def test_jobs_with_a_lock_wait_under_the_limit_and_are_not_merged(theirs, locked
     assert column("dhara_task", "state") == ["HELD", "HELD"]
 
 
-def test_every_row_that_stays_can_be_named(theirs, monkeypatch):
+def test_verbose_output_lists_every_row_that_stays(theirs, monkeypatch):
     monkeypatch.setattr(report, "MAX_KEPT", 11)
     for _ in range(13):
         add(JOBS, task_name="gone")
@@ -173,7 +173,7 @@ def test_a_job_that_is_being_claimed_stays_and_so_does_the_next_with_its_lock(wo
     assert (column(JOBS, "status"), Task.objects.count()) == (["doing", "todo", "cancelled"], 1)
 
 
-def test_a_row_that_stays_locked_ends_the_import_but_not_the_preview(worker, monkeypatch):
+def test_a_locked_row_fails_the_import_but_not_the_preview(worker, monkeypatch):
     monkeypatch.setattr(command, "LOCK_TIMEOUT", "50ms")
     add(JOBS)
     worker.execute(f"SELECT FROM {JOBS} FOR UPDATE")
@@ -182,7 +182,7 @@ def test_a_row_that_stays_locked_ends_the_import_but_not_the_preview(worker, mon
         dhara_import("procrastinate", "--apply")
 
 
-def test_a_task_that_our_worker_takes_does_not_return(worker):
+def test_undo_skips_a_task_that_a_worker_is_taking(worker):
     add(JOBS)
     dhara_import("procrastinate", "--apply")
     worker.execute("UPDATE dhara_task SET state = 'COMPLETED', finished_at = now()")
@@ -190,7 +190,7 @@ def test_a_task_that_our_worker_takes_does_not_return(worker):
     assert column(JOBS, "status") == ["cancelled"]
 
 
-def test_only_waiting_tasks_return_and_only_to_rows_that_can_wait(theirs):
+def test_undo_restores_only_waiting_tasks_whose_rows_can_be_requeued(theirs):
     for queueing_lock in "abcd":
         add(JOBS, queueing_lock=queueing_lock)
     dhara_import("procrastinate", "--apply")
@@ -204,6 +204,6 @@ def test_only_waiting_tasks_return_and_only_to_rows_that_can_wait(theirs):
 
 
 @pytest.mark.parametrize(("source", "message"), [("huey", "not 'huey'"), ("django-q2", "has no table django_q_")])
-def test_a_wrong_source_is_named(db, source, message):
+def test_an_unknown_or_missing_source_is_reported(db, source, message):
     with pytest.raises(CommandError, match=message):
         dhara_import(source)

@@ -102,14 +102,14 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
         ({"name": "code", "enabled": False}, "It is disabled here"),
     ],
 )
-def test_what_is_not_moved(app, values, reason):
+def test_rows_that_are_not_moved_get_a_reason(app, values, reason):
     app.conf.beat_schedule = {"code": {"task": "shop.report", "schedule": 60}}
     add(BEAT, **values, **hourly())
     assert reason in apply()
     assert (Schedule.objects.count(), Task.objects.count()) == (0, 0)
 
 
-def test_rows_move_once_and_return_with_their_last_run():
+def test_rows_move_once_and_undo_restores_them_with_their_last_run():
     add(BEAT, name="on", description="Ask Ann", **hourly())
     add(BEAT, name="off", enabled=False, **hourly())
     apply()
@@ -131,7 +131,7 @@ def test_an_entry_is_imported_if_its_task_is_ours(app):
     assert Schedule.objects.values_list("cron", "time_zone", "payload__args").get() == ("* 4 * * *", "Asia/Tokyo", [1])
 
 
-def test_on_the_way_back_beat_learns_the_last_slot_of_an_entry(app):
+def test_undo_passes_the_last_slot_of_an_entry_to_beat(app):
     app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
     add(BEAT, task="shop.report", last_run_at=PAST, **hourly())
     registry.discover()
@@ -154,7 +154,7 @@ def naive_beat(settings, app):
 
 
 @pytest.mark.parametrize("zone", ["Asia/Shanghai", "America/New_York"])
-def test_a_beat_without_time_zones_means_utc_for_its_last_run_and_the_zone_of_the_app(naive_beat, zone):
+def test_naive_beat_uses_utc_for_the_last_run_and_the_app_time_zone_for_crontabs(naive_beat, zone):
     local = naive_beat(zone)
     last_run = datetime(2020, 1, 10, 4, 0, 1, tzinfo=local).astimezone(UTC).replace(tzinfo=None)
     add(BEAT, name="daily", last_run_at=last_run, **times("crontab", minute="0", hour="4"))
@@ -168,14 +168,14 @@ def test_a_beat_without_time_zones_means_utc_for_its_last_run_and_the_zone_of_th
     assert column(BEAT, "last_run_at") == [last_run + timedelta(days=1)] * 2
 
 
-def test_a_beat_without_time_zones_means_utc_for_a_clocked_time(naive_beat):
+def test_naive_beat_uses_utc_for_a_clocked_time(naive_beat):
     naive_beat("Asia/Shanghai")
     add(BEAT, one_off=True, **times("clocked", clocked_time=datetime(2090, 1, 1)))
     apply()
     assert Task.objects.get().run_at == datetime(2090, 1, 1, 8)
 
 
-def test_a_beat_without_time_zones_learns_the_last_slot_of_an_entry_in_utc(naive_beat, app):
+def test_undo_passes_the_last_slot_to_naive_beat_in_utc(naive_beat, app):
     naive_beat("Asia/Shanghai")
     app.conf.beat_schedule = {"news": {"task": "shop.report", "schedule": 60}}
     add(BEAT, task="shop.report", last_run_at=datetime(2020, 1, 1), **hourly())

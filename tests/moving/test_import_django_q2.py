@@ -77,7 +77,7 @@ def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, setti
         (SCHEDULES, {"repeats": 10**9}, "Set them to -1"),
     ],
 )
-def test_what_stays(table, values, reason):
+def test_rows_that_cannot_move_stay_with_a_reason(table, values, reason):
     add(table, **values)
     output = apply()
     assert reason in output
@@ -113,14 +113,14 @@ def test_arguments_and_options_are_told_apart(kwargs):
     assert ours.options == {"timeout": 5, "queue_name": "slow"}
 
 
-def test_namesakes_become_two_schedules():
+def test_rows_with_the_same_name_become_two_schedules():
     for _ in range(2):
         add(SCHEDULES, name="news")
     apply()
     assert sorted(column("dhara_schedule", "name")) == ["news 1", "news 2"]
 
 
-def test_an_edited_schedule_is_not_overwritten_even_if_theirs_is_switched_on_again():
+def test_an_edited_schedule_is_not_overwritten_if_the_original_is_enabled_again():
     add(SCHEDULES, name="news")
     apply("--owner", "program")
     schedules.set("news", cron("0 9 * * *"), mail.bind())
@@ -131,7 +131,7 @@ def test_an_edited_schedule_is_not_overwritten_even_if_theirs_is_switched_on_aga
 
 
 @pytest.mark.parametrize(("repeats", "paused_at", "left"), [(-1, None, -1), (3, None, 2), (3, FIRST, 0)])
-def test_a_schedule_returns_without_the_slots_that_have_run(repeats, paused_at, left):
+def test_undo_restores_a_schedule_without_the_slots_that_have_run(repeats, paused_at, left):
     add(SCHEDULES, repeats=repeats)
     apply()
     Schedule.objects.update(next_slot=FIRST + timedelta(days=1), paused_at=paused_at)
@@ -140,7 +140,7 @@ def test_a_schedule_returns_without_the_slots_that_have_run(repeats, paused_at, 
     assert not Schedule.objects.exists()
 
 
-def test_a_task_that_has_returned_can_move_again():
+def test_a_task_can_be_imported_again_after_an_undo():
     add(ORMQ, payload=signed())
     for words in ((), ("--undo",), ()):
         assert "Moved 1 task" in apply(*words)

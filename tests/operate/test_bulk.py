@@ -34,14 +34,14 @@ def finish(change, **options):
 
 
 @pytest.mark.fast
-def test_a_search_is_kept_with_its_times_written_out(db):
+def test_the_search_is_stored_with_absolute_times(db):
     change = bulk.create("default", "cancel", parse("state:pending before:1h"), reason="a bad deploy", user_name="eve")
     before = change.created_at - timedelta(hours=1)
     assert change.search == f'state:pending before:"{before.isoformat()}"'
     assert (change.verb, change.reason, change.user_name, change.counts) == ("cancel", "a bad deploy", "eve", {})
 
 
-def test_a_search_that_its_written_out_times_make_too_long_is_kept_all_the_same(db):
+def test_a_search_may_exceed_the_length_limit_once_its_times_are_resolved(db):
     put(State.DEAD, 9)
     asked = parse("state:dead after:2h -queue:" + "y" * 1970)
     change = bulk.create("default", "revive", asked)
@@ -50,7 +50,7 @@ def test_a_search_that_its_written_out_times_make_too_long_is_kept_all_the_same(
     assert finish(change)[0].counts == {"revived": 1}
 
 
-def test_a_router_that_reads_from_a_replica_is_not_asked(db, settings):
+def test_bulk_changes_ignore_a_replica_router(db, settings):
     settings.DATABASE_ROUTERS = ["tests.admin.test_admin.Replica"]
     put(State.DEAD, 9)
     assert finish(bulk.create("default", "revive", parse("")))[0].counts == {"revived": 1}
@@ -95,7 +95,7 @@ def test_what_is_enqueued_after_the_start_is_not_touched(db):
 
 
 @pytest.mark.fast
-def test_what_a_step_moves_in_its_index_is_not_met_again(db):
+def test_a_task_that_moves_in_the_index_is_changed_only_once(db):
     many(20, State.PENDING)
     change, _ = finish(bulk.create("default", "snooze", parse("state:pending"), {"seconds": 60}))
     assert change.counts == {"snoozed": 20}
@@ -126,7 +126,7 @@ def test_the_summary_counts_what_was_refused_and_what_was_busy(transactional_db,
 
 
 @pytest.mark.fast
-def test_one_that_was_stopped_or_has_ended_makes_no_step(db):
+def test_a_stopped_bulk_change_makes_no_further_step(db):
     many(10)
     change = bulk.create("default", "revive", parse("state:dead"))
     bulk.step("default", change.pk, seconds=0.0, batch=4)
@@ -173,7 +173,7 @@ def at_once(number, call):
         return [*pool.map(one, range(number))]
 
 
-def test_two_browsers_that_step_the_same_one_do_each_task_once(transactional_db):
+def test_concurrent_steps_change_each_task_once(transactional_db):
     many(200)
     change = bulk.create("default", "revive", parse("state:dead"))
     changed = []
@@ -194,7 +194,7 @@ def test_two_browsers_that_step_the_same_one_do_each_task_once(transactional_db)
     assert len(changed) == len(set(changed)) == 200
 
 
-def test_two_people_who_retry_the_same_tasks_at_once_make_one_retry_of_each(transactional_db):
+def test_concurrent_bulk_retries_retry_each_task_once(transactional_db):
     many(200)
     changes = [bulk.create("default", "revive", parse("state:dead"), user_name=name) for name in ("ann", "bob")]
     revived = at_once(2, lambda place: finish(changes[place], batch=9)[0].counts.get("revived", 0))
@@ -243,7 +243,7 @@ def test_a_copy_of_each_is_made_once_however_often_it_is_asked_for(db):
 
 
 @pytest.mark.fast
-def test_what_is_looked_for_ahead_and_not_changed_in_time_is_changed_by_the_next_step(db, monkeypatch):
+def test_tasks_found_but_not_changed_in_one_step_are_changed_in_the_next(db, monkeypatch):
     monkeypatch.setattr(bulk, "AHEAD", 10)
     many(25)
     change = bulk.create("default", "revive", parse("state:dead"))
@@ -281,7 +281,7 @@ def options(**days):
 
 
 @pytest.mark.fast
-def test_a_bulk_change_stays_as_long_after_its_last_step_as_the_finished_tasks_that_stay_longest(db):
+def test_bulk_changes_are_kept_for_the_longest_task_retention(db):
     kept = options(completed=1, canceled=3, dead=2)
     for days, columns in ((2.9, {}), (3.1, {"finished_at": ago(3.1 * 86_400)}), (3.1, {}), (4, {"stopped_at": ago(0)})):
         BulkChange.objects.create(verb="revive", changed_at=ago(days * 86_400), created_at=ago(9e6), **columns)
@@ -292,7 +292,7 @@ def test_a_bulk_change_stays_as_long_after_its_last_step_as_the_finished_tasks_t
 
 
 @pytest.mark.fast
-def test_a_bulk_change_that_is_under_way_is_not_pruned_where_nothing_is_kept(db):
+def test_a_running_bulk_change_is_kept_for_a_day_with_zero_retention(db):
     many(3)
     change = bulk.create("default", "revive", parse("state:dead"))
     for seconds, deleted in ((1, 0), (23 * 3600, 0), (25 * 3600, 1)):
@@ -301,13 +301,13 @@ def test_a_bulk_change_that_is_under_way_is_not_pruned_where_nothing_is_kept(db)
         assert maintenance.prune_bulk_changes(sql.on("default"), options=at_once) == deleted
 
 
-def test_a_worker_on_the_tables_of_the_version_before_prunes_no_bulk_changes(db):
+def test_pruning_works_without_the_bulk_change_table(db):
     with connections["default"].cursor() as cursor:
         cursor.execute("DROP TABLE dhara_bulk_change")
     assert maintenance.prune_bulk_changes(sql.on("default"), options=options()) == 0
 
 
-def test_a_pruner_takes_its_turn_with_them(execute):
+def test_the_pruner_also_prunes_bulk_changes(execute):
     BulkChange.objects.create(verb="revive", changed_at=ago(100 * 86_400))
     pruner = maintenance.Pruner("default", "default", options())
     for _turn in range(6):
@@ -315,7 +315,7 @@ def test_a_pruner_takes_its_turn_with_them(execute):
     assert not BulkChange.objects.exists()
 
 
-def test_a_pruner_that_ends_early_does_what_it_has_not_come_to_and_no_more(execute, monkeypatch):
+def test_finishing_the_pruner_does_only_the_remaining_work(execute, monkeypatch):
     monkeypatch.setattr(maintenance.Pruner, "BATCH", 2)
     for _number in range(7):
         BulkChange.objects.create(verb="revive", changed_at=ago(100 * 86_400))

@@ -42,7 +42,7 @@ def a_worker(**columns):
         ({"heartbeat_at": ago(9000), "stopped_at": ago(9000)}, Status.STOPPED),
     ],
 )
-def test_the_row_of_a_worker_tells_whether_it_lives(db, columns, status):
+def test_worker_status_follows_from_the_worker_row(db, columns, status):
     a_worker(**columns)
     assert fleet.workers("default").get().status == status
     # The overview uses the same rule.
@@ -50,7 +50,7 @@ def test_the_row_of_a_worker_tells_whether_it_lives(db, columns, status):
     assert [worker.status for worker in stats.workers("default", None)] == seen
 
 
-def test_workers_that_are_gone_stay_for_a_day_and_orders_that_nobody_answered_too(execute):
+def test_dead_workers_and_unanswered_commands_are_pruned_after_a_day(execute):
     for age in (0.9, 1.1):
         a_worker(heartbeat_at=ago(age * 86_400))
         Command.objects.create(worker_id=uuid4(), verb="DRAIN", created_at=ago(age * 86_400))
@@ -73,7 +73,7 @@ def test_a_worker_is_asked_once_until_it_answers(db):
     assert Command.objects.count() == 2
 
 
-def test_two_people_who_ask_at_once_ask_once(commits, callers):
+def test_concurrent_requests_create_one_command(commits, callers):
     worker = a_worker()
     both = [caller.start(fleet.order, "default", Command.Verb.DRAIN, [worker.pk]) for caller in callers(2)]
     assert sorted(len(one.result(20)) for one in both) == [0, 1]
@@ -83,7 +83,7 @@ def test_two_people_who_ask_at_once_ask_once(commits, callers):
 # Pausing
 
 
-def test_a_second_pause_changes_nothing_and_the_first_ones_time_stays(db):
+def test_a_second_pause_keeps_the_time_of_the_first(db):
     assert tasks.pause("mail") is True
     since = Queue.objects.get().paused_at
     assert tasks.pause("mail") is False
@@ -95,7 +95,7 @@ def test_a_second_pause_changes_nothing_and_the_first_ones_time_stays(db):
     assert fleet.paused_queues("default") == []
 
 
-def test_two_people_who_pause_at_once_make_one_change(commits, callers):
+def test_concurrent_pauses_make_one_change(commits, callers):
     two = callers(2)
     for paused in (True, False):
         change = {"paused": paused, "backend": "default", "database": "default"}
@@ -126,7 +126,7 @@ def test_the_commands_say_what_they_changed(db, capsys):
     ]
 
 
-def test_a_queue_that_nothing_knows_is_warned_of_and_a_resume_forgets_it(db, capsys):
+def test_pausing_an_unknown_queue_warns_and_resuming_deletes_its_row(db, capsys):
     call_command("dhara_pause", "mial")
     warning = capsys.readouterr().err
     assert "no task, function, worker or setting uses a queue mial. Is it misspelled?" in warning
@@ -135,7 +135,7 @@ def test_a_queue_that_nothing_knows_is_warned_of_and_a_resume_forgets_it(db, cap
     assert not Queue.objects.exists()
 
 
-def test_a_row_that_was_left_of_a_queue_that_nothing_knows_goes_too(db):
+def test_resuming_deletes_the_leftover_row_of_an_unknown_queue(db):
     Queue.objects.create(backend="default", name="mial")
     assert tasks.resume("mial") is False
     assert not Queue.objects.exists()
@@ -152,7 +152,7 @@ def test_a_row_that_was_left_of_a_queue_that_nothing_knows_goes_too(db):
         lambda: a_worker(exclude_queues=["rare"]),
     ],
 )
-def test_a_queue_that_something_knows_is_not_warned_of_and_stays(db, capsys, make):
+def test_a_known_queue_gets_no_warning_and_keeps_its_row(db, capsys, make):
     make()
     call_command("dhara_pause", "rare")
     call_command("dhara_resume", "rare")
@@ -177,7 +177,7 @@ def test_the_commands_refuse_a_queue_that_the_backend_does_not_have(db, settings
 # Tasks
 
 
-def test_what_runs_and_what_is_suspected_is_counted_by_queue(db):
+def test_running_and_suspect_tasks_are_counted_by_queue(db):
     for columns in ({"lost": 1}, {"lost": 2, "run_at": ahead(50)}, {}, {"state": State.RUNNING}):
         a_task(queue="mail", **columns)
     a_task(State.RUNNING, queue="images", backend="other")

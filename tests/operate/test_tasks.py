@@ -35,19 +35,19 @@ def test_a_task_is_named_by_its_result_or_its_id(db, of):
 
 
 @pytest.mark.parametrize("verb", ["cancel", "revive", "run_now"])
-def test_a_task_that_does_not_exist_is_said_so(db, verb):
+def test_an_unknown_task_raises_does_not_exist(db, verb):
     for unknown in (str(uuid4()), uuid4(), "nonsense"):
         with pytest.raises(TaskResultDoesNotExist):
             getattr(django_dhara, verb)(unknown)
 
 
 @pytest.mark.parametrize("verb", ["cancel", "revive", "run_now"])
-def test_what_is_no_task_is_refused_by_its_type(verb):
+def test_an_argument_of_the_wrong_type_is_refused(verb):
     with pytest.raises(TypeError, match=r"pass the task's id, or the result of enqueue\(\), not int"):
         getattr(django_dhara, verb)(5)
 
 
-def test_a_cancel_that_is_rolled_back_never_was(db):
+def test_a_rolled_back_cancel_has_no_effect(db):
     task = a_task()
     with transaction.atomic():
         assert django_dhara.cancel(task.id) == "canceled"
@@ -98,7 +98,7 @@ def test_a_priority_that_cannot_be_compared_is_named(priority):
         add.using(priority=priority)
 
 
-def test_without_the_app_an_enqueue_says_what_to_do(db, settings):
+def test_enqueue_without_the_installed_app_explains_the_fix(db, settings):
     settings.INSTALLED_APPS = [app for app in settings.INSTALLED_APPS if app != "django_dhara"]
     with pytest.raises(ImproperlyConfigured, match="Add 'django_dhara' to INSTALLED_APPS"):
         task_backends["default"].enqueue(add, (1,), {})
@@ -123,7 +123,7 @@ execute_from_command_line(["manage.py", "check"])
         ("django_dhara.metrics.urls", "prometheus_client"),
     ],
 )
-def test_without_the_app_its_addresses_say_what_to_do(tmp_path, module, needs):
+def test_urls_without_the_installed_app_explain_the_fix(tmp_path, module, needs):
     pytest.importorskip(needs)
     (tmp_path / "addresses.py").write_text(
         f"from django.urls import include, path\nurlpatterns = [path('', include('{module}'))]\n"
@@ -142,7 +142,7 @@ def log_of(setup):
     return subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stderr
 
 
-def test_a_worker_without_a_log_of_its_own_prints_what_it_does():
+def test_a_worker_without_logging_configuration_logs_to_stderr():
     assert log_of("pass").count("INFO a drain\n") == 1
 
 
@@ -169,7 +169,7 @@ def test_a_log_that_the_project_has_configured_is_left_alone(logger):
         ("change_queue", {"queue": "mial"}, "no backend in TASKS has a queue 'mial'; they have: default, mail."),
     ],
 )
-def test_an_argument_of_no_use_is_said_so_before_anything_is_asked_of_the_database(settings, verb, arguments, said):
+def test_an_invalid_argument_is_refused_before_any_query(settings, verb, arguments, said):
     settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["mail", "default"]}}
     with pytest.raises(ValueError, match=re.escape(said)):
         tasks.change(verb, [uuid4()], database="default", **arguments)

@@ -12,7 +12,7 @@ from tests.support.processes import until
 
 
 @pytest.mark.parametrize("name", ["obey", "aobey"])
-def test_a_suspect_runs_in_another_process_and_hears_of_its_cancel(crew, database, name):
+def test_a_suspect_runs_in_a_child_process_and_can_be_canceled(crew, database, name):
     worker = crew.start()
     task = database.add("", "raise", function=f"tests.app.stops.{name}", lost=1)
     assert where(database, "raise") != worker.pid
@@ -22,7 +22,7 @@ def test_a_suspect_runs_in_another_process_and_hears_of_its_cancel(crew, databas
 
 
 @pytest.mark.parametrize(("name", "line"), [("nap", "time.sleep(seconds)"), ("anap", "await asyncio.sleep(seconds)")])
-def test_it_shows_its_stack_and_is_killed_at_its_timeout(crew, database, name, line):
+def test_a_suspect_shows_its_stack_and_is_killed_at_its_timeout(crew, database, name, line):
     crew.start()
     task = database.add(name, "here", 30.0, timeout=2.5, max_attempts=1, lost=1)
     until(lambda: database.effects("here") == 1)
@@ -33,7 +33,7 @@ def test_it_shows_its_stack_and_is_killed_at_its_timeout(crew, database, name, l
     assert line in database.value("SELECT traceback FROM dhara_attempt")
 
 
-def test_its_process_ends_when_no_suspect_has_come_for_a_while(transactional_db):
+def test_an_idle_suspect_process_exits(transactional_db):
     failures = []
     place = suspects.SuspectProcess(lambda run: None, ring=lambda: None, fail=failures.append, max_tasks=0)
     assert place.open()

@@ -17,7 +17,7 @@ def test_coroutines_run_side_by_side(crew, database):
 
 
 @pytest.mark.slow
-def test_no_more_run_at_once_than_allowed(crew, database):
+def test_async_concurrency_limits_running_coroutines(crew, database):
     crew.start("--async-concurrency", "3")
     tasks = [database.add("anap", f"nap {n}", 0.3) for n in range(9)]
     most, likes = 0, ("NOT LIKE '% ended'", "LIKE '% ended'")
@@ -47,7 +47,7 @@ def test_coroutines_and_plain_functions_do_not_wait_for_each_other(crew, databas
     assert database.states(long) == ["RUNNING"]
 
 
-def test_plain_orm_in_a_coroutine_is_a_clear_failure(crew, database):  # J15
+def test_a_sync_orm_call_in_a_coroutine_fails_with_a_clear_error(crew, database):  # J15
     crew.start()
     task = database.add("aorm_by_mistake", max_attempts=1)
     until(lambda: database.states(task) == ["DEAD"])

@@ -51,7 +51,7 @@ def goes_on(database, left):
 
 @pytest.mark.promise
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "threads" else SLOW) for way in WAYS])
-def test_when_workers_are_killed(crew, database, way):
+def test_effects_commit_once_when_workers_are_killed(crew, database, way):
     add(database, 60)
     for left in (50, 40, 30, 20):
         workers = [crew.start(*WAYS[way], **ENV) for _ in range(2)]
@@ -66,7 +66,7 @@ def test_when_workers_are_killed(crew, database, way):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "processes" else SLOW) for way in WAYS])
-def test_when_all_sessions_are_ended_again_and_again(crew, database, way):
+def test_effects_commit_once_when_sessions_are_repeatedly_terminated(crew, database, way):
     add(database, 60)
     workers = [crew.start(*WAYS[way], **ENV) for _ in range(2)]
     killed = 0
@@ -81,7 +81,7 @@ def test_when_all_sessions_are_ended_again_and_again(crew, database, way):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-def test_when_the_server_crashes(server_crew, server, way):
+def test_effects_commit_once_when_the_server_crashes(server_crew, server, way):
     server.database.rows("TRUNCATE app_note")
     crew = server_crew
     add(server.database, 60)
@@ -99,7 +99,7 @@ def test_when_the_server_crashes(server_crew, server, way):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-def test_when_leases_are_lost_under_frozen_workers(crew, database, way):
+def test_effects_commit_once_when_frozen_workers_lose_their_leases(crew, database, way):
     add(database, 24, 1.5)
     zombie, _ = (crew.start(*WAYS[way], **ENV) for _ in range(2))
     holds = "SELECT count(*) FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %s"
@@ -115,7 +115,7 @@ def test_when_leases_are_lost_under_frozen_workers(crew, database, way):
 
 
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "threads" else SLOW) for way in WAYS])
-def test_when_runs_are_overdue_and_workers_stop(crew, database, way):
+def test_effects_match_states_when_runs_time_out_and_workers_stop(crew, database, way):
     add(database, 40, timeout=0.3)  # some end in time, some too late, and some right at the deadline
     for left in (30, 20):
         worker = crew.start(*WAYS[way], "--drain-timeout", "0", **{**ENV, "DHARA_MAX_ABANDONED": 1000})
@@ -141,7 +141,7 @@ def altered(database):
 @pytest.mark.parametrize(
     "level", ["repeatable read", pytest.param("serializable", marks=SLOW)], ids=["repeatable", "serializable"]
 )
-def test_above_read_committed(crew, database, altered, way, level):
+def test_effects_match_states_above_read_committed(crew, database, altered, way, level):
     altered(f"default_transaction_isolation = '{level}'")
     add(database, 40, 0.05)
     long = database.add("", "long", 2.5, "", function="tests.app.faults.effect", max_attempts=2)
@@ -154,7 +154,7 @@ def test_above_read_committed(crew, database, altered, way, level):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-def test_with_small_timeouts_of_the_server(crew, database, altered, way):
+def test_effects_match_states_with_short_server_timeouts(crew, database, altered, way):
     altered("statement_timeout = '300ms'")
     altered("lock_timeout = '100ms'")
     altered("idle_in_transaction_session_timeout = '700ms'")
@@ -173,7 +173,7 @@ def test_with_small_timeouts_of_the_server(crew, database, altered, way):
 
 
 @pytest.mark.parametrize("way", [pytest.param(way, marks=[] if way == "threads" else SLOW) for way in WAYS])
-def test_through_a_pooler_that_is_killed(crew, database, pooler, way):
+def test_effects_commit_once_when_the_pooler_is_killed(crew, database, pooler, way):
     add(database, 60)
     workers = [crew.start(*WAYS[way], **ENV, **pooler.env) for _ in range(2)]
     for left in (50, 40, 30, 20):

@@ -46,7 +46,7 @@ STORED = {
 @pytest.mark.promise
 @pytest.mark.fast
 @pytest.mark.parametrize("function", ["give", "agive"])
-def test_a_function_with_an_awkward_result_runs_once_and_is_completed(crew, database, function):  # E03, E05, E17
+def test_a_function_with_an_unstorable_result_runs_once_and_completes(crew, database, function):  # E03, E05, E17
     assert set(STORED) == set(_RETURNED)
     tasks = {what: add(database, function, what) for what in STORED}
     worker = crew.start()
@@ -59,7 +59,7 @@ def test_a_function_with_an_awkward_result_runs_once_and_is_completed(crew, data
     assert lives(worker)
 
 
-def test_a_result_above_the_limit_is_left_out_and_the_work_not_repeated(crew, database):  # E14
+def test_an_oversized_result_is_stored_as_null_without_a_retry(crew, database):  # E14
     task = add(database, "receive", "x" * 500)
     worker = crew.start(DHARA_MAX_RESULT_BYTES=400)
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -68,7 +68,7 @@ def test_a_result_above_the_limit_is_left_out_and_the_work_not_repeated(crew, da
     assert database.task(task)["lease"] == 1
 
 
-def test_progress_and_checkpoints_that_cannot_be_stored_are_refused_by_name(crew, database):  # E04
+def test_unstorable_progress_and_checkpoints_raise_a_descriptive_error(crew, database):  # E04
     tasks = {
         (verb, what): add(database, "say", verb, what, max_attempts=1)
         for verb in ("progress", "save_checkpoint")
@@ -99,7 +99,7 @@ ARRIVE = {
 }
 
 
-def test_a_function_receives_in_a_worker_what_it_receives_in_a_test(crew, database, settings):  # E07, E08
+def test_a_worker_and_the_inline_backend_pass_the_same_arguments(crew, database, settings):  # E07, E08
     real = {name: receive.enqueue(value, inside=[value]) for name, value in ARRIVE.items()}
     crew.start()
     until(lambda: database.states() == {"COMPLETED"})
@@ -134,7 +134,7 @@ UNREADABLE = {
 }
 
 
-def test_a_row_that_cannot_be_read_is_dead_with_its_reason_and_harms_nobody(crew, database):  # E09, E10, E12
+def test_an_unreadable_task_dies_with_a_reason_and_other_tasks_run(crew, database):  # E09, E10, E12
     rows = {name: add(database, "receive", run_at="2000-01-01") for name in UNREADABLE}
     for name, (payload, _) in UNREADABLE.items():
         database.rows(f"UPDATE dhara_task SET payload = {payload}::jsonb WHERE id = %s", rows[name])
@@ -152,7 +152,7 @@ def test_a_row_that_cannot_be_read_is_dead_with_its_reason_and_harms_nobody(crew
     assert [worker.stop() for worker in workers] == [0, 0]
 
 
-def test_a_row_whose_arguments_do_not_fit_fails_as_a_call_would(crew, database):  # E12
+def test_mismatched_arguments_fail_with_a_type_error(crew, database):  # E12
     payloads = ['{"args": [1, 2, 3], "kwargs": {}}', '{"args": [1], "kwargs": {"no such name": 1}}']
     tasks = [database.add("add", max_attempts=1) for _ in payloads]
     for task, payload in zip(tasks, payloads, strict=True):
@@ -167,7 +167,7 @@ PATHS = ["no.such", "add", "os.system", "tests.app.tasks", "tests.app.models.Eff
 PATHS += ["tests.app.tasks.add.func", "tests.app.tasks.\nERROR forged", "\x1b[31m", "é.ü"]
 
 
-def test_a_row_whose_path_leads_nowhere_waits_and_harms_nobody(crew, database):  # E12, C12
+def test_a_task_with_an_invalid_function_path_waits_and_other_tasks_run(crew, database):  # E12, C12
     rows = [database.add("", function=path, run_at="2000-01-01") for path in PATHS]
     worker = crew.start("--concurrency", "1")
     healthy = database.add("count", "healthy")
@@ -200,7 +200,7 @@ NO_ROWS = {
 
 
 @pytest.mark.fast
-def test_a_row_that_would_stop_every_claim_cannot_be_written(database):  # E12
+def test_constraints_reject_values_that_would_break_every_claim(database):  # E12
     task = database.add("count", "x")
     for column, values in NO_ROWS.items():
         for value in values:
@@ -211,7 +211,7 @@ def test_a_row_that_would_stop_every_claim_cannot_be_written(database):  # E12
             database.rows(f"UPDATE dhara_task SET {column} = NULL WHERE id = %s", task)
 
 
-def test_odd_values_that_a_row_may_have_harm_nobody(crew, database):  # E12
+def test_tasks_with_unusual_but_valid_column_values_run(crew, database):  # E12
     changes = [
         "timeout = 'NaN'",
         "timeout = 'infinity'",
@@ -235,7 +235,7 @@ def test_odd_values_that_a_row_may_have_harm_nobody(crew, database):  # E12
 
 
 @pytest.mark.parametrize("argument", ["'[1' || repeat('0', 5000) || ']'", "repeat('[', 3000) || repeat(']', 3000)"])
-def test_a_command_that_cannot_be_read_is_answered_and_harms_nobody(crew, database, argument):  # E09, E10
+def test_an_unreadable_command_is_answered_and_the_worker_keeps_running(crew, database, argument):  # E09, E10
     worker = crew.start()
     database.rows(
         f"INSERT INTO dhara_command (worker_id, verb, argument) VALUES (%s, 'CANCEL', ({argument})::jsonb)",
@@ -248,7 +248,7 @@ def test_a_command_that_cannot_be_read_is_answered_and_harms_nobody(crew, databa
 
 
 @pytest.mark.slow
-def test_large_rows_leave_no_memory_behind(crew, database):  # E14
+def test_large_payloads_do_not_leak_memory(crew, database):  # E14
     worker, size, megabytes = crew.start("--concurrency", "1"), 10_000_000, []
     assert size > task_backends["default"].settings.max_payload_bytes, "an enqueue would take it"
     payload = "jsonb_build_object('args', jsonb_build_array(repeat('x', %s)), 'kwargs', '{}'::jsonb)"
@@ -272,7 +272,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
-def test_an_awkward_exception_is_recorded_as_text_with_and_without_a_retry(crew, database, attempts):  # E15, E16
+def test_an_unusual_exception_is_recorded_as_text_with_and_without_a_retry(crew, database, attempts):  # E15, E16
     tasks = {how: add(database, "fail_by", how, max_attempts=attempts) for how in FAILURES}
     worker = crew.start()
     until(lambda: database.states(*tasks.values()) == ["DEAD"] * len(tasks))
@@ -281,7 +281,7 @@ def test_an_awkward_exception_is_recorded_as_text_with_and_without_a_retry(crew,
     assert lives(worker)
 
 
-def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
+def test_names_and_messages_cannot_forge_log_lines(crew, database):  # K11
     tasks = [add(database, "fail_by", "forger", max_attempts=2), add(database, "give", "forger")]
     database.rows("UPDATE dhara_task SET queue = %s", "q\nERROR forged: a queue\x1b[31m")
     worker = crew.start()
@@ -295,7 +295,7 @@ def test_names_and_messages_forge_no_line_of_the_log(crew, database):  # K11
 
 
 @pytest.mark.slow
-def test_a_task_that_takes_too_long_to_read_costs_no_neighbour_its_run(crew, database):
+def test_a_task_that_is_too_slow_to_read_does_not_block_other_tasks(crew, database):
     """Numbers such as 1e100000 are small in storage but long as text: 200 MB in total here."""
     giant = add(database, "receive", "giant", priority=5)
     database.rows(

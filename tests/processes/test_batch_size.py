@@ -24,20 +24,20 @@ def said(portion, rows, most=1000):
     return sizes
 
 
-def test_all_at_once_while_that_works_and_one_statement_for_nothing():
+def test_batches_have_the_full_size_and_no_rows_make_one_empty_batch():
     assert said(BatchSize(100), 80) == [80]
     assert said(BatchSize(100), 250) == [100, 100, 50]
     assert said(BatchSize(100), 0) == [0]
 
 
-def test_a_quarter_after_a_failure_and_a_few_more_after_each_success():
+def test_the_size_drops_to_a_quarter_after_a_failure_and_grows_after_each_success():
     portion = BatchSize(100)
     assert said(portion, 80, most=50) == [80, "busy"]
     assert said(portion, 80, most=60) == [20, 26, 33, 1]
     assert said(portion, 200)[:3] == [53, 67, 80]
 
 
-def test_never_less_than_the_least():
+def test_the_size_never_drops_below_the_minimum():
     portion = BatchSize(100)
     for _ in range(9):
         said(portion, 100, most=0)

@@ -21,7 +21,7 @@ def add(database, name, *args, **columns):
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("notify", ["true", pytest.param("false", marks=SLOW)])
-def test_a_running_function_hears_of_its_cancel_within_a_second(crew, database, way, notify):  # G06
+def test_a_running_function_is_notified_of_a_cancel_promptly(crew, database, way, notify):  # G06
     flags, name = WAYS[way]
     crew.start(*flags, "--poll-interval", "8", DHARA_NOTIFY=notify, DHARA_LEASE_SECONDS=60)
     before = add(database, name, "return")
@@ -32,7 +32,7 @@ def test_a_running_function_hears_of_its_cancel_within_a_second(crew, database, 
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_after_a_cancel_a_success_is_completed_and_anything_else_canceled(crew, database, way):  # G01, G02
+def test_a_canceled_run_completes_if_it_returns_and_is_canceled_otherwise(crew, database, way):  # G01, G02
     flags, name = WAYS[way]
     worker = crew.start(*flags)
     tasks = {how: add(database, name, how) for how in HOWS}
@@ -53,7 +53,7 @@ def test_after_a_cancel_a_success_is_completed_and_anything_else_canceled(crew, 
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "processes"])
 @pytest.mark.parametrize("how", ["timeout", "stop", "rescue"])
-def test_a_canceled_run_that_is_taken_away_is_canceled_too(crew, database, flags, how):  # G02
+def test_a_canceled_task_is_not_retried_after_a_timeout_stop_or_rescue(crew, database, flags, how):  # G02
     env = {"DHARA_CANCEL_SECONDS": 60}
     worker = crew.start(*flags, "--drain-timeout", "0", **env)
     task = add(database, "be_deaf", "deaf", **({"timeout": 2.0} if how == "timeout" else {}))
@@ -71,7 +71,7 @@ def test_a_canceled_run_that_is_taken_away_is_canceled_too(crew, database, flags
     assert database.history(task) == {"timeout": ["TIMED_OUT"], "stop": [], "rescue": ["LOST"]}[how]
 
 
-def test_a_child_whose_function_ignores_the_cancel_is_killed_after_its_grace(crew, database):
+def test_a_child_that_ignores_a_cancel_is_killed_after_the_grace_period(crew, database):
     crew.start("--processes", "1", DHARA_CANCEL_SECONDS=1.5)
     task = add(database, "be_deaf", "deaf")
     child, lease = where(database, "deaf"), database.task(task)["lease"]
@@ -86,7 +86,7 @@ def test_a_child_whose_function_ignores_the_cancel_is_killed_after_its_grace(cre
     until(lambda: database.states(after) == ["COMPLETED"])
 
 
-def test_a_canceled_function_in_a_child_has_its_grace_to_clean_up(crew, database):
+def test_a_canceled_function_in_a_child_can_clean_up_during_the_grace_period(crew, database):
     crew.start("--processes", "1", DHARA_CANCEL_SECONDS=30)
     task = add(database, "clean_up", "sleeps", 1.0)
     child = where(database, "sleeps")

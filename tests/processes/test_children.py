@@ -42,7 +42,7 @@ def test_async_functions_stay_in_the_parent(worker, database):
         ("wait_for_socket", ["stuck"]),  # a blocking system call
     ],
 )
-def test_a_function_that_never_ends_is_killed_at_its_deadline_and_its_slot_is_back(crew, database, name, args):  # C16
+def test_a_hung_function_is_killed_at_its_timeout_and_frees_its_slot(crew, database, name, args):  # C16
     worker = crew.start("--processes", "1")
     task = database.add(name, *args, timeout=1.0, max_attempts=1)
     until(lambda: database.states(task) == ["RUNNING"])
@@ -57,7 +57,7 @@ def test_a_function_that_never_ends_is_killed_at_its_deadline_and_its_slot_is_ba
     assert worker.stop() == 0
 
 
-def test_leases_are_renewed_while_a_child_keeps_its_interpreter(crew, database):
+def test_leases_are_renewed_while_a_child_holds_the_gil(crew, database):
     crew.start("--processes", "1")
     other = crew.start("--processes", "1")
     task = database.add("match", "(a+)+$", "a" * 60 + "b", timeout=5.0, max_attempts=1)
@@ -69,7 +69,7 @@ def test_leases_are_renewed_while_a_child_keeps_its_interpreter(crew, database):
 
 
 @pytest.mark.parametrize("how", ["die", "crash", "leave"])
-def test_a_child_that_dies_costs_its_own_run_an_attempt_and_nothing_else(crew, database, how, tmp_path):  # J03
+def test_a_child_that_dies_fails_only_its_own_run(crew, database, how, tmp_path):  # J03
     worker = crew.start("--processes", "2")
     neighbour = database.add("hold", "neighbour", str(tmp_path / "go"))
     until(lambda: database.effects("neighbour") == 1)
@@ -88,7 +88,7 @@ def test_a_child_that_dies_costs_its_own_run_an_attempt_and_nothing_else(crew, d
     assert worker.stop() == 0
 
 
-def test_a_child_that_died_while_it_was_idle_costs_nothing(worker, database):
+def test_the_death_of_an_idle_child_fails_no_task(worker, database):
     database.add("count", "first")
     child = where(database, "first")
     os.kill(child, signal.SIGKILL)
@@ -144,7 +144,7 @@ def test_a_drain_waits_for_the_function_and_children_end_with_the_worker(worker,
     assert "Traceback" not in worker.log
 
 
-def test_what_outlasts_the_drain_is_killed_and_released(crew, database, tmp_path):
+def test_a_function_that_outlasts_the_drain_is_killed_and_requeued(crew, database, tmp_path):
     worker = crew.start("--processes", "1", "--drain-timeout", "0.5")
     task = database.add("spin", "busy", 600)
     child = where(database, "busy")
@@ -154,7 +154,7 @@ def test_what_outlasts_the_drain_is_killed_and_released(crew, database, tmp_path
     assert (row["state"], row["interrupted"], row["failures"]) == ("PENDING", 1, 0)
 
 
-def test_a_canceled_function_is_stopped_where_it_stands(worker, database):
+def test_a_canceled_function_is_interrupted_without_killing_its_child(worker, database):
     task = database.add("nap", "asleep", 600)
     child = where(database, "asleep")
     worker_id = database.task(task)["worker_id"]
@@ -184,7 +184,7 @@ def test_progress_and_checkpoints_come_through_and_are_kept_for_the_next_attempt
 
 
 @pytest.mark.parametrize("attribute", ["stopping", "canceled"])
-def test_the_context_hears_what_the_worker_knows(crew, database, attribute):
+def test_the_context_in_a_child_reports_stopping_and_canceled(crew, database, attribute):
     worker = crew.start("--processes", "1")
     task = database.add("patient_until_told", "listening", attribute)
     until(lambda: database.effects("listening") == 1)
@@ -202,7 +202,7 @@ def test_an_atomic_function_commits_with_its_task_and_rolls_back_when_it_is_kill
     assert database.rows("SELECT text FROM app_note") == [("kept",)]
 
 
-def test_whatever_a_function_raises_ends_its_run_and_not_the_child(worker, database):
+def test_a_child_survives_any_exception_from_a_function(worker, database):
     database.add("count", "before")
     child = where(database, "before")
     for how in ("value", "system_exit", "interrupt", "odd_str", "base"):
@@ -212,7 +212,7 @@ def test_whatever_a_function_raises_ends_its_run_and_not_the_child(worker, datab
         assert where(database, how) == child, how
 
 
-def test_a_megabyte_goes_in_and_out(worker, database):
+def test_large_arguments_and_results_pass_to_and_from_a_child(worker, database):
     task = database.add("echo_and_print", "é" * 400_000)
     until(lambda: database.states(task) == ["COMPLETED"])
     assert database.task(task)["result"] == "é" * 400_000
@@ -221,7 +221,7 @@ def test_a_megabyte_goes_in_and_out(worker, database):
 
 @pytest.mark.parametrize("flags", [("--processes", "1"), ("--concurrency", "1")], ids=["processes", "threads"])
 @pytest.mark.parametrize("name", ["fork_and_return", "fork_in_a_transaction"])
-def test_a_fork_that_a_function_lets_run_on_settles_nothing(crew, database, flags, name):
+def test_a_process_forked_by_a_function_does_not_settle_the_task(crew, database, flags, name):
     worker = crew.start(*flags, DHARA_TEST_DATABASE='{"CONN_MAX_AGE": null}')
     task = database.add(name, "forked", max_attempts=1)
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -233,7 +233,7 @@ def test_a_fork_that_a_function_lets_run_on_settles_nothing(crew, database, flag
     until(lambda: not database.sessions("dhara %"))  # no forked process keeps the connections open
 
 
-def test_children_that_do_not_start_end_the_worker_with_a_reason(crew, database, tmp_path):
+def test_the_worker_exits_with_a_reason_if_children_cannot_start(crew, database, tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import os, sys\nif 'run.child' in str(sys.orig_argv): os._exit(9)\n")
     path = os.pathsep.join([str(tmp_path), str(Path.cwd())])
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=path)
@@ -249,7 +249,7 @@ def test_a_burst_waits_for_its_children(crew, database):
 
 
 @pytest.mark.parametrize("value", ["-1", "1001", "two"])
-def test_a_number_that_makes_no_sense_is_refused(crew, value):
+def test_an_invalid_number_of_processes_is_rejected(crew, value):
     worker = crew.run("dhara_worker", "--processes", value)
     assert worker.ends() == 2
     assert "--processes" in worker.log

@@ -30,7 +30,7 @@ def add(database, name, *args, **columns):
 @pytest.mark.parametrize(
     ("attribute", "size"), [("canceled", 900_000), ("stopping", 10), pytest.param("canceled", 10, marks=SLOW)]
 )
-def test_a_function_that_talks_all_the_time_hears_all_the_same(crew, database, attribute, size):
+def test_a_function_that_constantly_reports_progress_is_still_notified(crew, database, attribute, size):
     worker = crew.start("--processes", "1")
     task = add(database, "chatter", "talks", attribute, size)
     until(lambda: database.effects("talks") == 1)
@@ -67,7 +67,7 @@ def test_a_function_is_not_stopped_in_the_middle_of_a_message():
     assert heard == [("progress", "x" * 5_000_000)]
 
 
-def test_a_function_that_talks_and_does_not_stop_is_killed(crew, database):
+def test_a_function_that_reports_progress_and_ignores_a_cancel_is_killed(crew, database):
     worker = crew.start("--processes", "1")
     task = add(database, "chatter_deaf", "talks")
     child = where(database, "talks")
@@ -76,7 +76,7 @@ def test_a_function_that_talks_and_does_not_stop_is_killed(crew, database):
     until(lambda: not lives(child))
 
 
-def test_many_that_are_overdue_at_once_do_not_cost_the_worker(crew, database):
+def test_the_worker_survives_several_timeouts_at_once(crew, database):
     worker = crew.start("--processes", "3", DHARA_MAX_ABANDONED=1)
     tasks = [database.add("spin", f"busy {n}", 600, timeout=2.0, max_attempts=1) for n in range(3)]
     until(lambda: database.states(*tasks) == ["DEAD"] * 3)
@@ -113,7 +113,7 @@ def test_a_child_that_cannot_be_started_now_is_started_later(crew, database):
     until(lambda: database.states(task) == ["COMPLETED"], 10)
 
 
-def test_children_that_hang_while_they_start_are_told(crew, database, tmp_path):
+def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
     go = tmp_path / "go"
     (tmp_path / "sitecustomize.py").write_text(
         "import os, sys, time\n"
@@ -135,7 +135,7 @@ def where_after(database, name):
 
 
 @pytest.mark.parametrize("how", ["garble_nicely", pytest.param("garble", marks=SLOW)])
-def test_a_function_that_writes_into_the_pipe_harms_itself_alone(crew, database, how):
+def test_a_function_that_corrupts_the_pipe_does_not_affect_other_tasks(crew, database, how):
     worker = crew.start("--processes", "1")
     task = add(database, how, "garbles", max_attempts=1)
     until(lambda: database.effects("garbles") == 1)
@@ -145,7 +145,7 @@ def test_a_function_that_writes_into_the_pipe_harms_itself_alone(crew, database,
     assert worker.stop() == 0
 
 
-def test_an_import_that_does_not_end_costs_no_slot(crew, database):
+def test_a_hung_import_times_out_and_frees_its_slot(crew, database):
     crew.start("--processes", "1")
     task = database.add("x", function="tests.app.hangs.x", timeout=1.0, max_attempts=1)
     until(lambda: database.states(task) == ["RUNNING"])
@@ -166,7 +166,7 @@ def test_signals_and_alarms_that_a_function_leaves_do_not_reach_the_next(crew, d
     assert worker.lives
 
 
-def test_what_a_function_has_started_dies_with_it(crew, database, tmp_path):
+def test_subprocesses_of_a_function_are_killed_with_it(crew, database, tmp_path):
     crew.start("--processes", "1")
     task = add(database, "with_helper", "helper", str(tmp_path / "pid"), timeout=1.5, max_attempts=1)
     until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
@@ -176,7 +176,7 @@ def test_what_a_function_has_started_dies_with_it(crew, database, tmp_path):
     until(lambda: not lives(helper), 5)
 
 
-def test_a_child_that_dies_after_its_commit_has_done_its_work(crew, database):
+def test_an_atomic_task_stays_completed_if_its_child_dies_after_the_commit(crew, database):
     worker = crew.start("--processes", "1")
     task = add(database, "die_after_commit", "kept")
     after = database.add("count", "after")
@@ -208,7 +208,7 @@ def asks_at_start(tmp_path):
     return {"DJANGO_SETTINGS_MODULE": "asking", "PYTHONPATH": f"{tmp_path}:{Path.cwd()}"}
 
 
-def test_a_connection_from_the_start_of_a_child_is_as_clean_as_any(crew, database, asks_at_start):  # J03, J12
+def test_a_connection_opened_during_child_startup_is_also_reset_between_runs(crew, database, asks_at_start):  # J03, J12
     crew.start("--processes", "1", **asks_at_start)
     first = add(database, "change_schema")
     until(lambda: database.states(first) == ["COMPLETED"])
@@ -224,7 +224,7 @@ def test_children_share_no_session(crew, database, asks_at_start):  # J03
     until(lambda: set(database.states(*tasks)) == {"COMPLETED"}, 30)
 
 
-def test_a_function_that_is_gone_in_a_new_child_is_left_to_others(crew, database, tmp_path):
+def test_a_function_that_a_new_child_cannot_find_is_left_to_other_workers(crew, database, tmp_path):
     module = tmp_path / "moving.py"
     module.write_text("from django_dhara import task\n@task\ndef here():\n    return 1\n")
     worker = crew.start("--processes", "1", PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
@@ -249,7 +249,7 @@ def test_an_idle_worker_with_children_stops_at_once(crew, database):
     assert time.monotonic() - begun < 2
 
 
-def test_the_slot_is_back_soon(crew, database):
+def test_the_next_task_runs_after_a_child_is_killed_for_a_timeout(crew, database):
     crew.start("--processes", "1")
     where_after(database, "ready")
     task = database.add("spin", "busy", 600, timeout=1.0, max_attempts=1)
@@ -259,7 +259,7 @@ def test_the_slot_is_back_soon(crew, database):
 
 
 @pytest.mark.slow
-def test_a_child_makes_room_for_a_new_one_after_its_tasks(crew, database):
+def test_a_child_is_replaced_after_max_tasks_per_child(crew, database):
     worker = crew.start("--processes", "1", "--max-tasks-per-child", "2")
     tasks = [database.add("count", "counted") for _ in range(5)]
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 5)
@@ -270,7 +270,7 @@ def test_a_child_makes_room_for_a_new_one_after_its_tasks(crew, database):
 
 
 @pytest.mark.slow
-def test_code_that_was_replaced_under_a_worker_ends_it(crew, tmp_path):
+def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\nif 'run.child' in str(sys.orig_argv):\n"
         "    import django_dhara\n    django_dhara.__version__ = '99'\n"

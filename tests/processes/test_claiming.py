@@ -34,13 +34,13 @@ def claims_beside(task, error):
     return [(claim.id, claim.payload) for claim in claims]
 
 
-def test_a_task_that_cannot_be_printed_has_no_arguments_and_its_neighbours_have_theirs(db):
+def test_a_payload_that_is_too_large_to_read_does_not_affect_other_claims(db):
     first, awkward, last = a_task(priority=1), a_task(), a_task(priority=-1)
     claims = claims_beside(awkward, psycopg.errors.ProgramLimitExceeded("too long"))
     assert claims == [(first.id, ARGUMENTS), (awkward.id, ""), (last.id, ARGUMENTS)]
 
 
-def test_a_task_that_takes_too_long_to_print_is_put_off_and_its_neighbours_are_claimed(db):
+def test_a_task_whose_payload_is_too_slow_to_read_is_postponed(db):
     first, awkward, last = a_task(priority=1), a_task(), a_task(priority=-1)
     too_late = Busy("canceling statement due to statement timeout")
     too_late.__cause__ = psycopg.errors.QueryCanceled()

@@ -75,7 +75,7 @@ def moved_clock(tmp_path, monkeypatch):
 
 @needs_faketime
 @pytest.mark.slow
-def test_a_step_of_the_databases_clock_costs_one_more_run_at_most(moved_clock):  # H12
+def test_a_jump_of_the_database_clock_causes_at_most_one_extra_run(moved_clock):  # H12
     crew, database, move_clock = moved_clock
     workers = [crew.start() for _ in range(2)]
     hours = "SELECT extract(epoch FROM clock_timestamp()) / 3600"

@@ -35,7 +35,7 @@ from tests.support.processes import for_as_long_as, until
     ],
     ids=lambda value: " ".join(value)[:40].encode("ascii", "replace").decode() if isinstance(value, list) else None,
 )
-def test_a_bad_value_is_one_line_and_an_exit_code(crew, database, flags, env, word):
+def test_an_invalid_value_prints_one_line_and_exits_with_an_error(crew, database, flags, env, word):
     command = crew.run("dhara_worker", *flags, **env)
     assert command.ends() in (1, 2)
     lines = [line for line in command.log.splitlines() if line.strip() and "W006" not in line and "HINT" not in line]
@@ -46,7 +46,7 @@ def test_a_bad_value_is_one_line_and_an_exit_code(crew, database, flags, env, wo
 
 
 @pytest.mark.fast
-def test_what_a_worker_was_told_stands_in_its_row(crew, database):
+def test_a_worker_stores_its_options_in_its_row(crew, database):
     env = {"DHARA_CONCURRENCY": 7, "DHARA_QUEUES": "a, b", "DHARA_LEASE_SECONDS": 3}
     worker = crew.start("--name", "the first", "--concurrency", "3", **env)
     row = database.rows("SELECT name, queues, concurrency, lease_seconds, backend, pid FROM dhara_worker")
@@ -67,7 +67,7 @@ def test_a_worker_serves_its_queues_and_no_others(crew, database):
     assert database.states(*named) == ["COMPLETED", "PENDING", "COMPLETED"]
 
 
-def test_a_queue_that_nothing_knows_is_doubted_at_each_start(crew, database):
+def test_a_worker_warns_about_an_unknown_queue_at_each_start(crew, database):
     database.add("count", queue="fresh", run_at="2999-01-01")
     for flags in (("--queues", "emials,default,fresh"), ("--exclude-queues", "emials,default,fresh")):
         worker = crew.run("dhara_worker", "--burst", *flags)
@@ -76,13 +76,13 @@ def test_a_queue_that_nothing_knows_is_doubted_at_each_start(crew, database):
         assert worker.log.count("misspelled") == 1
 
 
-def test_a_burst_of_an_empty_queue_ends_at_once(crew, database):
+def test_a_burst_worker_exits_at_once_if_the_queue_is_empty(crew, database):
     command = crew.run("dhara_worker", "--burst")
     assert command.ends(10) == 0
 
 
 @pytest.mark.parametrize("flag", ["--burst", "--max-tasks=1", "SIGTERM"])
-def test_a_worker_that_lives_for_seconds_cleans_up(crew, database, flag):
+def test_a_short_lived_worker_still_prunes(crew, database, flag):
     """It prunes finished tasks, worker rows and statistics that are past their retention."""
     database.add("add", 1)
     database.rows("UPDATE dhara_task SET state = 'COMPLETED', finished_at = now() - interval '8 days'")
@@ -103,7 +103,7 @@ def test_a_worker_that_lives_for_seconds_cleans_up(crew, database, flag):
     assert database.value("SELECT count(*) FROM dhara_minute WHERE function = 'f'") == 0
 
 
-def test_a_burst_rescues_and_runs_what_a_dead_worker_had(crew, database):
+def test_a_burst_worker_rescues_and_runs_the_tasks_of_a_dead_worker(crew, database):
     dead = {"lease": 1, "lease_until": "yesterday", "worker_id": "0" * 31 + "1"}
     task = database.add("count", "x", state="RUNNING", **dead)
     assert crew.run("dhara_worker", "--burst").ends(30) == 0
@@ -124,7 +124,7 @@ def test_a_worker_waits_for_migrations_and_says_so(crew, database):
 
 
 @pytest.mark.slow
-def test_a_burst_does_not_wait_for_a_database_that_is_away(crew):
+def test_a_burst_worker_does_not_wait_for_an_unreachable_database(crew):
     """A burst worker runs unattended, so it fails with an exit code that its caller can check."""
     burst = crew.run("dhara_worker", "--burst", DATABASE_URL="postgresql://postgres@127.0.0.1:1/nowhere")
     assert burst.ends(40) == 1
@@ -132,7 +132,7 @@ def test_a_burst_does_not_wait_for_a_database_that_is_away(crew):
 
 
 @pytest.mark.slow
-def test_a_change_of_code_drains_and_starts_anew(crew, database, tmp_path):
+def test_a_code_change_drains_and_restarts_the_worker(crew, database, tmp_path):
     module = tmp_path / "watched.py"
     module.write_text("from tests.settings import *\n")
     where = f"{tmp_path}{os.pathsep}{__file__.rpartition('/tests/')[0]}"
@@ -152,7 +152,7 @@ def test_a_change_of_code_drains_and_starts_anew(crew, database, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_reaper_alone_rescues_and_stops(crew, database):
+def test_the_standalone_reaper_rescues_tasks_and_stops_cleanly(crew, database):
     worker = crew.start("--no-reap")
     task = database.add("nap", "once", 60.0)
     until(lambda: database.effects("once") == 1)
@@ -163,7 +163,7 @@ def test_the_reaper_alone_rescues_and_stops(crew, database):
     assert reaper.stop() == 0
 
 
-def test_the_reaper_looks_once_when_asked_to(crew, database):
+def test_the_reaper_exits_after_one_pass_with_the_once_flag(crew, database):
     dead = {"lease": 1, "lease_until": "yesterday", "worker_id": "0" * 31 + "1"}
     task = database.add("count", "x", state="RUNNING", **dead)
     reaper = crew.run("dhara_reaper", "--once")
@@ -172,7 +172,7 @@ def test_the_reaper_looks_once_when_asked_to(crew, database):
     assert str(task) in reaper.log
 
 
-def test_prune_counts_or_deletes_what_is_old(crew, database):
+def test_prune_counts_or_deletes_old_tasks(crew, database):
     for days in (1, 20):
         for state in ("COMPLETED", "DEAD"):
             ended = datetime.fromtimestamp(time.time() - days * 86_400, UTC)
@@ -186,7 +186,7 @@ def test_prune_counts_or_deletes_what_is_old(crew, database):
     assert database.rows("SELECT state FROM dhara_task ORDER BY state") == [("COMPLETED",), ("DEAD",)]
 
 
-def test_a_worker_writes_down_what_its_threads_do(crew, database):
+def test_a_worker_reports_the_stacks_of_its_threads(crew, database):
     worker = crew.start()
     database.add("nap", "sleeps here", 3.0)
     until(lambda: database.effects("sleeps here") == 1)
@@ -205,7 +205,7 @@ def test_a_worker_drains_when_told_to(crew, database):
     assert database.states(task) == ["COMPLETED"]
 
 
-def test_a_canceled_task_is_told_and_does_not_run_again(crew, database):
+def test_a_canceled_task_is_notified_and_does_not_run_again(crew, database):
     crew.start()
     told = database.add("until_told", "told", "canceled")
     success = database.add("nap", "success", 1.5)
@@ -217,7 +217,7 @@ def test_a_canceled_task_is_told_and_does_not_run_again(crew, database):
 
 
 @pytest.mark.slow
-def test_a_paused_queue_rests_over_restarts(crew, database):
+def test_a_queue_stays_paused_across_worker_restarts(crew, database):
     worker = crew.start()
     pause("default")
     until(lambda: database.value("SELECT paused_at IS NOT NULL FROM dhara_queue"))
@@ -248,7 +248,7 @@ def test_the_last_progress_of_a_short_function_is_kept(crew, database):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_waits_for_somebody_who_holds_the_row(crew, database, tmp_path):
+def test_a_checkpoint_waits_for_a_lock_on_the_task_row(crew, database, tmp_path):
     crew.start(DHARA_LEASE_SECONDS=10)
     task = database.add("save", "run", str(tmp_path / "go"), "far")
     until(lambda: database.effects("run") == 1)
@@ -263,7 +263,7 @@ def test_a_checkpoint_waits_for_somebody_who_holds_the_row(crew, database, tmp_p
 
 
 @pytest.mark.slow
-def test_a_checkpoint_of_a_late_run_is_refused(crew, database, tmp_path):
+def test_a_checkpoint_is_rejected_after_the_lease_is_lost(crew, database, tmp_path):
     zombie = crew.start("--no-reap", "--drain-timeout", "1")
     task = database.add("save", "run", str(tmp_path / "go"), "far")
     until(lambda: database.effects("run") == 1)
@@ -300,7 +300,7 @@ def test_a_function_is_told_that_its_lease_is_at_risk(crew, database, proxy):
 
 
 @pytest.mark.slow
-def test_interrupted_by_the_keyboard_it_drains(crew, database):
+def test_a_worker_drains_on_sigint(crew, database):
     worker = crew.start()
     task = database.add("nap", "once", 1.0)
     until(lambda: database.effects("once") == 1)

@@ -50,7 +50,7 @@ def away():
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["away", "bare"])
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_database_that_is_of_no_use_is_one_line_with_what_to_do(crew, request, name, state):
+def test_an_unreachable_or_unmigrated_database_gives_advice_without_a_traceback(crew, request, name, state):
     url = request.getfixturevalue(state)
     env = {"DATABASE_URL": url, "DHARA_TEST_DB": "", "DHARA_TEST_DATABASE": '{"CONN_MAX_AGE": 60}'}
     env["DHARA_TEST_DB"] = url.rpartition("@")[2].partition("/")[2].partition("?")[0]
@@ -69,7 +69,7 @@ def test_a_database_that_is_of_no_use_is_one_line_with_what_to_do(crew, request,
     ("words", "unbuffered"),
     [("dhara_stats", ""), ("dhara_stats", "1"), ("dhara_doctor", "1"), ("dhara_health", ""), ("dhara_pause mail", "1")],
 )
-def test_who_reads_the_output_may_leave_early(crew, database, words, unbuffered):
+def test_a_closed_output_pipe_ends_a_command_quietly(crew, database, words, unbuffered):
     """As in `manage.py dhara_stats | head -1`."""
     piped = ("bash", "-c", 'set -o pipefail; "$@" | true', "piped")
     command = crew.run(*words.split(), prefix=piped, PYTHONUNBUFFERED=unbuffered)

@@ -36,7 +36,7 @@ def test_the_task_of_a_killed_worker_runs_again_and_completes_once(crew, databas
 
 
 @pytest.mark.promise
-def test_what_a_frozen_worker_says_when_it_wakes_is_refused(crew, database, tmp_path):  # A02
+def test_the_outcome_from_a_frozen_worker_is_rejected_after_a_rescue(crew, database, tmp_path):  # A02
     zombie = crew.start("--no-reap")
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -55,7 +55,7 @@ def test_what_a_frozen_worker_says_when_it_wakes_is_refused(crew, database, tmp_
 
 
 @pytest.mark.slow
-def test_a_frozen_worker_does_not_disturb_a_run_that_goes_on(crew, database, tmp_path):  # A02
+def test_a_resumed_worker_does_not_disturb_the_run_that_replaced_its_own(crew, database, tmp_path):  # A02
     zombie = crew.start("--no-reap", "--drain-timeout", "1")
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -70,7 +70,7 @@ def test_a_frozen_worker_does_not_disturb_a_run_that_goes_on(crew, database, tmp
     assert database.task(task)["interrupted"] == 0
 
 
-def test_a_dead_run_is_found_behind_many_long_ones_that_live(crew, database):  # A06
+def test_a_lost_run_is_rescued_behind_many_healthy_long_runs(crew, database):  # A06
     database.rows(
         "INSERT INTO dhara_task (id, backend, function, queue, payload, state, lease, lease_until, worker_id, run_at)"
         " SELECT gen_random_uuid(), 'default', 'tests.app.tasks.count', 'default', '{}', 'RUNNING', 1,"
@@ -114,7 +114,7 @@ def test_leases_are_kept_while_the_interpreter_is_busy(crew, database):  # A08
 
 
 @pytest.mark.slow
-def test_a_function_that_blocks_the_event_loop_costs_nobody_the_lease(crew, database):  # A10
+def test_leases_are_kept_while_a_function_blocks_the_event_loop(crew, database):  # A10
     others = [database.add("anap", f"nap {n}", 5.0) for n in range(9)]
     worker = crew.start()
     until(lambda: all(database.effects(f"nap {n}") for n in range(9)))
@@ -156,7 +156,7 @@ def test_a_worker_whose_own_row_is_locked_keeps_its_leases_and_claims(crew, data
 
 
 @pytest.mark.slow
-def test_a_task_that_somebody_has_locked_for_a_while_keeps_its_run(crew, database, tmp_path):  # A14
+def test_a_run_survives_a_brief_lock_on_its_task_row(crew, database, tmp_path):  # A14
     worker = crew.start(DHARA_LEASE_SECONDS=3)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -211,7 +211,7 @@ def test_another_reaper_takes_over_from_one_that_was_killed(crew, database, tmp_
 
 
 @pytest.mark.promise
-def test_an_outage_longer_than_the_lease_is_not_a_death(server_crew, server, tmp_path):  # A19
+def test_an_outage_longer_than_the_lease_loses_no_runs(server_crew, server, tmp_path):  # A19
     crew = server_crew
     workers = [crew.start("--concurrency", "1", DHARA_LEASE_SECONDS=3) for _ in range(3)]
     tasks = [server.database.add("doze", f"long {n}", 10.0) for n in range(3)]
@@ -256,7 +256,7 @@ def test_an_outage_of_twice_the_lease_repeats_none_of_three_hundred_runs(server_
     assert all(worker.lives for worker in workers)
 
 
-def test_a_reaper_that_starts_when_an_outage_ends_leaves_the_living_their_tasks(crew, database, proxy, tmp_path):
+def test_a_reaper_that_starts_after_an_outage_spares_the_tasks_of_live_workers(crew, database, proxy, tmp_path):
     """The server never stopped, so its start time does not reveal the outage."""
     lease = {"DHARA_LEASE_SECONDS": 6}
     crew.start(**proxy.env, **lease)
@@ -305,7 +305,7 @@ def test_leases_are_kept_where_the_server_cannot_renew_all_at_once(crew, databas
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 60)
 
 
-def test_a_worker_that_comes_to_renewing_late_loses_nothing(crew, database, tmp_path):
+def test_a_worker_whose_renewals_are_slow_loses_no_tasks(crew, database, tmp_path):
     tasks = [database.add("hold", f"held {n}", str(tmp_path / "go")) for n in range(60)]
     worker = crew.start("--concurrency", "60", DHARA_MAX_PREFETCH=0, DHARA_LEASE_SECONDS=2)
     reaper = crew.run("dhara_reaper", DHARA_LEASE_SECONDS=2)
@@ -321,7 +321,7 @@ def test_a_worker_that_comes_to_renewing_late_loses_nothing(crew, database, tmp_
     assert reaper.stop() == 0
 
 
-def test_a_worker_gives_signs_of_life_while_the_tasks_are_locked(crew, database, tmp_path):
+def test_a_worker_sends_heartbeats_while_the_task_table_is_locked(crew, database, tmp_path):
     worker = crew.start(DHARA_LEASE_SECONDS=2)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects() == 1)
@@ -335,7 +335,7 @@ def test_a_worker_gives_signs_of_life_while_the_tasks_are_locked(crew, database,
     assert database.rows("SELECT lease, lost FROM dhara_task") == [(1, 0)]
 
 
-def test_a_rescue_that_a_silent_network_delivers_late_takes_nothing(crew, database, proxy):
+def test_a_rescue_delayed_by_the_network_requeues_nothing(crew, database, proxy):
     reaper = crew.run("dhara_reaper", **proxy.env)  # a reaper sends little except rescues
     until(lambda: proxy.passed > 20)
     database.rows(
@@ -366,7 +366,7 @@ def disk_full(database):
         database.rows("DROP FUNCTION no_room CASCADE")
 
 
-def test_a_full_disk_is_not_a_death(crew, database, tmp_path):  # A19
+def test_a_full_disk_loses_no_runs(crew, database, tmp_path):  # A19
     owner = crew.start("--no-reap")
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -384,7 +384,7 @@ def test_a_full_disk_is_not_a_death(crew, database, tmp_path):  # A19
     assert (database.task(task)["lease"], database.task(task)["lost"]) == (1, 0)
 
 
-def test_in_an_outage_nothing_is_started_and_all_that_ends_is_kept(server_crew, server, tmp_path):
+def test_during_an_outage_no_task_starts_and_no_outcome_is_lost(server_crew, server, tmp_path):
     crew, begun = server_crew, tmp_path / "begun"
     worker = crew.start("--concurrency", "3", DHARA_LEASE_SECONDS=10)
     tasks = [
@@ -404,7 +404,7 @@ def test_in_an_outage_nothing_is_started_and_all_that_ends_is_kept(server_crew, 
 
 
 @pytest.mark.slow
-def test_who_died_in_an_outage_is_rescued_within_two_leases_of_its_end(server_crew, server, tmp_path):  # A19
+def test_tasks_of_a_worker_that_died_in_an_outage_are_rescued_within_two_leases(server_crew, server, tmp_path):  # A19
     crew = server_crew
     victim = crew.start()
     task = server.database.add("hold", "once", str(tmp_path / "go"))

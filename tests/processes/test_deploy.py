@@ -56,19 +56,19 @@ def units(tmp_path):
     return tmp_path
 
 
-def test_systemd_finds_nothing_to_complain_of(units):
+def test_the_systemd_units_pass_verification(units):
     verify = [tool("systemd-analyze"), "verify", "--man=no"]
     assert says(*verify, units / "dhara-worker@1.service", units / "dhara-worker.target") == ""
 
 
-def test_the_unit_is_as_closed_as_its_page_says(units):
+def test_the_unit_has_the_documented_exposure_score(units):
     page = (PROJECT / "docs/deployment.md").read_text()
     told = re.search(r"exposure at ([\d.]+) of 10", page)[1]
     security = [tool("systemd-analyze"), "security", "--offline=true", "--no-pager"]
     assert f": {told} OK" in says(*security, units / "dhara-worker@.service")
 
 
-def test_hadolint_reads_the_dockerfile():
+def test_the_dockerfile_passes_hadolint():
     says(tool("hadolint"), DEPLOY / "docker/Dockerfile")
 
 
@@ -78,11 +78,11 @@ def test_the_compose_file_follows_the_specification():
 
 
 @pytest.mark.parametrize("name", ["worker", "web", "migrate"])
-def test_kubernetes_would_take_the_manifests(name):
+def test_the_kubernetes_manifests_are_valid(name):
     says(tool("kubernetes-validate"), "--strict", DEPLOY / f"kubernetes/{name}.yaml")
 
 
-def test_keda_is_given_what_it_knows():
+def test_the_keda_manifests_use_only_known_fields():
     """No package ships KEDA's schemas, so these names were taken from its repository."""
     known = {"postgresql": {"query", "targetQueryValue", "activationTargetQueryValue"}}
     known["prometheus"] = {"serverAddress", "query", "threshold", "activationThreshold", "ignoreNullValues"}
@@ -111,7 +111,7 @@ def test_the_procfile_is_valid():
     assert "release, web, worker, reports" in says(tool("honcho"), "check", "-f", DEPLOY / "Procfile")
 
 
-def test_everybody_waits_for_longer_than_a_worker_drains():
+def test_stop_timeouts_are_longer_than_the_drain_time():
     patience = [int(re.search(r"^TimeoutStopSec=(\d+)$", UNIT.read_text(), re.MULTILINE)[1])]
     compose = documents(DEPLOY / "docker/compose.yaml")[0]
     patience.append(int(compose["services"]["worker"]["stop_grace_period"].removesuffix("s")))
@@ -148,7 +148,7 @@ def test_variables_exist():
 
 
 @pytest.mark.parametrize("file", ["docker/compose.yaml", "kubernetes/worker.yaml"])
-def test_the_probe_tells_a_heartbeat_from_an_old_one(file, tmp_path):
+def test_the_probe_fails_for_a_missing_or_stale_heartbeat_file(file, tmp_path):
     [command] = re.findall(r'"(find /run/dhara/heartbeat .*)"', (DEPLOY / file).read_text())
     beat = tmp_path / "heartbeat"
     command = command.replace("/run/dhara/heartbeat", str(beat))
@@ -189,7 +189,7 @@ def test_the_command_of_the_unit_drains_on_its_signal(crew, database):
     assert database.states(task) == ["COMPLETED"]
 
 
-def test_kedas_query_is_the_latency_and_goes_along_the_index(database):
+def test_the_keda_query_returns_the_latency_and_uses_the_index(database):
     [query] = [trigger["metadata"]["query"] for document in documents(DEPLOY / "kubernetes/keda-postgresql.yaml")
                for trigger in document["spec"].get("triggers", ())]  # fmt: skip
     assert database.value(query) == 0.0
@@ -209,7 +209,7 @@ def test_kedas_query_is_the_latency_and_goes_along_the_index(database):
     assert "Seq Scan on dhara_task" not in plan
 
 
-def test_the_servers_settings_are_taken(database):
+def test_postgresql_accepts_the_recommended_settings(database):
     lines = re.findall(r"^(\w+) = (\S+)$", (DEPLOY / "postgresql/dhara.conf").read_text(), re.MULTILINE)
     assert len(lines) >= 5
     database.rows("SELECT pg_reload_conf()")
@@ -218,7 +218,7 @@ def test_the_servers_settings_are_taken(database):
         database.rows(f"ALTER SYSTEM RESET {name}")
 
 
-def test_pgbouncer_takes_its_file_and_a_worker_works_behind_it(crew, database, pooler):
+def test_a_worker_runs_behind_pgbouncer_with_the_example_config(crew, database, pooler):
     where, text = database.parameters, (DEPLOY / "pgbouncer/pgbouncer.ini").read_text()
     leads = f"{where['dbname']} = host={where['host']} port={where['port']} user={where['user']}"
     changes = {"shop = ": leads, "listen_port": f"listen_port = {pooler.port}", "auth_type": "auth_type = any"}

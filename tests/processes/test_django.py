@@ -14,7 +14,7 @@ from tests.support.processes import Database, until
 SESSIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> ALL (%s)"
 
 
-def test_a_worker_in_a_thread_of_a_test_leaves_no_session_and_the_database_can_be_dropped(database):  # J08
+def test_a_worker_in_a_test_thread_closes_all_its_connections(database):  # J08
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         mine = [cursor.fetchone()[0], database.connection.info.backend_pid]
@@ -112,7 +112,7 @@ def start(crew, two):
     return worker
 
 
-def test_the_queue_may_live_in_another_database_than_the_rest(crew, two):  # J14, F05
+def test_the_queue_can_use_a_separate_database(crew, two):  # J14, F05
     worker = start(crew, two)
     log = shell(crew, two, ENQUEUE)
     assert "answer canceled True canceled" in log

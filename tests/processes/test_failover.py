@@ -17,7 +17,7 @@ ENQUEUE = "from tests.app.tasks import count; count.enqueue('once')"
 REFUSED = "SELECT xact_rollback FROM pg_stat_database WHERE datname = current_database()"
 
 
-def test_a_worker_leaves_a_server_that_only_reads_and_finds_one_that_writes(crew, database):  # B11
+def test_a_worker_reconnects_until_the_server_is_writable(crew, database):  # B11
     worker, name = crew.start(), database.parameters["dbname"]
     database.rows(f'ALTER DATABASE "{name}" SET default_transaction_read_only = on')  # for new sessions
     try:
@@ -34,7 +34,7 @@ def test_a_worker_leaves_a_server_that_only_reads_and_finds_one_that_writes(crew
     assert worker.stop() == 0
 
 
-def test_an_enqueue_whose_answer_is_lost_is_an_error_and_never_sent_twice(crew, database, proxy):  # B14
+def test_an_enqueue_whose_response_is_lost_raises_and_is_not_resent(crew, database, proxy):  # B14
     proxy.swallows = b"INSERT INTO dhara_task"
     caller = crew.run("shell", "-c", ENQUEUE, **proxy.env)
     assert caller.ends(30) == 1
@@ -43,7 +43,7 @@ def test_an_enqueue_whose_answer_is_lost_is_an_error_and_never_sent_twice(crew, 
     assert database.value("SELECT count(*) FROM dhara_task") <= 1
 
 
-def test_with_a_key_an_enqueue_whose_answer_is_lost_may_be_repeated(crew, database, proxy):  # B14
+def test_an_enqueue_with_an_idempotency_key_can_be_repeated_after_a_lost_response(crew, database, proxy):  # B14
     code = ENQUEUE.replace("count.", "count.using(idempotency_key='k').")
     proxy.swallows = b"INSERT INTO dhara_task"
     assert crew.run("shell", "-c", code, **proxy.env).ends(30) == 1
@@ -70,7 +70,7 @@ def test_by_default_a_dead_workers_task_is_back_within_a_minute():  # A18
 
 
 @pytest.mark.slow
-def test_after_a_failover_the_worker_is_with_the_new_primary_and_no_run_is_lost(pair, tmp_path):  # B11
+def test_after_a_failover_workers_use_the_new_primary_and_lose_no_run(pair, tmp_path):  # B11
     primary, standby = pair
     env = between(primary.parameters, standby.parameters)
     env["DATABASE_URL"] += "&target_session_attrs=read-write"  # for the functions' own connections, too
@@ -96,7 +96,7 @@ def test_after_a_failover_the_worker_is_with_the_new_primary_and_no_run_is_lost(
 
 
 @pytest.mark.slow
-def test_a_worker_before_a_standby_waits_quietly_for_its_promotion(pair, tmp_path):  # B11, B12
+def test_a_worker_connected_to_a_standby_waits_for_its_promotion(pair, tmp_path):  # B11, B12
     primary, standby = pair
     crew = Crew(tmp_path, primary.database, **between(standby.parameters, primary.parameters))
     finds = crew.start("--queues", "finds")  # it picks the writable host, although that is listed second
@@ -126,7 +126,7 @@ def silent():
 
 
 @pytest.mark.slow
-def test_a_way_past_the_pooler_that_leads_nowhere_costs_no_lease(crew, database, silent):  # B07, B10
+def test_an_unresponsive_listen_dsn_does_not_lose_leases(crew, database, silent):  # B07, B10
     dsn = f"host={silent[0]} port={silent[1]} dbname=x user=x connect_timeout=60"
     worker = crew.start(DHARA_LISTEN_DSN=dsn, DHARA_LEASE_SECONDS=6)
     crew.start("--queues", "idle")
@@ -142,7 +142,7 @@ def test_a_way_past_the_pooler_that_leads_nowhere_costs_no_lease(crew, database,
 
 
 @pytest.mark.slow
-def test_a_host_that_says_nothing_is_left_for_the_next_one_in_time(crew, database, proxy, silent):  # B10, B11
+def test_a_worker_skips_an_unresponsive_host_in_time(crew, database, proxy, silent):  # B10, B11
     name, user = database.parameters["dbname"], database.parameters["user"]
     # Two hosts, both of 127.0.0.1: the first port is silent, the second leads to the server.
     ports = f"{silent[1]},{proxy.port}"

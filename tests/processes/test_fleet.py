@@ -67,7 +67,7 @@ def test_idle_workers_leave_a_paused_queue_alone_and_are_woken_by_its_resume(cre
     assert monotonic() - before < 1.5
 
 
-def test_a_pause_that_is_rolled_back_holds_up_nobody(crew, database):
+def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
     crew.start()
     with transaction.atomic():
         pause("mail")
@@ -90,7 +90,7 @@ def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, dat
     assert other.lives
 
 
-def test_a_busy_worker_says_what_its_threads_do_and_that_it_drains(crew, database, tmp_path):
+def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database, tmp_path):
     worker = crew.start("--concurrency", "1", DHARA_POLL_SECONDS=60)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held"))
@@ -106,7 +106,7 @@ def test_a_busy_worker_says_what_its_threads_do_and_that_it_drains(crew, databas
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_worker_says_how_much_memory_it_and_its_children_have(crew, database, way):
+def test_a_worker_reports_its_memory_including_its_children(crew, database, way):
     worker = crew.start(*WAYS[way])
     done = database.add("count", "done")
     until(lambda: database.states(done) == ["COMPLETED"], 30)
@@ -115,7 +115,7 @@ def test_a_worker_says_how_much_memory_it_and_its_children_have(crew, database, 
     until(lambda: least * worker.megabytes < (database.value(told) or 0) < most * worker.megabytes, 10)
 
 
-def test_a_killed_worker_is_late_then_lost_and_its_row_goes(crew, database):
+def test_a_killed_worker_is_late_then_lost_then_pruned(crew, database):
     worker = crew.start()
     worker.kill()
     until(lambda: fleet.workers("default").get().status == Status.LATE)
@@ -161,7 +161,7 @@ def alter(what):
         cursor.execute(f"ALTER TABLE dhara_worker {what}")
 
 
-def test_memory_is_not_written_where_there_is_no_column_until_there_is_one(here, monkeypatch):
+def test_memory_is_written_only_once_the_column_exists(here, monkeypatch):
     alter("DROP COLUMN memory_bytes")
     assert [here(), here()] == [1, 0], "it looked again at once, or wrote"
     alter("ADD COLUMN memory_bytes bigint")
@@ -179,20 +179,20 @@ def test_memory_is_written_again_when_it_has_changed(here, monkeypatch):
     assert written == [1000, 1000, 1000, 1020, 900]
 
 
-def test_a_column_that_goes_away_again_harms_nothing(here, monkeypatch):
+def test_dropping_the_memory_column_causes_no_error(here, monkeypatch):
     here()
     alter("DROP COLUMN memory_bytes")
     monkeypatch.setattr(memory, "resident", lambda children: 1)
     assert [here(), here()] == [1, 0]
 
 
-def test_where_the_kernel_does_not_tell_nothing_is_written(here, monkeypatch, tmp_path):
+def test_memory_is_not_written_without_procfs(here, monkeypatch, tmp_path):
     monkeypatch.setattr(memory, "_PROC", tmp_path)
     assert here() == 1
     assert memory.resident([1]) is None
 
 
-def test_a_child_that_is_gone_has_no_memory(crew, database):
+def test_a_child_that_has_exited_adds_no_memory(crew, database):
     worker = crew.start()
     alone = memory.resident()
     assert memory.resident([worker.pid]) > alone

@@ -46,7 +46,7 @@ def test_a_wait_is_woken_by_the_end_of_the_last_part(crew, callers, monkeypatch)
     assert waiting.result(30) == (None, 4)
 
 
-def test_a_worker_is_killed_between_the_settle_and_the_release(crew, database, other_session, tmp_path):
+def test_a_flow_continues_if_a_worker_is_killed_between_settle_and_release(crew, database, other_session, tmp_path):
     closing = batch([hold.bind("member", str(tmp_path / "go"))], then=echo.bind("closed"))
     worker = crew.start(**PROMPT)
     until(lambda: database.effects("member"))
@@ -64,7 +64,7 @@ def test_a_worker_is_killed_between_the_settle_and_the_release(crew, database, o
         late.wait(15)
 
 
-def test_a_wait_is_woken_also_after_it_has_lost_its_sessions(crew, database, callers, monkeypatch, tmp_path):
+def test_a_wait_is_still_woken_after_losing_its_connections(crew, database, callers, monkeypatch, tmp_path):
     monkeypatch.setattr(wait, "FIRST_POLL_SECONDS", 100)
     crew.start(**PROMPT)
     result = hold.enqueue("it", str(tmp_path / "go"))

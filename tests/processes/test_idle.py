@@ -27,7 +27,7 @@ def calls(database):
     database.rows("DROP EXTENSION pg_stat_statements")
 
 
-def test_idle_workers_say_little_and_compute_less(crew, database, calls):  # K09
+def test_idle_workers_use_few_queries_and_little_cpu(crew, database, calls):  # K09
     workers = [crew.start(**DEFAULTS) for _ in range(WORKERS)]
     until(lambda: len(database.sessions("dhara listen%")) == len(workers))
     task = database.add("count", "to begin with")

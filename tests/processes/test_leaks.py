@@ -62,7 +62,7 @@ def test_an_execute_wrapper_ends_with_its_block(crew, database, flags):
     assert finish(database, leaky.delete_notes)["state"] == "COMPLETED"
 
 
-def test_a_coroutine_that_leaves_a_transaction_open_is_named(crew, database):
+def test_a_coroutine_that_leaves_a_transaction_open_is_logged(crew, database):
     worker = crew.start(DHARA_LEASE_SECONDS=30)
     finish(database, leaky.aleave_transaction_open)
     worker.says("aleave_transaction_open left an open atomic block")

@@ -12,7 +12,7 @@ LEASE = {"DHARA_LEASE_SECONDS": 4}
 
 
 @pytest.mark.parametrize("name", ["hold_interpreter", pytest.param("ahold_interpreter", marks=pytest.mark.slow)])
-def test_a_call_that_holds_the_interpreter_for_longer_than_a_lease_costs_no_run(crew, database, name):
+def test_a_run_survives_holding_the_gil_for_longer_than_a_lease(crew, database, name):
     holder = crew.start(**LEASE)
     neighbour = database.add("doze", "neighbour", 3.0)
     until(lambda: database.effects("neighbour") == 1)
@@ -24,7 +24,7 @@ def test_a_call_that_holds_the_interpreter_for_longer_than_a_lease_costs_no_run(
     assert holder.stop() == 0
 
 
-def test_its_lease_is_renewed_up_to_its_timeout(crew, database):
+def test_a_run_that_holds_the_gil_keeps_its_lease_until_its_timeout(crew, database):
     crew.start(**LEASE)
     task = database.add("", "holds", 25.0, function="tests.app.faults.hold_interpreter", timeout=9, max_attempts=1)
     until(lambda: database.effects("holds") == 1)
@@ -35,7 +35,7 @@ def test_its_lease_is_renewed_up_to_its_timeout(crew, database):
     assert (row["finished_at"] - row["started_at"]).total_seconds() > 9
 
 
-def test_a_process_that_is_frozen_meanwhile_loses_its_runs(crew, database):
+def test_the_backup_does_not_renew_the_leases_of_a_frozen_worker(crew, database):
     holder = crew.start(**LEASE)
     task = database.add("", "holds", 10.0, function="tests.app.faults.hold_interpreter")
     until(lambda: database.sessions("dhara lease%"), 15)
@@ -46,7 +46,7 @@ def test_a_process_that_is_frozen_meanwhile_loses_its_runs(crew, database):
     assert database.task(task)["lost"] == 1
 
 
-def test_the_other_process_starts_with_the_first_task_and_ends_with_the_worker(crew, database):
+def test_the_backup_process_starts_with_the_first_task_and_ends_with_the_worker(crew, database):
     worker = crew.start()
     assert not children_of(worker)
     task = database.add("count", "first")

@@ -14,7 +14,7 @@ def marks():
     return list(Effect.objects.order_by("id").values_list("task", flat=True))
 
 
-def test_a_limit_holds_for_a_backlog_and_follows_its_number(crew, database, tmp_path):
+def test_a_limit_applies_to_a_backlog_and_can_be_raised(crew, database, tmp_path):
     go = tmp_path / "go"
     enqueue_many([render.bind("page", str(go))] * 4)
     for _ in range(4):  # enqueued before the limit existed
@@ -58,7 +58,7 @@ def test_a_function_without_limits_is_paused_and_resumed(crew, database):
     until(lambda: database.states() == {"COMPLETED"})
 
 
-def test_an_error_with_held_tasks_does_not_stop_the_others(crew, database):
+def test_an_error_in_claiming_held_tasks_does_not_block_other_tasks(crew, database):
     database.rows("ALTER TABLE dhara_limit_key ADD CONSTRAINT broken CHECK (false)")
     try:
         held = render.using(priority=9).enqueue()

@@ -24,7 +24,7 @@ def breaks(tmp_path):
 
 
 @pytest.mark.parametrize("part", ["control loop", "settling", "ears"])
-def test_a_control_loop_that_dies_takes_the_process_with_it(crew, database, breaks, part):
+def test_the_worker_exits_if_its_control_loop_crashes(crew, database, breaks, part):
     worker = crew.start(**breaks.env)
     waiting = database.add("leave_thread", "leaves", 60.0)  # a thread that the interpreter would wait for
     until(lambda: database.states(waiting) == ["COMPLETED"])
@@ -48,7 +48,7 @@ def test_a_control_loop_that_dies_takes_the_process_with_it(crew, database, brea
         ("child's thread", "count", ["next"], ["--processes", "1"]),
     ],
 )
-def test_a_thread_that_dies_takes_the_process_with_it(crew, database, breaks, part, name, args, flags):
+def test_the_worker_exits_if_one_of_its_threads_crashes(crew, database, breaks, part, name, args, flags):
     worker = crew.start(*flags, "--drain-timeout", "1", **breaks.env)
     before = [database.add("count", "before"), database.add("acount", "before")]
     until(lambda: database.states(*before) == ["COMPLETED"] * 2)
@@ -61,7 +61,7 @@ def test_a_thread_that_dies_takes_the_process_with_it(crew, database, breaks, pa
     assert database.value("SELECT sum(lost + failures) FROM dhara_task") == 0
 
 
-def test_a_child_that_hears_nothing_any_more_ends_and_is_replaced(crew, database, breaks):
+def test_a_child_whose_reader_crashes_exits_and_is_replaced(crew, database, breaks):
     worker = crew.start("--processes", "1", **breaks.env)
     database.add("count", "before")
     child = where(database, "before")
@@ -101,7 +101,7 @@ LOGGING["root"]["handlers"] = ["stderr", "bad"]
         *(pytest.param(w, marks=pytest.mark.slow) for w in ("raise RuntimeError('no log')", "raise SystemExit(3)")),
     ],
 )
-def test_a_handler_of_the_log_that_waits_or_fails_costs_no_lease(crew, database, tmp_path, what):
+def test_a_slow_or_failing_log_handler_does_not_lose_leases(crew, database, tmp_path, what):
     (tmp_path / "bad_log.py").write_text(BAD_LOG.format(what=what))
     where = f"{tmp_path}:{__file__.rpartition('/tests/')[0]}"
     worker = crew.start("--drain-timeout", "1", DJANGO_SETTINGS_MODULE="bad_log", PYTHONPATH=where)

@@ -37,7 +37,7 @@ def test_in_json_every_line_is_an_object(crew, database, env):
 
 
 @pytest.mark.fast
-def test_with_debug_a_completed_task_is_one_line_with_a_time(crew, database):
+def test_in_debug_mode_a_completed_task_logs_one_timestamped_line(crew, database):
     worker = crew.start("--no-reload", **SILENT, DHARA_TEST_DEBUG=1)
     done = database.add("add", 1)
     until(lambda: str(done) in worker.log)
@@ -56,7 +56,7 @@ def test_child_processes_write_json_too(crew, database):
 
 
 @pytest.mark.fast
-def test_every_run_is_a_line_at_debug_and_none_above(crew, database):
+def test_every_run_is_logged_at_debug_level(crew, database):
     worker = crew.start("--log-format", "json", DHARA_TEST_LOG_LEVEL="DEBUG")
     done = database.add("add", 1)
     until(lambda: database.states(done) == ["COMPLETED"])
@@ -70,7 +70,7 @@ def test_every_run_is_a_line_at_debug_and_none_above(crew, database):
 
 
 @pytest.mark.slow
-def test_a_thousand_tasks_that_die_alike_are_a_thousand_short_lines(crew, database):
+def test_identical_deaths_log_one_line_each_and_only_one_traceback(crew, database):
     for _ in range(10):
         database.rows(
             "INSERT INTO dhara_task (id, backend, queue, function, payload, max_attempts) "
@@ -91,7 +91,7 @@ def test_a_thousand_tasks_that_die_alike_are_a_thousand_short_lines(crew, databa
     assert len(failed) + len(repeated) <= 4
 
 
-def test_a_database_that_is_away_does_not_flood_the_log(crew, database, proxy):
+def test_an_unreachable_database_does_not_flood_the_log(crew, database, proxy):
     worker = crew.start("--log-format", "json", **proxy.env)
     proxy.refuses = True
     assert proxy.cut()

@@ -34,7 +34,7 @@ def test_five_thousand_tasks_run_once_each_on_four_processes(crew, database):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_tasks_that_fail_at_first_are_counted_right_while_workers_die(crew, database):
+def test_failures_are_counted_correctly_while_workers_are_killed(crew, database):
     env = {"DHARA_BACKOFF_BASE_SECONDS": 0.01, "DHARA_BACKOFF_CAP_SECONDS": 0.1, "DHARA_LEASE_SECONDS": 1}
     env |= {"DHARA_MAX_LOST": 100}
     workers = [crew.start("--concurrency", "8", **env) for _ in range(4)]

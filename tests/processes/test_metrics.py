@@ -58,7 +58,7 @@ def scraped(crew):
 
 
 @pytest.mark.fast
-def test_what_happens_to_tasks_is_counted(scraped, database):
+def test_task_events_are_counted(scraped, database):
     worker = scraped()
     database.add("add", 1, queue="email")
     database.add("add", 1, queue="email")
@@ -93,7 +93,7 @@ def test_counters_are_there_before_the_first_event(scraped, database):
         assert found["dhara_database_errors_total", kind, "worker"] == 0
 
 
-def test_what_child_processes_enqueue_is_counted_by_their_parent(scraped, database):
+def test_the_parent_counts_tasks_enqueued_by_its_children(scraped, database):
     worker = scraped("--processes", "2")
     for _ in range(3):
         database.add("enqueue_another", "child")
@@ -102,7 +102,7 @@ def test_what_child_processes_enqueue_is_counted_by_their_parent(scraped, databa
 
 
 @pytest.mark.slow
-def test_counters_never_go_back_while_they_are_written(scraped, database):
+def test_counters_never_decrease_while_statistics_are_written(scraped, database):
     worker = scraped(DHARA_POLL_SECONDS=0.05)
     key, seen = ("dhara_tasks_completed_total", "default", "tests.app.tasks.add"), []
 
@@ -137,7 +137,7 @@ def test_lost_leases_rescues_and_lost_sessions_are_counted(scraped, crew, databa
 
 
 @pytest.mark.fast
-def test_the_port_answers_while_the_loop_hangs_and_the_database_is_away(scraped, database, proxy):
+def test_the_metrics_port_responds_while_the_database_is_unreachable(scraped, database, proxy):
     worker = scraped(**proxy.env)
     assert json.loads(fetch(worker.port, "/livez"))["status"] == "ok"
     proxy.freeze()
@@ -150,7 +150,7 @@ def test_the_port_answers_while_the_loop_hangs_and_the_database_is_away(scraped,
 
 
 @pytest.mark.fast
-def test_only_two_pages_are_there_and_strange_clients_do_no_harm(scraped, database):
+def test_unknown_paths_return_404_and_malformed_requests_do_no_harm(scraped, database):
     worker = scraped()
     for what in ("/", "/metrics/../../etc/passwd", "/%00"):
         with pytest.raises(urllib.error.HTTPError, match="404"):
@@ -165,7 +165,7 @@ def test_only_two_pages_are_there_and_strange_clients_do_no_harm(scraped, databa
 
 
 @pytest.mark.fast
-def test_a_port_in_use_is_one_line(crew):
+def test_a_port_in_use_gives_a_one_line_error(crew):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         worker = crew.run("dhara_worker", "--metrics-port", str(listener.getsockname()[1]))
         assert worker.ends(30) == 1
@@ -176,13 +176,13 @@ def test_a_port_in_use_is_one_line(crew):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("port", ["65536", "-1", "http", "9.5"])
-def test_a_port_that_is_none_is_one_line(crew, port):
+def test_an_invalid_port_gives_a_one_line_error(crew, port):
     worker = crew.run("dhara_worker", f"--metrics-port={port}")
     assert worker.ends(30) == 2
     assert "must be a port from 0 to 65535" in worker.log.splitlines()[-1]
 
 
-def test_a_worker_that_drains_says_so_until_its_end(scraped, database):
+def test_a_draining_worker_reports_it_in_its_metrics(scraped, database):
     worker = scraped()
     database.add("nap", "slow", 3)
     until(lambda: database.effects("slow"))
@@ -213,7 +213,7 @@ def promtool(*words, text=None):
 
 @pytest.mark.fast
 @needs_promtool
-def test_promtool_finds_nothing_in_the_metrics(texts):
+def test_the_metrics_pass_promtool(texts):
     for text in texts:
         assert text.count("# TYPE dhara_") > 8
         ours = "".join(line for line in text.splitlines(keepends=True) if re.match(r"(# (HELP|TYPE) )?dhara_", line))
@@ -222,7 +222,7 @@ def test_promtool_finds_nothing_in_the_metrics(texts):
 
 @pytest.mark.fast
 @needs_promtool
-def test_the_alerts_are_right_and_say_what_they_should():
+def test_the_alert_rules_pass_their_promtool_tests():
     code, said = promtool("check", "rules", str(DEPLOY / "prometheus/dhara.rules.yml"))
     assert code == 0, said
     code, said = promtool("test", "rules", str(DEPLOY / "prometheus/dhara.test.yml"))
@@ -291,7 +291,7 @@ ADDED = {"instance", "job"}
 
 
 @pytest.mark.fast
-def test_every_metric_and_label_of_what_comes_with_us_exists(texts):
+def test_alerts_and_dashboards_use_only_existing_metrics_and_labels(texts):
     known, labeled = series(texts), labels(texts)
     for where, promql in expressions().items():
         named = set(re.findall(r"\bdhara_\w+", promql))
@@ -305,7 +305,7 @@ def test_every_metric_and_label_of_what_comes_with_us_exists(texts):
 
 
 @pytest.mark.fast
-def test_what_is_grouped_by_is_a_label(texts):
+def test_queries_group_only_by_existing_labels(texts):
     all_labels = set().union(*labels(texts).values()) | ADDED | {"le"}
     for where, promql in expressions().items():
         for names in re.findall(r"\b(?:by|without|on|ignoring) \(([^)]*)\)", promql):

@@ -36,7 +36,7 @@ def runs_of(database):
 
 
 @pytest.mark.parametrize("many", [300, pytest.param(1000, marks=pytest.mark.slow)])
-def test_every_answer_to_a_cancel_is_true_in_the_end(crew, database, many):  # G01
+def test_the_return_value_of_cancel_matches_the_final_state(crew, database, many):  # G01
     for _ in range(2):
         crew.start("--concurrency", "5")
     with database.connection.transaction():  # commit together, so that no task starts early
@@ -73,7 +73,7 @@ def test_a_canceled_run_that_then_fails_is_canceled_and_not_retried(crew, databa
     assert worker.lives
 
 
-def test_a_row_that_is_canceled_under_its_run_stays_so_and_the_worker_lives(crew, database, tmp_path):  # G05
+def test_a_task_canceled_by_sql_while_running_stays_canceled(crew, database, tmp_path):  # G05
     task = database.add("hold", "held", str(tmp_path / "go"))
     worker = crew.start()
     until(lambda: database.effects("held") == 1)
@@ -88,7 +88,7 @@ def test_a_row_that_is_canceled_under_its_run_stays_so_and_the_worker_lives(crew
     assert database.task(task) == before
 
 
-def test_a_worker_that_is_full_and_only_polls_learns_of_a_cancel_in_time(crew, database):  # G06
+def test_a_busy_worker_without_notify_learns_of_a_cancel_in_time(crew, database):  # G06
     worker = crew.start("--concurrency", "1", DHARA_NOTIFY="false", DHARA_POLL_SECONDS=1)
     task = database.add("until_told", "told", "canceled")
     waiting = database.add("count", "waiting")
@@ -121,7 +121,7 @@ class Undone(Exception):
     pass
 
 
-def test_a_cancel_that_is_rolled_back_reaches_nobody(crew, database, tmp_path):  # G13
+def test_a_cancel_that_is_rolled_back_has_no_effect(crew, database, tmp_path):  # G13
     task = database.add("hold", "held", str(tmp_path / "go"))
     waiting = database.add("count", "waiting", run_at="2999-01-01")
     worker = crew.start()

@@ -32,7 +32,7 @@ def test_one_slot_starts_tasks_in_their_order(crew, database):
     assert started_order(database) == due_order(database)
 
 
-def test_one_slot_starts_what_came_in_while_it_was_busy_in_its_order(crew, database, tmp_path):
+def test_tasks_enqueued_while_the_slot_is_busy_start_in_order(crew, database, tmp_path):
     crew.start("--concurrency", "1")
     database.add("hold", "first", str(tmp_path / "go"), priority=9)
     until(lambda: database.effects("first") == 1)

@@ -42,7 +42,7 @@ def test_a_function_that_kills_its_process_kills_one_worker(crew, database, name
 
 
 @pytest.mark.slow
-def test_without_a_child_process_it_is_dead_after_the_budget_of_lost_runs(crew, database, tmp_path):  # D01
+def test_without_a_child_process_a_crashing_task_is_dead_after_max_lost(crew, database, tmp_path):  # D01
     """Each child ends before it is ready."""
     (tmp_path / "childless.py").write_text(
         "import os, sys\nfrom tests.settings import *\nif sys.argv[0] == '-c':\n    os._exit(1)\n"
@@ -57,7 +57,7 @@ def test_without_a_child_process_it_is_dead_after_the_budget_of_lost_runs(crew, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["kill_parent", "kill_group"])
-def test_a_function_in_a_child_that_kills_more_than_itself_is_dead_after_its_budget(crew, database, name):  # D01
+def test_a_function_that_kills_its_parent_or_group_is_eventually_dead(crew, database, name):  # D01
     neighbours = [database.add("nap", f"neighbour {n}", 0.7) for n in range(4)]
     killer = database.add("", name, function=f"tests.app.faults.{name}", max_attempts=2)
     deaths = supervise(crew, database, killer, "--processes", "3", DHARA_LEASE_SECONDS=1, DHARA_MAX_LOST=2)
@@ -72,7 +72,7 @@ def test_a_function_in_a_child_that_kills_more_than_itself_is_dead_after_its_bud
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--processes", "2"), marks=SLOW)], ids=["threads", "processes"])
-def test_a_function_that_takes_all_memory_ends_and_its_neighbours_do_not(crew, database, flags):  # D01
+def test_a_function_that_exhausts_memory_fails_without_affecting_other_tasks(crew, database, flags):  # D01
     """Here the function gets a MemoryError. If the kernel kills it instead, the effect is the same as with `die`."""
     worker = crew.start(*flags)
     neighbour = database.add("nap", "neighbour", 3.0)
@@ -90,7 +90,7 @@ def test_a_function_that_takes_all_memory_ends_and_its_neighbours_do_not(crew, d
 
 
 @pytest.mark.slow
-def test_twelve_killers_that_come_one_after_the_other_cost_no_neighbour_its_task(crew, database):  # D01
+def test_other_tasks_survive_twelve_worker_crashes_in_a_row(crew, database):  # D01
     """Each killer is a new task, so it is not yet a suspect when it first runs."""
     neighbours = [database.add("nap", f"neighbour {n}", 3.0, max_attempts=2) for n in range(7)]
     for number in range(12):
@@ -144,7 +144,7 @@ def test_the_time_limit_holds_wherever_a_function_hangs(crew, database, name, ar
 
 
 @pytest.mark.slow
-def test_a_timed_out_function_is_told_and_its_own_backoff_is_asked(crew, database):  # D05
+def test_a_timed_out_function_is_notified_and_uses_its_own_backoff(crew, database):  # D05
     crew.start()
     told = database.add("until_told", "cooperates", "canceled", timeout=0.5, max_attempts=1)
     own = database.add("overdue_with_backoff", "own", 2.0, max_attempts=2)
@@ -154,7 +154,7 @@ def test_a_timed_out_function_is_told_and_its_own_backoff_is_asked(crew, databas
     assert database.history(own) == ["TIMED_OUT", "TIMED_OUT"]
 
 
-def test_a_worker_with_too_many_hung_functions_asks_for_a_new_process(crew, database):  # D05
+def test_a_worker_exits_when_too_many_functions_hang(crew, database):  # D05
     worker = crew.start("--concurrency", "2", DHARA_MAX_ABANDONED=2)
     tasks = [database.add("wait_for_socket", f"hangs {n}", timeout=0.3, max_attempts=1) for n in range(3)]
     assert worker.ends(20) == 1
@@ -163,7 +163,7 @@ def test_a_worker_with_too_many_hung_functions_asks_for_a_new_process(crew, data
 
 
 @pytest.mark.slow
-def test_a_function_that_blocks_the_event_loop_for_good_asks_for_a_new_process(crew, database):  # D05
+def test_a_worker_exits_when_an_overdue_function_blocks_the_event_loop(crew, database):  # D05
     worker = crew.start("--drain-timeout", "1")
     blocker = database.add("ablock", "blocks", 300.0, timeout=1.0, max_attempts=1)
     until(lambda: database.effects("blocks") == 1)
@@ -181,7 +181,7 @@ def test_a_function_that_blocks_the_event_loop_for_good_asks_for_a_new_process(c
 _BAD = sorted(set(_RAISED) - {"discard", "snooze"} - {how for how in _RAISED if "for ever" in how or "snooze" in how})
 
 
-def test_whatever_a_function_raises_is_its_own_failure(crew, database):  # D06
+def test_any_exception_fails_only_the_task_that_raised_it(crew, database):  # D06
     worker = crew.start("--concurrency", "2")
     plain = {how: database.add("end_by", how, max_attempts=1) for how in _BAD}
     coroutines = {how: database.add("aend_by", how, max_attempts=1) for how in _BAD}
@@ -221,7 +221,7 @@ def test_a_task_that_has_failed_very_often_is_retried_within_the_cap(crew, datab
 @pytest.mark.parametrize(
     "answer", ["nan", *(pytest.param(w, marks=SLOW) for w in ("raises", "exits", "text", "-1", "1e12", "inf"))]
 )
-def test_a_backoff_that_answers_nonsense_does_not_lose_the_task(crew, database, answer):  # D10
+def test_a_backoff_that_returns_an_invalid_value_does_not_lose_the_task(crew, database, answer):  # D10
     worker = crew.start()
     task = database.add("fail_with_backoff", answer, max_attempts=2)
     until(lambda: database.task(task)["failures"] == 1)
@@ -234,7 +234,7 @@ def test_a_backoff_that_answers_nonsense_does_not_lose_the_task(crew, database, 
     assert database.effects(answer) == 2
 
 
-def test_a_backoff_that_answers_none_ends_the_task(crew, database):  # D10
+def test_a_backoff_that_returns_none_ends_the_task(crew, database):  # D10
     crew.start()
     task = database.add("fail_with_backoff", "none", max_attempts=2)
     until(lambda: database.states(task) == ["DEAD"])
@@ -255,7 +255,7 @@ def test_failures_with_huge_messages_stay_small(crew, database):  # D11
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_memory_stays_where_it_is(crew, database):  # D12
+def test_worker_memory_does_not_grow(crew, database):  # D12
     worker = crew.start("--concurrency", "4", DHARA_TEST_DEBUG=1, DHARA_RELOAD="false")
 
     def work(tasks):
@@ -318,7 +318,7 @@ def test_the_variables_of_failed_functions_do_not_stay_in_memory(crew, database,
     assert worker.stop() == 0
 
 
-def test_nothing_that_functions_start_in_the_event_loop_stops_it(crew, database):  # D06
+def test_the_event_loop_survives_functions_that_stop_it(crew, database):  # D06
     worker = crew.start("--concurrency", "1")
     for name in ("achild_exits", "astop_loop"):
         task = database.add(name, name)
@@ -338,7 +338,7 @@ def test_nothing_that_functions_start_in_the_event_loop_stops_it(crew, database)
         pytest.param("DANCE", "null", marks=SLOW),
     ],
 )
-def test_a_command_that_makes_no_sense_is_answered_and_harms_nobody(crew, database, verb, argument):
+def test_an_invalid_command_is_answered_and_the_worker_keeps_running(crew, database, verb, argument):
     worker = crew.start()
     database.rows(
         "INSERT INTO dhara_command (worker_id, verb, argument) VALUES (%s, %s, %s::jsonb)",
@@ -349,7 +349,7 @@ def test_a_command_that_makes_no_sense_is_answered_and_harms_nobody(crew, databa
     until(lambda: database.states(after) == ["COMPLETED"])
 
 
-def test_a_signal_receiver_that_exits_harms_nobody(crew, database, tmp_path):
+def test_a_signal_receiver_that_raises_system_exit_does_no_harm(crew, database, tmp_path):
     (tmp_path / "nasty.py").write_text(
         "from tests.settings import *\nfrom django_dhara.compat import task_finished, task_started\n"
         "def exit(**kwargs):\n    raise SystemExit(9)\n"

@@ -90,7 +90,7 @@ def test_sessions_of_the_pooler_are_left_as_they_were(crew, database, pooler):  
         database.rows(f"ALTER DATABASE {name} RESET ALL")
 
 
-def test_a_pooler_that_restarts_costs_no_run(crew, database, pooler):  # I08
+def test_a_pooler_restart_loses_no_runs(crew, database, pooler):  # I08
     workers = [crew.start(**pooler.env) for _ in range(2)]
     long = [database.add("doze", f"long {n}", 6.0) for n in range(4)]
     until(lambda: all(database.effects(f"long {n}") for n in range(4)))
@@ -110,7 +110,7 @@ def _is_away(log):
     return log.count("has lost the database") > log.count("is connected to the database again")
 
 
-def test_a_worker_that_listens_past_the_pooler_is_woken(crew, database, pooler):  # I07
+def test_a_worker_with_a_direct_listen_connection_is_woken(crew, database, pooler):  # I07
     where = database.parameters
     dsn = f"host={where['host']} port={where['port']} user={where['user']} dbname={where['dbname']}"
     worker = crew.start("--poll-interval", "30", DHARA_LISTEN_DSN=dsn, **pooler.env)
@@ -123,7 +123,7 @@ def test_a_worker_that_listens_past_the_pooler_is_woken(crew, database, pooler):
     assert worker.stop() == 0
 
 
-def test_behind_a_pooler_that_shares_no_sessions_a_worker_is_woken(crew, database, pooler):  # I07
+def test_a_worker_behind_a_session_mode_pooler_is_woken(crew, database, pooler):  # I07
     pooler.restart(mode="session")
     worker = crew.start("--poll-interval", "30", "--concurrency", "1", **pooler.env)
     for n in range(3):

@@ -21,7 +21,7 @@ def test_a_listener_is_never_in_a_transaction(crew, database):  # I05
     until(lambda: database.states(*tasks) == ["COMPLETED"] * 20)
 
 
-def test_many_who_prune_and_rescue_at_once_do_not_deadlock(database):  # I11
+def test_concurrent_prunes_and_rescues_do_not_deadlock(database):  # I11
     number = 4000
     database.rows(
         "INSERT INTO dhara_task (id, backend, queue, function, payload, state, lease, lease_until, worker_id,"
@@ -57,7 +57,7 @@ def test_many_who_prune_and_rescue_at_once_do_not_deadlock(database):  # I11
 
 
 @pytest.mark.slow
-def test_while_no_connection_is_left_leases_are_kept_and_nobody_exits(server_crew, server):  # I15
+def test_workers_keep_running_and_keep_leases_when_connections_run_out(server_crew, server):  # I15
     crew, database = server_crew, server.database
     database.rows("CREATE ROLE many LOGIN")  # a superuser would get the reserved connections
     for table in ("dhara_task", "dhara_attempt", "dhara_worker", "dhara_command", "dhara_minute", "dhara_queue",
@@ -85,7 +85,7 @@ def test_while_no_connection_is_left_leases_are_kept_and_nobody_exits(server_cre
     database.rows("DROP ROLE many")
 
 
-def test_the_table_brings_its_own_autovacuum(database):  # I16
+def test_the_task_table_has_its_own_autovacuum_settings(database):  # I16
     [[options]] = database.rows("SELECT reloptions FROM pg_class WHERE relname = 'dhara_task'")
     found = dict(option.split("=") for option in options)
     assert float(found["autovacuum_vacuum_scale_factor"]) <= 0.02
@@ -94,7 +94,7 @@ def test_the_table_brings_its_own_autovacuum(database):  # I16
     assert int(found["fillfactor"]) < 100
 
 
-def test_nothing_refers_to_the_table_of_tasks(database):  # I17
+def test_the_task_table_has_no_foreign_keys_in_either_direction(database):  # I17
     assert database.rows("SELECT conname FROM pg_constraint WHERE contype = 'f' AND confrelid = 'dhara_task'::regclass"
                          " OR contype = 'f' AND conrelid = 'dhara_task'::regclass") == []  # fmt: skip
 
@@ -139,7 +139,7 @@ def test_the_tables_may_live_in_a_schema_of_their_own(crew, database):  # I18
         database.rows("DROP SCHEMA jobs CASCADE")
 
 
-def test_a_rescued_task_comes_before_newer_and_lesser_ones(crew, database):  # L01
+def test_a_rescued_task_runs_before_newer_tasks_of_lower_priority(crew, database):  # L01
     victim = crew.start("--concurrency", "1")
     task = database.add("doze", "first", 30.0, priority=9)
     until(lambda: database.effects("first") == 1)

@@ -24,7 +24,7 @@ def test_no_short_task_waits_for_a_long_one_among_them(crew, database):
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
 
 
-def test_what_was_claimed_before_all_slots_became_busy_goes_to_another_worker(crew, database):
+def test_prefetched_tasks_go_to_another_worker_when_all_slots_are_busy(crew, database):
     database.rows(_FILL, [500, 501], [500, 501])
     crew.start("--concurrency", "2")
     until(lambda: database.effects("long") == 2)
@@ -42,7 +42,7 @@ def test_after_many_brief_functions_long_ones_still_get_all_threads(crew, databa
     assert database.states(*long) == ["RUNNING"] * 8
 
 
-def test_what_a_killed_worker_had_claimed_ahead_is_not_dead(crew, database):
+def test_tasks_prefetched_by_a_killed_worker_still_run(crew, database):
     """Single-attempt tasks are prefetched behind one that kills its worker. They have not started, so they run."""
     database.rows(_FILL, [], [])
     worker = crew.start("--concurrency", "1")
@@ -65,7 +65,7 @@ def test_what_a_killed_worker_had_claimed_ahead_is_not_dead(crew, database):
 
 
 @pytest.mark.fast
-def test_functions_that_nobody_has_seen_are_taken_for_long_ones():
+def test_nothing_is_prefetched_until_run_times_are_known():
     pace = Prefetch(4, 500)
     assert (pace.room(0), pace.room(4)) == (4, 0)
     for _ in range(200):
@@ -83,11 +83,11 @@ def after_many(seconds):
 
 
 @pytest.mark.parametrize(("seconds", "ahead"), [(0.00001, 1000), (0.0005, 200), (0.002, 500), (0.1, 10), (2, 0)])
-def test_what_is_claimed_ahead_can_start_soon_on_the_threads_that_run_it(seconds, ahead):
+def test_the_prefetch_size_depends_on_the_run_time(seconds, ahead):
     assert after_many(seconds).prefetch == pytest.approx(ahead, abs=1)
 
 
-def test_runs_that_the_control_loop_held_up_do_not_shrink_a_large_claim():
+def test_a_few_slow_runs_do_not_shrink_a_large_prefetch():
     pace = after_many(0.00001)
     pace.brought(1000, 30_000)
     for seconds in (0.01, 0.01):
@@ -108,7 +108,7 @@ def test_the_size_of_the_last_arguments_limits_the_prefetch():
 
 
 @pytest.mark.fast
-def test_room_for_coroutines_limits_a_claim_only_where_there_are_some():
+def test_async_capacity_limits_a_claim_only_if_claims_contain_coroutines():
     mix = KindShare()
     assert mix.fitting(500, 100) == 100
     mix.brought(0, 100)

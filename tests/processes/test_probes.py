@@ -43,7 +43,7 @@ def test_health_answers_in_one_line(crew):
     assert {"name": "worker", "status": "failed", "reason": "there is no worker for backend default"} in told["checks"]
 
 
-def test_an_idle_worker_is_well_and_one_that_stands_still_is_not(crew, database, tmp_path):
+def test_an_idle_worker_is_healthy_and_a_frozen_one_is_not(crew, database, tmp_path):
     file = tmp_path / "beat"
     worker = crew.start("--name", "w1", "--heartbeat-file", str(file), DHARA_LEASE_SECONDS=3)
     until(lambda: json.loads(file.read_text()) == {"pid": worker.pid})
@@ -64,7 +64,7 @@ def test_an_idle_worker_is_well_and_one_that_stands_still_is_not(crew, database,
     until(lambda: ask(crew, *who)[0] == 0)
 
 
-def test_a_heartbeat_goes_on_while_functions_are_busy_and_the_database_is_away(crew, database, proxy, tmp_path):
+def test_the_heartbeat_continues_under_load_and_without_a_database(crew, database, proxy, tmp_path):
     file = tmp_path / "beat"
     worker = crew.start("--heartbeat-file", str(file), "--concurrency", "2", **proxy.env)
     database.add("spin", "busy", 4)
@@ -82,7 +82,7 @@ def test_a_heartbeat_goes_on_between_rare_polls(crew, tmp_path):
     for_as_long_as(8, lambda: time.time() - file.stat().st_mtime < 7)
 
 
-def test_a_relative_heartbeat_file_stays_where_it_was_when_a_function_changes_the_directory(tmp_path, monkeypatch):
+def test_a_relative_heartbeat_path_is_not_affected_by_chdir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     pulse = HeartbeatFile("beat")
     pulse.begin()
@@ -95,7 +95,7 @@ def test_a_relative_heartbeat_file_stays_where_it_was_when_a_function_changes_th
     assert [path.name for path in tmp_path.iterdir()] == ["elsewhere"]
 
 
-def test_a_restart_for_new_code_begins_where_the_worker_did(tmp_path, monkeypatch):
+def test_a_reload_restarts_in_the_original_directory(tmp_path, monkeypatch):
     """The worker's command line has a relative path to manage.py."""
     monkeypatch.setattr(Reloader, "_watch", lambda self: None)
     monkeypatch.setattr(os, "execv", lambda *command: places.append(Path.cwd()))
@@ -107,7 +107,7 @@ def test_a_restart_for_new_code_begins_where_the_worker_did(tmp_path, monkeypatc
     assert places == [start]
 
 
-def test_the_heartbeat_file_is_gone_with_its_worker(crew, tmp_path):
+def test_a_worker_removes_its_heartbeat_file_on_exit(crew, tmp_path):
     file = tmp_path / "beat"
     file.write_text('{"pid": 1}\n')
     worker = crew.start("--heartbeat-file", str(file))
@@ -119,14 +119,14 @@ def test_the_heartbeat_file_is_gone_with_its_worker(crew, tmp_path):
     assert [path.name for path in tmp_path.iterdir() if path.name.startswith("beat")] == []
 
 
-def test_a_heartbeat_file_that_goes_away_comes_back(crew, tmp_path):
+def test_a_deleted_heartbeat_file_is_recreated(crew, tmp_path):
     file = tmp_path / "beat"
     crew.start("--heartbeat-file", str(file))
     file.unlink()
     until(file.exists)
 
 
-def test_a_heartbeat_file_that_cannot_be_written_is_one_line(crew, tmp_path):
+def test_an_unwritable_heartbeat_file_gives_a_one_line_error(crew, tmp_path):
     worker = crew.run("dhara_worker", "--heartbeat-file", str(tmp_path / "nowhere" / "beat"))
     assert worker.ends(30) == 1
     assert "CommandError: --heartbeat-file" in worker.log
@@ -134,7 +134,7 @@ def test_a_heartbeat_file_that_cannot_be_written_is_one_line(crew, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["file", "folder", "pipe", "link", "link to nowhere"])
-def test_what_is_no_heartbeat_file_is_left_alone(tmp_path, kind):
+def test_a_path_that_is_not_a_heartbeat_file_is_not_overwritten(tmp_path, kind):
     """A worker that runs as root could replace anything."""
     path, other = tmp_path / "beat", tmp_path / "other"
     other.write_text("root:x:0:0:")
@@ -153,7 +153,7 @@ def test_what_is_no_heartbeat_file_is_left_alone(tmp_path, kind):
     assert sorted(tmp_path.iterdir()) == [path, other]
 
 
-def test_an_empty_file_and_that_of_an_earlier_worker_are_replaced(tmp_path):
+def test_an_empty_or_leftover_heartbeat_file_is_replaced(tmp_path):
     path = tmp_path / "beat"
     for before in ("", '{"pid": 1}\n'):
         path.write_text(before)
@@ -161,7 +161,7 @@ def test_an_empty_file_and_that_of_an_earlier_worker_are_replaced(tmp_path):
         assert json.loads(path.read_text()) == {"pid": os.getpid()}
 
 
-def test_a_database_that_is_away_is_told_in_time(crew, database, proxy):
+def test_an_unreachable_database_is_reported_in_time(crew, database, proxy):
     proxy.refuses = True
     code, line = ask(crew, **proxy.env)
     assert (code, line.startswith("failed: database 'default' does not answer: ")) == (1, True)
@@ -186,7 +186,7 @@ def test_a_database_that_is_away_is_told_in_time(crew, database, proxy):
     ],
     ids=" ".join,
 )
-def test_flags_that_make_no_sense_are_one_line_and_no_health(crew, flags):  # K10
+def test_invalid_flags_give_a_one_line_error(crew, flags):  # K10
     command = crew.run("dhara_health", *flags)
     assert command.ends(30) in (1, 2)
     assert len(command.log.splitlines()) == 1

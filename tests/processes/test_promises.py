@@ -7,7 +7,7 @@ from tests.support.processes import until
 
 
 @pytest.mark.promise
-def test_a_task_that_nobody_announced_starts_with_the_next_poll(crew, database):
+def test_a_task_enqueued_without_notify_starts_with_the_next_poll(crew, database):
     crew.start()
     database.rows(_FILL.format(count=1))  # without the NOTIFY of an enqueue
     until(lambda: database.states() == {"COMPLETED"})

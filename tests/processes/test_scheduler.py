@@ -51,7 +51,7 @@ def test_each_slot_starts_one_task_while_workers_are_killed(crew):
 @needs_faketime
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_ten_minutes_of_workers_that_are_killed_and_do_not_agree_about_the_time(crew):
+def test_each_slot_runs_once_with_killed_workers_and_skewed_clocks(crew):
     each_tenth_of_a_second()
     clocks = ["-5m", "+0", "+5m"]
     workers = [crew.start(FAKETIME=clock, **FAKED) for clock in clocks]

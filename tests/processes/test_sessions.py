@@ -79,7 +79,7 @@ def test_a_pool_is_kept_from_run_to_run(crew, database):  # J05
 
 @pytest.mark.parametrize("name", ["leave_transaction", "leave_autocommit_off", "leave_atomic"])
 @pytest.mark.slow
-def test_a_pool_gets_nothing_back_that_is_not_clean(crew, database, name):  # J05, B05
+def test_connections_are_cleaned_before_they_return_to_the_pool(crew, database, name):  # J05, B05
     pytest.importorskip("psycopg_pool")
     pool = {"pool": {"min_size": 1, "max_size": 1, "timeout": 3}}
     worker = crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=0, OPTIONS=pool))
@@ -156,7 +156,7 @@ def test_a_statement_that_may_alter_its_session_is_noticed(statement):  # J12
         "SET LOCAL search_path TO elsewhere",
     ],
 )
-def test_other_statements_cost_no_session(statement):  # J12
+def test_harmless_statements_do_not_mark_the_session_as_altered(statement):  # J12
     assert not alters(statement)
 
 
@@ -177,7 +177,7 @@ def test_a_connection_with_a_high_descriptor_is_not_taken_for_dead():
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_listener_that_hears_nothing_any_more_is_replaced(database):
+def test_a_listener_that_stops_receiving_is_replaced(database):
     options = task_backends["default"].settings
     other, ears = Session("default", "dhara test", deadline_seconds=5), ListeningSession(options, "default", "test")
     other.open()
@@ -197,7 +197,7 @@ def test_a_listener_that_hears_nothing_any_more_is_replaced(database):
 
 
 @pytest.mark.slow
-def test_set_local_costs_no_session(crew, database):  # J12
+def test_set_local_does_not_close_the_connection(crew, database):  # J12
     crew.start("--concurrency", "1", **with_database(CONN_MAX_AGE=None))
     old = run(database, "session_pid")
     run(database, "leave_session", "SET LOCAL search_path TO elsewhere")
@@ -268,7 +268,7 @@ def test_nothing_that_a_run_leaves_reaches_the_next_one(crew, database, way):  #
         database.rows("DROP FUNCTION leave_something()")
 
 
-def test_locale_and_directory_of_a_child_are_those_of_its_beginning(crew, database):
+def test_a_child_restores_its_locale_and_directory_after_a_run(crew, database):
     crew.start("--processes", "1")
 
     def look():
@@ -283,7 +283,7 @@ def test_locale_and_directory_of_a_child_are_those_of_its_beginning(crew, databa
     assert plain[1] != "/"
 
 
-def test_a_timeout_for_all_sockets_harms_no_child_that_starts_later(crew, database):
+def test_a_default_socket_timeout_does_not_break_new_children(crew, database):
     worker = crew.start("--processes", "1")
     timeout = database.add("aleave_timeout", function="tests.app.faults.aleave_timeout")
     until(lambda: database.states(timeout) == ["COMPLETED"])
@@ -294,7 +294,7 @@ def test_a_timeout_for_all_sockets_harms_no_child_that_starts_later(crew, databa
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_database_of_another_make_is_left_as_clean(crew, database, tmp_path, way):
+def test_a_connection_to_sqlite_is_also_cleaned_after_a_run(crew, database, tmp_path, way):
     (tmp_path / "both.py").write_text(
         "from tests.settings import *\nDATABASES['lite'] = {'ENGINE': 'django.db.backends.sqlite3', "
         f"'NAME': '{tmp_path}/lite.sqlite', 'CONN_MAX_AGE': None}}\n"

@@ -42,7 +42,7 @@ def left(database):
     return database.value("SELECT count(*) FROM dhara_task WHERE state <> 'COMPLETED'")
 
 
-def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, database, tmp_path):
+def test_the_settle_thread_is_used_only_under_load(crew, database, tmp_path):
     gate = tmp_path / "gate"
     for _ in range(120):
         database.add("", str(gate), function="tests.app.hooked.wait_for")
@@ -65,7 +65,7 @@ def test_many_runs_are_settled_beside_the_control_loop_and_few_are_not(crew, dat
 
 
 @pytest.mark.slow
-def test_a_clerk_whose_session_is_ended_again_and_again_loses_nothing(crew, database):
+def test_no_outcome_is_lost_when_the_settle_session_is_repeatedly_terminated(crew, database):
     worker = crew.start()
     ended = 0
     while ended < 3:
@@ -77,7 +77,7 @@ def test_a_clerk_whose_session_is_ended_again_and_again_loses_nothing(crew, data
     assert worker.stop() == 0
 
 
-def test_answers_of_a_clerk_that_never_came_are_read_back(crew, database, load, proxy):
+def test_the_settle_thread_recovers_from_a_lost_response(crew, database, load, proxy):
     proxy.swallows = b"dhara:settle"
     worker = crew.start(**proxy.env)
     all_completed_once(database, worker)
@@ -86,7 +86,7 @@ def test_answers_of_a_clerk_that_never_came_are_read_back(crew, database, load, 
     assert "Lease lost" not in worker.log
 
 
-def test_a_clerk_whose_network_went_silent_is_given_up(crew, database, load, proxy):
+def test_the_worker_recovers_when_the_network_freezes_during_settles(crew, database, load, proxy):
     worker = crew.start(**proxy.env)
     until(lambda: database.sessions("dhara settle%") or not left(database))
     proxy.freeze()
@@ -97,7 +97,7 @@ def test_a_clerk_whose_network_went_silent_is_given_up(crew, database, load, pro
     assert worker.stop() == 0
 
 
-def test_where_no_further_session_is_to_be_had_the_control_loop_settles(crew, database, load):
+def test_the_control_loop_settles_if_no_further_connection_is_available(crew, database, load):
     role, user = "of_two_sessions", database.parameters["user"]
     database.rows(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 2 IN ROLE {user}")
     try:
@@ -124,7 +124,7 @@ def test_a_worker_that_is_stopped_under_load_leaves_nothing_running(crew, databa
 
 
 @pytest.mark.fast
-def test_what_goes_wrong_in_a_job_is_the_control_loops(monkeypatch):
+def test_an_error_in_the_settle_thread_is_passed_to_the_control_loop(monkeypatch):
     class Session:
         is_open, execute = False, None
 

@@ -55,7 +55,7 @@ def test_a_function_whose_session_is_ended_completes(crew, database):  # B01
     assert worker.stop() == 0
 
 
-def test_a_worker_whose_own_sessions_are_ended_writes_what_it_has_done(crew, database, tmp_path):  # B01
+def test_a_worker_saves_outcomes_after_its_sessions_are_terminated(crew, database, tmp_path):  # B01
     worker = crew.start()
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -82,7 +82,7 @@ def test_a_restart_of_the_server_in_the_middle_of_a_run_changes_nothing(server_c
 
 
 @pytest.mark.parametrize("code", ["40P01", *(pytest.param(code, marks=SLOW) for code in ("40001", "55P03", "57014"))])
-def test_a_settle_that_is_refused_for_a_passing_reason_is_written_later(crew, database, refuse, code):  # B02, B04
+def test_a_settle_is_retried_after_a_transient_error(crew, database, refuse, code):  # B02, B04
     tries = refuse(code, 3)
     worker = crew.start("--concurrency", "1")
     task, after = database.add("count", "first"), database.add("count", "second")
@@ -128,7 +128,7 @@ def test_statements_that_wait_for_a_lock_do_not_pile_up_on_the_server(crew, data
         *(pytest.param(f"leave_{what}", marks=SLOW) for what in ("transaction", "atomic", "broken_transaction")),
     ],
 )
-def test_what_a_function_leaves_open_is_rolled_back_and_told(crew, database, name):  # B05
+def test_a_transaction_left_open_by_a_function_is_rolled_back_and_logged(crew, database, name):  # B05
     worker = crew.start("--concurrency", "1")
     task, after = database.add(name, "left"), database.add("write_note", "after")
     until(lambda: database.states(task, after) == ["COMPLETED"] * 2)
@@ -178,7 +178,7 @@ def test_no_task_waits_for_the_poll_while_the_listener_comes_and_goes(crew, data
 
 
 @pytest.mark.slow
-def test_a_hundred_ends_of_the_listener_delay_no_task(crew, database):  # B08
+def test_terminating_the_listener_a_hundred_times_delays_no_task(crew, database):  # B08
     crew.start("--poll-interval", "60")
     slowest = max(
         pickup(database, f"task {number}") for number in range(100) if not database.terminate("dhara listen%") or True
@@ -212,7 +212,7 @@ def test_a_worker_survives_the_end_of_all_sessions_again_and_again(crew, databas
 
 
 @pytest.mark.slow
-def test_a_worker_cut_off_without_a_word_leaves_in_time_and_says_so(crew, database, proxy, tmp_path):  # B10
+def test_a_worker_with_a_frozen_network_exits_in_time_and_logs_unsaved_outcomes(crew, database, proxy, tmp_path):  # B10
     worker = crew.start("--drain-timeout", "1", **proxy.env)
     task = database.add("doze", "cut off", 60.0)
     until(lambda: database.effects("cut off") == 1)
@@ -253,7 +253,7 @@ def test_a_worker_that_starts_before_the_database_waits_for_it(server_crew, serv
     assert worker.stop() == 0
 
 
-def test_the_pause_between_tries_to_connect_stays_short_after_days(settings):  # B12
+def test_the_reconnect_delay_stays_short_after_thousands_of_attempts(settings):  # B12
     worker = Worker(task_backends["default"], task_backends["default"].settings, Wanted("default"))
     worker._session.open = lambda: (_ for _ in ()).throw(Disconnected("away"))
     for _ in range(5000):
@@ -275,7 +275,7 @@ def test_an_outage_costs_no_processor_time(server_crew, server):
     assert worker.cpu_seconds - before < 0.5
 
 
-def test_an_outcome_that_came_through_unheard_is_not_lost_and_not_written_twice(crew, database, proxy, tmp_path):  # B15
+def test_an_outcome_is_saved_once_if_the_response_is_lost(crew, database, proxy, tmp_path):  # B15
     worker = crew.start(**proxy.env)
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held") == 1)
@@ -292,7 +292,7 @@ def test_an_outcome_that_came_through_unheard_is_not_lost_and_not_written_twice(
 
 
 @pytest.mark.slow
-def test_a_failure_that_came_through_unheard_is_counted_once(crew, database, proxy):  # B15
+def test_a_failure_is_counted_once_if_the_response_is_lost(crew, database, proxy):  # B15
     worker = crew.start(**proxy.env)
     proxy.swallows = b"dhara:settle"
     task = database.add("fail_until", "twice", 2, max_attempts=3)
@@ -302,7 +302,7 @@ def test_a_failure_that_came_through_unheard_is_counted_once(crew, database, pro
     assert worker.stop() == 0
 
 
-def test_a_task_whose_claim_by_id_was_not_answered_is_handed_back_for_free(crew, database, proxy):
+def test_a_claim_by_id_whose_response_is_lost_uses_no_attempt(crew, database, proxy):
     crew.start("--concurrency", "4", **proxy.env)
     proxy.swallows = b"dhara:claim */ WITH chosen"
 
@@ -316,7 +316,7 @@ def test_a_task_whose_claim_by_id_was_not_answered_is_handed_back_for_free(crew,
     assert database.rows("SELECT count(*), sum(lost + failures) FROM dhara_task") == [(database.effects("once"), 0)]
 
 
-def test_tasks_of_a_claim_whose_answer_never_came_are_handed_back_for_free(crew, database, proxy):  # B15
+def test_a_claim_whose_response_is_lost_uses_no_attempts(crew, database, proxy):  # B15
     worker = crew.start(**proxy.env)
     proxy.swallows = b"dhara:claim"
     until(lambda: proxy.swallowed)
@@ -338,7 +338,7 @@ def test_tasks_of_a_claim_whose_answer_never_came_are_handed_back_for_free(crew,
     "what",
     ["snooze for ever", *(pytest.param(w, marks=SLOW) for w in ("retry for ever", "snooze text", "snooze backwards"))],
 )
-def test_a_delay_that_no_calendar_holds_harms_nobody(crew, database, what):
+def test_an_out_of_range_or_invalid_delay_does_not_block_other_tasks(crew, database, what):
     worker = crew.start("--concurrency", "1")
     odd = database.add("end_by", what, priority=5, max_attempts=3)
     others = [database.add("count", f"other {n}") for n in range(3)]
@@ -349,7 +349,7 @@ def test_a_delay_that_no_calendar_holds_harms_nobody(crew, database, what):
     assert database.value("SELECT max(lost) FROM dhara_task") == 0
 
 
-def test_one_outcome_that_the_database_never_takes_does_not_hold_up_others(crew, database):
+def test_an_outcome_that_the_database_always_rejects_does_not_block_others(crew, database):
     database.rows(
         "CREATE FUNCTION refuse_one() RETURNS trigger LANGUAGE plpgsql AS"
         " $$ BEGIN RAISE EXCEPTION 'never' USING ERRCODE = '23514'; END $$"
@@ -380,7 +380,7 @@ def test_outcomes_that_do_not_fit_into_one_statement_are_written_in_several(crew
     assert database.value("SELECT max(lease) FROM dhara_task") == 1
 
 
-def test_the_results_that_json_and_postgresql_do_not_have_complete_all_the_same(crew, database):  # E03
+def test_tasks_with_unstorable_results_still_complete(crew, database):  # E03
     worker = crew.start()
     tasks = {what: database.add("give", what) for what in _RETURNED}
     until(lambda: database.states(*tasks.values()) == ["COMPLETED"] * len(tasks), 30)

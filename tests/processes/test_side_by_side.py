@@ -51,7 +51,9 @@ def test_suspects_run_side_by_side_up_to_a_bound(crew, database, tmp_path, funct
 @pytest.mark.parametrize(
     ("function", "lost"), [(suspected.wait, 2), (suspected.wait_in_line, 2), (suspected.wait.using(max_lost=2), 1)]
 )
-def test_after_a_second_loss_or_before_the_last_they_run_one_at_a_time(crew, database, tmp_path, function, lost):
+def test_suspects_run_one_at_a_time_after_a_second_loss_or_when_close_to_max_lost(
+    crew, database, tmp_path, function, lost
+):
     go = tmp_path / "go"
     tasks = [add(database, function, str(go), lost=lost) for _ in range(3)]
     crew.start(DHARA_LEASE_SECONDS=30)
@@ -64,7 +66,7 @@ def test_after_a_second_loss_or_before_the_last_they_run_one_at_a_time(crew, dat
 
 
 @pytest.mark.parametrize(("how", "is_cleared"), [("snooze", True), ("fail", True), ("exit", False)])
-def test_a_run_that_ends_normally_clears_its_task(crew, database, how, is_cleared):
+def test_a_task_is_no_longer_a_suspect_after_a_run_ends_normally(crew, database, how, is_cleared):
     task = add(database, suspected.end_first_run.using(metadata={"own": 1}), how, lost=2)
     worker = crew.start(DHARA_LEASE_SECONDS=30)
     until(lambda: database.states(task) == ["COMPLETED"], 40)

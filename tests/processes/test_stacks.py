@@ -32,7 +32,7 @@ HUNG = [
 
 
 @pytest.mark.parametrize(("flags", "function", "where", "line"), HUNG)
-def test_a_run_is_shown_by_itself_within_a_second(crew, database, flags, function, where, line):
+def test_the_stack_of_a_single_run_is_returned_promptly(crew, database, flags, function, where, line):
     crew.start(*flags)
     task = begun(database, "here", function, 4.0)
     other = begun(database, "other", function, 4.0) if not flags and function == "nap" else None
@@ -60,7 +60,7 @@ def test_the_traceback_of_an_overdue_run_ends_where_it_hung(crew, database, flag
     assert "tests/app/tasks.py" in "\n".join(frames)
 
 
-def test_without_a_word_of_its_child_a_timeout_is_one_all_the_same(crew, database):
+def test_a_timeout_is_recorded_even_if_the_child_sends_no_stack(crew, database):
     crew.start(*PROCESSES)
     task = database.add("hold_interpreter", "held", 30.0, timeout=1.0, max_attempts=1)
     until(lambda: database.history(task) == ["TIMED_OUT"])
@@ -68,7 +68,7 @@ def test_without_a_word_of_its_child_a_timeout_is_one_all_the_same(crew, databas
     assert told == "django_dhara.errors.TaskTimeout: no end after 1 s\n"
 
 
-def test_a_function_that_is_still_imported_is_shown(crew, database):
+def test_the_stack_is_shown_while_the_module_is_being_imported(crew, database):
     crew.start(*PROCESSES)
     task = database.add("late", "x", function="tests.app.slow.late")
     until(lambda: database.effects("import of slow") == 1)
@@ -76,7 +76,7 @@ def test_a_function_that_is_still_imported_is_shown(crew, database):
 
 
 @pytest.mark.parametrize("flags", [(), PROCESSES], ids=["thread", "process"])
-def test_of_a_run_that_is_over_or_another_workers_it_says_so(crew, database, flags):
+def test_a_stack_request_for_a_finished_or_foreign_run_reports_not_running(crew, database, flags):
     crew.start(*flags)
     task = begun(database, "here", "nap", 1.5)
     assert ask(database, task, lease=99) == {"problem": "not running here"}
@@ -86,7 +86,7 @@ def test_of_a_run_that_is_over_or_another_workers_it_says_so(crew, database, fla
     assert answer(database, worker, "STACKS", argument) == {"problem": "not running here"}
 
 
-def test_a_child_that_cannot_answer_is_told_of_and_holds_up_nobody(crew, database):
+def test_an_unresponsive_child_is_reported_and_blocks_no_other_task(crew, database):
     crew.start("--processes", "2")
     held = begun(database, "held", "hold_interpreter", 4.0)
     assert ask(database, held) == {"problem": "silent"}
@@ -99,7 +99,7 @@ def test_a_child_that_cannot_answer_is_told_of_and_holds_up_nobody(crew, databas
     assert "time.sleep(seconds)" in ask(database, again)["stack"]
 
 
-def test_many_questions_at_once_are_all_answered(crew, database):
+def test_many_stack_requests_at_once_are_all_answered(crew, database):
     crew.start()
     task = begun(database, "here", "nap", 4.0)
     row = database.task(task)

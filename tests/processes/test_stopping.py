@@ -68,7 +68,7 @@ def test_a_worker_that_waits_for_the_database_stops_at_once(server_crew, server)
 
 @pytest.mark.promise
 @pytest.mark.parametrize("signals", [2, pytest.param(1, marks=SLOW)])
-def test_what_outlives_the_drain_is_handed_back_and_starts_elsewhere(crew, database, signals, tmp_path):  # C03
+def test_a_task_that_outlasts_the_drain_moves_to_another_worker(crew, database, signals, tmp_path):  # C03
     worker = crew.start("--drain-timeout", "1" if signals == 1 else "60")
     other = crew.start("--queues", "idle")
     task = database.add("hold", "held", str(tmp_path / "go"))
@@ -103,7 +103,7 @@ def test_functions_get_the_drain_time_and_nothing_new_starts(crew, database):  #
 
 
 @pytest.mark.slow
-def test_tasks_that_wait_in_the_worker_go_back_at_once(crew, database):  # C03
+def test_prefetched_tasks_are_requeued_when_the_worker_stops(crew, database):  # C03
     worker = crew.start("--concurrency", "2")
     for n in range(1000):
         database.add("count", f"short {n}") if n < 300 else None
@@ -118,7 +118,7 @@ def test_tasks_that_wait_in_the_worker_go_back_at_once(crew, database):  # C03
 
 @pytest.mark.parametrize("times", [1, pytest.param(2, marks=SLOW)])
 @pytest.mark.slow
-def test_a_command_to_drain_is_no_second_signal(crew, database, times):  # C03
+def test_a_drain_command_does_not_count_as_a_second_signal(crew, database, times):  # C03
     worker = crew.start()
     task = database.add("nap", "once", 2.0)
     until(lambda: database.effects("once") == 1)
@@ -131,7 +131,7 @@ def test_a_command_to_drain_is_no_second_signal(crew, database, times):  # C03
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("unshare"), reason="needs root and unshare")
-def test_it_stops_as_process_1_of_a_container_too(crew, database):  # C05
+def test_a_worker_stops_on_sigterm_as_pid_1(crew, database):  # C05
     outer = crew.run("dhara_worker", "--name", "one", prefix=("unshare", "--pid", "--fork", "--kill-child"))
     task = database.add("leave_zombie", "zombie")
     until(lambda: database.states(task) == ["COMPLETED"])
@@ -142,7 +142,7 @@ def test_it_stops_as_process_1_of_a_container_too(crew, database):  # C05
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("unshare"), reason="needs root and unshare")
-def test_process_1_ends_at_a_signal_during_its_start_too(crew, tmp_path):
+def test_a_worker_exits_on_sigterm_during_startup_as_pid_1(crew, tmp_path):
     here = tmp_path / "here"
     (tmp_path / "slow_settings.py").write_text(
         "from tests.settings import *\nINSTALLED_APPS = [*INSTALLED_APPS, 'slow_app']\n"
@@ -188,7 +188,7 @@ def test_deploys_cost_no_attempts(crew, database):  # C07
 
 
 @pytest.mark.slow
-def test_a_task_that_never_fits_into_a_deploy_is_dead_in_the_end(crew, database):  # C08
+def test_a_task_is_dead_after_max_interrupted_interruptions(crew, database):  # C08
     task = database.add("nap", "once", 60.0)
     for number in range(1, 4):
         worker = crew.start("--drain-timeout", "0", DHARA_MAX_INTERRUPTED=3)
@@ -220,7 +220,7 @@ def test_an_old_worker_leaves_unknown_functions_to_a_new_one(crew, database):  #
     assert database.value("SELECT sum(failures + lost + interrupted) FROM dhara_task") == 0
 
 
-def test_a_path_that_leads_nowhere_waits_and_harms_nobody(crew, database):  # C12
+def test_a_task_with_an_unknown_function_waits_and_other_tasks_run(crew, database):  # C12
     worker = crew.start("--concurrency", "1")
     gone = [
         database.add("x", function="tests.app.tasks.renamed"),
@@ -278,7 +278,7 @@ def test_an_import_that_does_not_end_counts_as_overdue(crew, database):  # C13
         pytest.param("wait_for_socket", ("stays",), marks=SLOW),
     ],
 )
-def test_what_functions_leave_running_does_not_keep_the_process(crew, database, name, arguments):
+def test_work_left_running_by_a_function_does_not_delay_the_exit(crew, database, name, arguments):
     worker = crew.start("--drain-timeout", "0.5")
     database.add(name, *arguments)
     until(lambda: database.effects() == 1)
@@ -304,7 +304,7 @@ def test_burst_ends_when_nothing_is_ready(crew, database):
     assert database.states(later, *tasks) == ["PENDING"] + ["COMPLETED"] * 5
 
 
-def test_a_burst_waits_for_a_task_that_is_locked_while_it_looks(crew, database):
+def test_a_burst_worker_waits_for_a_briefly_locked_task(crew, database):
     task = database.add("count", "locked")
     asked = "SELECT 1 FROM pg_stat_activity WHERE application_name LIKE 'dhara worker%' AND query LIKE '%dhara:due%'"
     with psycopg.connect(**database.parameters) as other:
@@ -336,7 +336,7 @@ def test_a_worker_with_all_slots_full_takes_the_next_task_at_once(crew, database
 
 
 @pytest.mark.slow
-def test_a_worker_that_stops_after_so_many_tasks_drains_and_strands_nothing(crew, database):  # D13
+def test_max_tasks_drains_the_worker_and_strands_nothing(crew, database):  # D13
     tasks = [database.add("nap", f"nap {n}", 0.5) for n in range(20)]
     for number in (10, 20):
         worker = crew.run("dhara_worker", "--max-tasks", "10", "--concurrency", "4")

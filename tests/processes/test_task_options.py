@@ -25,7 +25,7 @@ def test_in_a_child_a_soft_timeout_also_ends_a_wait(crew, database):
     saves_its_work(database, "computing", "querying", "reporting", "sleeping")
 
 
-def test_a_run_that_must_not_be_lost_is_not_repeated_after_an_interruption(crew, database):
+def test_a_task_with_max_lost_1_is_not_repeated_after_an_interruption(crew, database):
     worker = crew.start("--drain-timeout", "0")
     ids = [UUID(tasks.nap.using(max_lost=most).enqueue("began", 600).id) for most in (1, 2)]
     until(lambda: database.effects("began") == 2)
@@ -33,7 +33,7 @@ def test_a_run_that_must_not_be_lost_is_not_repeated_after_an_interruption(crew,
     assert database.states(*ids) == ["DEAD", "PENDING"]
 
 
-def test_a_worker_and_its_child_tell_of_their_start_and_end(crew, database, tmp_path):
+def test_a_worker_and_its_child_send_start_and_stop_signals(crew, database, tmp_path):
     (tmp_path / "life").mkdir()
     (tmp_path / "life/tasks.py").write_text("import tests.app.hooked")
     (tmp_path / "life_settings.py").write_text("from tests.settings import *\nINSTALLED_APPS += ['life']")

@@ -33,7 +33,7 @@ def test_runs_are_linked_to_what_enqueued_them(crew, database, tmp_path, flags):
 
 @pytest.mark.fast
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["threads", "children"])
-def test_a_dead_task_is_one_event_before_the_worker_ends(crew, database, tmp_path, flags):
+def test_a_dead_task_sends_one_error_event_before_the_worker_exits(crew, database, tmp_path, flags):
     file = tmp_path / "events"
     worker = crew.start(*flags, DHARA_TEST_EVENTS=file)
     task = database.add("fail_with", "the-secret", max_attempts=2)

@@ -68,7 +68,7 @@ def test_a_worker_repeats_its_claim_and_the_task_runs_once(lazy_server, server_c
     assert not (folder / "start 2").exists()
 
 
-def test_if_another_worker_is_first_only_its_run_counts(lazy_server, server_crew, tmp_path):
+def test_if_another_worker_claims_the_task_first_only_its_run_counts(lazy_server, server_crew, tmp_path):
     crew = server_crew
     worker = crew.start(**QUIET)
     with undone_claim(lazy_server, crew, worker, tmp_path) as (id_, folder):

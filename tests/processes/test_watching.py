@@ -47,7 +47,7 @@ def told(capsys):
     return call
 
 
-def test_stats_say_what_needs_a_person_and_the_numbers(afternoon, told):
+def test_stats_show_problems_and_numbers(afternoon, told):
     said = told()
     assert "Ready 74 (3 min)  Running 9 (9/30)  Scheduled 23  Dead 12  Workers 3" in said
     assert "! Queue email is behind: 60 ready, the oldest for 3 min; the wait is growing.\n" in said
@@ -57,7 +57,7 @@ def test_stats_say_what_needs_a_person_and_the_numbers(afternoon, told):
     assert "\u2068" not in said
 
 
-def test_stats_for_programs_are_json(afternoon, told):
+def test_stats_can_be_printed_as_json(afternoon, told):
     found = json.loads(told("--format", "json", "--range", "5m"))
     assert (found["range_seconds"], found["standing"]["dead"], len(found["points"])) == (300, 12, 6)
     assert found["attention"][0]["kind"] == "behind"
@@ -66,7 +66,7 @@ def test_stats_for_programs_are_json(afternoon, told):
     assert found["functions"][CHARGE]["failed"] > 5
 
 
-def test_stats_are_of_one_backend(afternoon, told, settings):
+def test_stats_cover_only_the_chosen_backend(afternoon, told, settings):
     settings.TASKS = {**settings.TASKS, "other": {**settings.TASKS["default"]}}
     said = told("--backend", "other")
     assert "Ready 0  Running 0 (0/0)" in said
@@ -74,12 +74,12 @@ def test_stats_are_of_one_backend(afternoon, told, settings):
 
 
 @pytest.mark.parametrize("words", [["--range", "1y"], ["--format", "xml"], ["--backend", "nobody"]])
-def test_a_wrong_flag_is_one_line(db, words):
+def test_an_invalid_flag_raises_a_command_error(db, words):
     with pytest.raises(CommandError, match=words[1]):
         call_command("dhara_stats", *words, skip_checks=True)
 
 
-def test_a_database_that_cannot_be_asked_is_one_line_and_exit_code_1(database):
+def test_an_unreachable_database_prints_one_line_and_exits_with_1(database):
     env = environment(database) | {"DATABASE_URL": "postgresql://nobody@127.0.0.1:9/none"}
     done = subprocess.run(words("dhara_stats"), env=env, cwd=PROJECT, capture_output=True, text=True, timeout=110)
     assert (done.returncode, done.stdout) == (1, "")
@@ -87,7 +87,7 @@ def test_a_database_that_cannot_be_asked_is_one_line_and_exit_code_1(database):
     assert done.stderr.startswith("CommandError: DATABASES['default'] cannot be reached: ")
 
 
-def test_names_of_every_kind_keep_the_columns(db, told):
+def test_unusual_names_keep_the_columns_aligned(db, told):
     for name in ("テスト.漢字.関数", "shop." + "x" * 200, "a\x1b[31mb\u202ec", "e\u0301" * 5):
         a_minute(0, queue=name, function=name, completed=1)
         a_task(queue=name, run_at=ago(100))
@@ -98,7 +98,7 @@ def test_names_of_every_kind_keep_the_columns(db, told):
     assert {overview_text.cells(row) for row in rows} == {overview_text.cells(rows[0])}
 
 
-def test_a_board_fits_into_what_it_is_given(afternoon):
+def test_the_overview_fits_the_given_width_and_height(afternoon):
     for number in range(20):
         Worker.objects.create(
             backend="default", name=f"w{number}", host="h", pid=number, version="0", concurrency=1, lease_seconds=30.0
@@ -232,7 +232,7 @@ def test_top_fits_80_by_24_follows_the_queue_and_ends_with_q(screen):
 
 
 @pytest.mark.parametrize(("end", "code"), [(b"\x03", 0), (signal.SIGTERM, 128 + signal.SIGTERM)])
-def test_top_gives_the_terminal_back_however_it_ends(screen, end, code):
+def test_top_restores_the_terminal_on_ctrl_c_and_sigterm(screen, end, code):
     top = screen()
     top.shows("Queue email")
     top.types(end) if isinstance(end, bytes) else top.popen.send_signal(end)
@@ -241,7 +241,7 @@ def test_top_gives_the_terminal_back_however_it_ends(screen, end, code):
     assert "Traceback" not in top.written
 
 
-def test_top_gives_the_terminal_back_while_it_is_suspended(screen):
+def test_top_restores_the_terminal_while_suspended(screen):
     top = screen()
     top.shows("Queue email")
     top.types(b"\x1a")
@@ -254,7 +254,7 @@ def test_top_gives_the_terminal_back_while_it_is_suspended(screen):
     assert top.ends() == 0
 
 
-def test_top_says_that_the_database_is_away_and_goes_on(screen, proxy):
+def test_top_reports_an_unreachable_database_and_keeps_running(screen, proxy):
     top = screen(**proxy.env)
     top.shows("Queue email is behind")
     proxy.cut()
@@ -265,7 +265,7 @@ def test_top_says_that_the_database_is_away_and_goes_on(screen, proxy):
     assert top.ends() == 0
 
 
-def test_top_refuses_what_is_no_terminal(database):
+def test_top_requires_a_terminal(database):
     done = subprocess.run(
         words("dhara_top"), env=environment(database), cwd=PROJECT, stdin=subprocess.DEVNULL, capture_output=True,
         text=True, timeout=110,

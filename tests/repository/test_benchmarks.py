@@ -64,7 +64,7 @@ def test_a_workload_named_twice_is_run_once():
     assert [each.name for each in arguments.parse(["W3", "W1", "W3"]).workloads] == ["W1", "W3"]
 
 
-def test_without_peers_there_are_ours_and_the_limit():
+def test_without_peers_only_dhara_and_the_bare_driver_run():
     assert [each.name for each in arguments.parse(["W1", "--peers", "none"]).contenders] == ["django-dhara", "bare"]
 
 
@@ -171,7 +171,7 @@ def test_the_best_latency_is_the_smallest():
     assert verdict.must_held is False
 
 
-def test_a_bound_without_others_is_of_the_figure_itself():
+def test_a_target_without_peers_bounds_the_figure_itself():
     assert judge(Target("ours", "p99", 12.0, 10.0, at_most=True), FIGURES).must_held is True
     assert judge(Target("ours", "p99", 12.0, 10.0, at_most=True), FIGURES).aim_held is False
     assert judge(Target("ours", "lost", 0, at_most=True), {"ours": {"lost": 0.0}}).must_held is True
@@ -190,7 +190,7 @@ def test_what_was_not_measured_is_neither_held_nor_missed(row):
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=lambda each: each.name)
-def test_every_target_speaks_of_a_figure_that_is_measured(workload):
+def test_every_target_refers_to_a_measured_figure(workload):
     parts = workload.parts(Scale(long=True))
     names = {each.name for each in arguments.parse(["all"]).contenders}
     rows = {
@@ -228,7 +228,7 @@ def test_a_pair_changes_places_each_round(monkeypatch):
     assert order == ["", "abc", "abc", ""]
 
 
-def test_what_takes_long_is_measured_once():
+def test_long_parts_are_measured_only_once():
     given = arguments.parse(["W8", "--peers", "none"])
     assert [len(list(steps(WORKLOADS["W8"], given.contenders, Scale(long=True), n))) for n in range(2)] == [4, 2]
 
@@ -327,7 +327,7 @@ def test_plots_are_pictures_in_the_folder(section, tmp_path, workload, series, n
         assert "<svg" in (tmp_path / name).read_text(encoding="utf-8")
 
 
-def test_progress_elsewhere_than_on_a_terminal_is_a_line_now_and_then():
+def test_progress_prints_few_lines_without_a_terminal():
     stream = io.StringIO()
     progress = Progress(2, stream)
     for _ in range(100):
@@ -340,7 +340,7 @@ def test_progress_elsewhere_than_on_a_terminal_is_a_line_now_and_then():
 # --------------------------------------------------------------------------------------------------------- drivers
 
 
-def test_our_drivers_can_be_imported_and_know_no_limit_unless_the_workload_has_one():
+def test_drivers_import_and_declare_limits_only_when_needed():
     code = """
 from benchmarks.ours import bare, driver, flows, importing, posts
 from django_dhara import registry
@@ -353,7 +353,7 @@ assert registry.limited
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=os.environ | given, check=True)
 
 
-def test_a_driver_that_fails_says_its_last_words():
+def test_a_failing_driver_reports_its_last_output():
     code = "import sys; print('what went wrong', file=sys.stderr); sys.exit(3)"
     with (
         Process([sys.executable, "-c", code], ["setup"], os.environ) as process,
@@ -363,7 +363,7 @@ def test_a_driver_that_fails_says_its_last_words():
     assert failed.value.tail == "what went wrong"
 
 
-def test_a_driver_is_gone_with_all_that_it_started():
+def test_stopping_a_driver_stops_its_child_processes():
     code = "import subprocess, sys; p = subprocess.Popen(['sleep', '60'], stdout=sys.stdout); print(p.pid); p.wait()"
     with Process(["sh", "-c", "exec " + sys.executable + ' -c "$0"'], [code], os.environ) as process:
         group = process.pid
@@ -397,7 +397,7 @@ def test_the_rows_of_a_shape_are_rows_that_a_claim_takes(shape, django_assert_ma
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_quick_run_says_all_of_it_in_one_object():
+def test_a_quick_run_prints_all_results_as_one_json_object():
     run = subprocess.run(
         [sys.executable, "-m", "benchmarks", "W1", "W10", "--quick", "--peers", "none", "--json"],
         cwd=ROOT, capture_output=True, text=True, env={**os.environ, "BENCH_PROFILE": "test-bench"},

@@ -77,7 +77,7 @@ def test_a_large_order_is_shipped_with_its_label(tea):
     assert not Link.objects.exists()
 
 
-def test_support_hears_of_an_order_without_a_label(tea, monkeypatch):
+def test_support_is_notified_of_an_order_without_a_label(tea, monkeypatch):
     monkeypatch.setattr(tasks.CARRIER, "take", Mock(side_effect=Discard("unknown address")))
     orders.place(tea, orders.LARGE, "a@example.com")
     run_all(queues=[tasks.QUEUE])
@@ -181,7 +181,7 @@ def told(found):
     return command.stdout._out.getvalue()
 
 
-def test_a_good_report_is_told():
+def test_a_good_report_is_printed():
     said = told(FINE)
     assert "All as promised" in said
     assert re.search(r"events +2 order\.placed, each with 3 subscribers\n", said)
@@ -223,7 +223,7 @@ def test_too_few_orders_are_refused():
         call_command("dhara_demo", orders=3)
 
 
-def test_a_process_that_ends_is_told_with_its_last_words():
+def test_a_process_that_exits_is_reported_with_its_last_output():
     with (
         Crew() as crew,
         pytest.raises(CommandError, match=r"(?s)^worker ended with code 1\. It said: .*no_such_command"),
@@ -260,7 +260,7 @@ def exhibited():
     return sorted(Task.objects.filter(function__in=stage.EXHIBITS).values_list("function", "state"))
 
 
-def test_a_newsletter_ends_where_it_is_asked_to(db):
+def test_the_newsletter_honors_cancel_and_stop_requests(db):
     class Asked:
         checkpoint, canceled, stopping = 3, True, True
 

@@ -43,7 +43,7 @@ def test_the_generated_parts_are_up_to_date(generate):
         assert generate.with_part(text, name, function()) == text, "run `python docs/generate.py`"
 
 
-def test_every_option_has_a_reason(generate):
+def test_every_option_has_a_description(generate):
     reasons = generate.reasons(conf.Options)
     assert list(reasons) == list(conf.OPTIONS)
     assert all(reasons.values())
@@ -78,7 +78,7 @@ def test_every_check_has_a_section():
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == sorted(set(re.findall(r"dhara\.[EW]\d{3}", source)))
 
 
-def test_every_trouble_has_a_section():
+def test_every_doctor_check_has_a_section():
     page = (ROOT / "docs/reference/doctor.md").read_text(encoding="utf-8")
     assert re.findall(r"^### (.*)$", page, flags=re.MULTILINE) == [trouble.id for trouble in doctor.troubles()]
 

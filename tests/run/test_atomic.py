@@ -75,7 +75,7 @@ def test_a_success_commits_its_writes_and_its_state_together():
     ("how", "state"),
     [("error", "DEAD"), ("snooze", "PENDING"), ("retry", "DEAD"), ("discard", "DEAD"), ("exit", "DEAD")],
 )
-def test_whatever_is_raised_rolls_back_and_is_settled_outside(how, state):
+def test_any_exception_rolls_back_the_writes_and_the_outcome_is_still_stored(how, state):
     result = write.enqueue(how)
     run_worker()
     result.refresh()
@@ -115,7 +115,7 @@ def test_without_the_lease_in_the_guard_a_lost_run_would_commit(set_hook, monkey
     assert Effect.objects.count() == 1
 
 
-def test_a_transaction_that_was_broken_and_went_on_is_a_failure_not_a_success():
+def test_swallowing_a_database_error_fails_the_task():
     result = swallow_a_broken_query.enqueue()
     run_worker()
     result.refresh()
@@ -175,7 +175,7 @@ def test_on_commit_callbacks_run_after_the_settle(set_hook):
     assert seen == [State.COMPLETED]
 
 
-def test_what_it_enqueues_is_rolled_back_with_it(set_hook):
+def test_tasks_enqueued_by_a_failed_atomic_task_are_rolled_back(set_hook):
     set_hook(lambda: write.enqueue("return"))
     write.enqueue("error")
     run_worker()

@@ -127,7 +127,7 @@ def test_only_committed_checkpoints_count_in_real_transactions(commits, on_any_b
     assert left_by(function) == "kept"
 
 
-def test_with_autocommit_switched_off(commits):
+def test_only_committed_checkpoints_count_with_autocommit_off(commits):
     def function(context):
         transaction.set_autocommit(False)
         context.save_checkpoint("kept")
@@ -182,7 +182,7 @@ def test_transactions_on_all_databases_have_to_commit(database, outer, inner, fa
 
 
 @pytest.mark.parametrize("reads", [True, False])
-def test_a_transaction_that_only_reads_another_database_holds_no_checkpoint_back(database, reads):
+def test_a_read_only_transaction_on_another_database_does_not_defer_checkpoints(database, reads):
     database("other")
 
     def function(context):
@@ -198,7 +198,7 @@ def test_a_transaction_that_only_reads_another_database_holds_no_checkpoint_back
 @pytest.mark.parametrize(
     "work", [lambda: Note.objects.using("other").create(text="row"), lambda: transaction.on_commit(str, using="other")]
 )
-def test_a_transaction_on_another_database_holds_checkpoints_back_once_it_has_work_to_commit(database, work):
+def test_a_transaction_on_another_database_defers_checkpoints_once_it_has_work(database, work):
     database("other")
 
     def function(context):
@@ -276,7 +276,7 @@ def test_the_commit_of_a_lost_run_is_refused(commits, change):
     assert (refused, Task.objects.get().checkpoint, Note.objects.count()) == ([None], None, 0)
 
 
-def test_a_run_that_knows_of_its_loss_is_refused_at_once(db):
+def test_a_run_marked_as_lost_cannot_save_a_checkpoint(db):
     def function(context):
         context._run.lost = True
         with transaction.atomic(), pytest.raises(LeaseLost):

@@ -115,7 +115,7 @@ def test_a_refusal_quotes_the_line_and_says_what_to_write(line, remedy):
     ("tz", "name", "hours"),
     [("UTC+2", "Etc/GMT-2", 2), ("gmt-05:00", "Etc/GMT+5", -5), (timezone(timedelta(hours=14)), "Etc/GMT-14", 14)],
 )
-def test_the_refusal_of_an_offset_names_its_time_zone(tz, name, hours):
+def test_the_error_for_a_utc_offset_suggests_a_time_zone(tz, name, hours):
     assert f"write {name!r}" in refusal("@daily", tz=tz)
     assert cron("@daily", tz=name).after(NOW).hour == -hours % 24
 

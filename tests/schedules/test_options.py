@@ -46,7 +46,7 @@ def first(recurrence, number=3, moment=NOW):
         ("0 0 29 2 */7", "2032-02-29 00:00:00"),
     ],
 )
-def test_a_cron_line_may_be_spelt_in_the_usual_ways(line, slot):
+def test_accepts_the_usual_spellings_of_a_cron_line(line, slot):
     assert first(cron(line, tz="UTC"), 1) == [slot]
     assert cron(line).line == " ".join(line.split()), "it is stored so, and compared"
 
@@ -70,7 +70,7 @@ def test_a_cron_line_may_be_spelt_in_the_usual_ways(line, slot):
         ),
     ],
 )
-def test_what_is_no_cron_line_is_refused_with_a_remedy(line, remedy):
+def test_an_invalid_cron_line_is_refused_with_a_suggestion(line, remedy):
     with pytest.raises(ScheduleError) as raised:
         cron(line)
     assert repr(line) in str(raised.value)
@@ -88,7 +88,7 @@ def test_a_time_zone_is_a_name_or_an_object(tz):
     [*("Europe/Berln", "CEST", "Europe", "/etc/passwd", "../UTC", "\0"), dt.timezone(timedelta(hours=1)), 1, ZoneInfo],
     ids=repr,
 )
-def test_what_is_no_time_zone_is_refused(tz):
+def test_an_invalid_time_zone_is_refused(tz):
     with pytest.raises(ScheduleError) as raised:
         cron(DAILY, tz=tz)
     assert (str(tz) if isinstance(tz, dt.tzinfo) else repr(tz)) in str(raised.value)
@@ -118,7 +118,7 @@ def test_what_is_no_time_zone_is_refused(tz):
     ],
     ids=repr,
 )
-def test_an_option_that_cannot_be_is_refused(options, remedy):
+def test_an_invalid_option_is_refused(options, remedy):
     for make in (lambda: cron(DAILY, **options), lambda: every(hours=1, **options)):
         with pytest.raises(ScheduleError) as raised:
             make()
@@ -142,14 +142,14 @@ def test_an_option_that_cannot_be_is_refused(options, remedy):
         ({"days": 40_000, "hours": 1}, "every(days=40000, hours=1)"),
     ],
 )
-def test_what_is_no_interval_is_refused(given, shown):
+def test_an_invalid_interval_is_refused(given, shown):
     interval = given.pop("interval", None)
     with pytest.raises(ScheduleError, match="between a second and 36500 days, such as every") as raised:
         every(interval, **given)
     assert f"not {shown}." in str(raised.value)
 
 
-def test_contradictions_are_refused():
+def test_contradictory_options_are_refused():
     for missed in ("all", 2):
         with pytest.raises(ScheduleError, match="use overlap='allow', or missed='latest'"):
             cron(DAILY, missed=missed, overlap="skip")
@@ -168,7 +168,7 @@ def test_jitter_is_shorter_than_the_time_between_slots():
     assert cron(DAILY, jitter=3600, start=NOW, end=NOW).after(NOW) is None
 
 
-def test_a_stored_schedule_that_cannot_be_is_a_value_error():
+def test_an_invalid_stored_schedule_raises_value_error():
     for row in ({"line": "x"}, {"line": DAILY, "tz": "x"}, {"interval": timedelta()}, {}):
         with pytest.raises(ValueError):
             Recurrence(**row)
@@ -200,7 +200,7 @@ def test_no_slot_is_before_start_or_after_end():
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_times_without_a_zone_are_in_time_zone_of_the_settings(settings, use_tz):
+def test_naive_times_use_the_time_zone_setting(settings, use_tz):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Tokyo"
     expected = ["2026-03-05 18:00:00", "2026-03-06 18:00:00"]
     start, end = datetime(2026, 3, 6, 3), datetime(2026, 3, 7, 3)
@@ -228,7 +228,7 @@ def test_the_newest_missed_slots_run(make, missed, number):
     assert recurrence.due(last, last) == [last]
 
 
-def test_jitter_is_no_delay_that_makes_a_slot_missed():
+def test_a_slot_delayed_by_jitter_does_not_count_as_missed():
     recurrence = every(hours=1, missed="none", jitter=600)
     late = recurrence.jitter + GRACE_PERIOD
     assert recurrence.due(NOW, NOW + late) == [NOW]
@@ -242,7 +242,7 @@ def test_jitter_is_no_delay_that_makes_a_slot_missed():
     st.integers(0, 10**6),
     st.integers(1, 30),
 )
-def test_due_slots_are_those_that_upcoming_gives(times, since, length, missed):
+def test_due_slots_match_the_upcoming_slots(times, since, length, missed):
     given = {"missed": missed, "start": NOW}
     recurrence = every(seconds=times, **given) if isinstance(times, int) else cron(times, tz="Europe/Berlin", **given)
     slot = recurrence.after(NOW + since * SECOND)
@@ -254,7 +254,7 @@ def test_due_slots_are_those_that_upcoming_gives(times, since, length, missed):
         assert recurrence.due(expected[0], now) == expected[-missed:]
 
 
-def test_jitter_is_the_same_everywhere_and_equally_spread():
+def test_jitter_is_deterministic_and_evenly_distributed():
     hourly = every(hours=1, jitter=600)
     assert hourly.delay("report", NOW) == timedelta(seconds=365, microseconds=572247), "as in other processes"
     delays = [hourly.delay(f"report-{number}", NOW + number % 7 * DAY) for number in range(5000)]
@@ -266,7 +266,7 @@ def test_jitter_is_the_same_everywhere_and_equally_spread():
     assert every(hours=1).delay("report", NOW) == timedelta()
 
 
-def test_far_times_have_an_answer():
+def test_handles_times_in_the_distant_past_and_future():
     for recurrence in (cron(DAILY, tz="America/New_York"), cron("0 0 29 2 1", tz="Europe/Berlin"), every(minutes=7)):
         for year in (1, 1899, 1969, 2099, 8999):
             moment = datetime(year, 1, 1, tzinfo=UTC)
@@ -284,7 +284,7 @@ def test_far_times_have_an_answer():
         ),
     ],
 )
-def test_no_downtime_takes_long(make):
+def test_missed_slots_are_computed_quickly_after_any_downtime(make):
     began = process_time()
     recurrence = make(missed="all")
     for downtime in (DAY, 366 * DAY, 60 * 366 * DAY):

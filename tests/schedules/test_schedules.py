@@ -71,7 +71,7 @@ def test_a_worker_that_writes_late_does_not_set_a_schedule_back(hourly):
     assert schedules.get("hourly").next_slot == at + 2 * HOUR
 
 
-def test_a_resume_does_not_overwrite_an_edit_that_came_between(hourly, monkeypatch):
+def test_a_resume_does_not_overwrite_a_concurrent_edit(hourly, monkeypatch):
     hourly(add.bind(1))
     schedules.pause("hourly")
     real = change._read
@@ -86,7 +86,7 @@ def test_a_resume_does_not_overwrite_an_edit_that_came_between(hourly, monkeypat
     assert schedules.get("hourly").next_slot.month == 1
 
 
-def test_a_slot_that_comes_back_starts_nothing(hourly):
+def test_a_slot_that_becomes_due_again_starts_no_second_task(hourly):
     """This happens if the server's clock is set back and the schedule is then edited."""
     at = hourly(add.bind(1)).next_slot
     assert run(at) == [at]
@@ -95,7 +95,7 @@ def test_a_slot_that_comes_back_starts_nothing(hourly):
     assert schedules.get("hourly").next_slot == at + HOUR
 
 
-def test_a_task_has_the_options_of_its_call_and_else_those_of_its_function(db):
+def test_a_task_uses_the_options_of_its_call_before_those_of_its_function(db):
     schedules.set("mail", every(hours=1), add.using(queue_name="mail", priority=7, metadata={"a": 1}).bind(1))
     schedules.set("django", every(hours=1), Call(by_django, (1,)))
     run(schedules.get("mail").next_slot)
@@ -108,7 +108,7 @@ def test_a_task_has_the_options_of_its_call_and_else_those_of_its_function(db):
 # ------------------------------------------------------------------------------------------------- changing a schedule
 
 
-def test_setting_the_same_again_changes_nothing(hourly):
+def test_setting_an_identical_schedule_changes_nothing(hourly):
     before = hourly(add.bind(1))
     missed = before.next_slot - 3 * HOUR
     Schedule.objects.update(next_slot=missed, due_at=missed)
@@ -116,7 +116,7 @@ def test_setting_the_same_again_changes_nothing(hourly):
     assert (after.revision, after.next_slot) == (before.revision, missed)
 
 
-def test_other_arguments_keep_the_missed_slots_and_other_times_do_not(hourly):
+def test_changing_the_arguments_keeps_missed_slots_but_changing_the_times_does_not(hourly):
     missed = hourly(add.bind(1)).next_slot - 3 * HOUR
     Schedule.objects.update(next_slot=missed, due_at=missed)
     assert hourly(add.bind(2)).next_slot == missed
@@ -187,7 +187,7 @@ def missed_by(schedule, distance):
 @pytest.mark.parametrize(
     ("missed", "count"), [("latest", 1), ("none", 0), (5, 5), ("all", 336)], ids=["latest", "none", "five", "all"]
 )
-def test_after_two_weeks_without_a_worker(db, missed, count):
+def test_missed_decides_how_many_slots_run_after_two_weeks_without_a_worker(db, missed, count):
     schedule = schedules.set("hourly", every(hours=1, missed=missed), add.bind(1))
     missed_by(schedule, timedelta(days=14))
     now = schedule.next_slot - HOUR / 2
@@ -257,7 +257,7 @@ def once(a):
     return a
 
 
-def test_a_slot_is_left_out_while_the_like_of_its_task_waits(hourly):
+def test_a_slot_is_skipped_while_an_equal_unique_task_is_waiting(hourly):
     waiting = once.enqueue(1)
     at = hourly(once.bind(1)).next_slot
     assert run(at) == []
@@ -272,7 +272,7 @@ def alone():
     return None
 
 
-def test_two_schedules_of_a_unique_task_start_one_that_counts_until_its_end(db):
+def test_two_schedules_of_an_until_ended_task_start_only_one(db):
     at = schedules.set("one", every(hours=1), alone.bind()).next_slot
     schedules.set("two", every(hours=1), alone.bind())
     assert run(at) == [at]
@@ -281,7 +281,7 @@ def test_two_schedules_of_a_unique_task_start_one_that_counts_until_its_end(db):
     assert run(at + HOUR) == []
 
 
-def test_old_slots_are_forgotten_but_for_the_newest(hourly, monkeypatch):
+def test_old_slots_are_deleted_except_for_the_newest(hourly, monkeypatch):
     schedule = hourly(add.bind(1))
     long_ago = schedule.next_slot - timedelta(days=90)
     slots = [Slot(schedule_id=schedule.id, slot=long_ago + number * HOUR, outcome="STARTED") for number in range(150)]
@@ -305,20 +305,20 @@ def write(monkeypatch, *given, known=(add.module_path,)):
     return dict(Schedule.objects.values_list("name", "next_slot"))
 
 
-def test_the_last_process_to_start_decides(db, monkeypatch):
+def test_the_last_process_to_start_decides_which_schedules_exist(db, monkeypatch):
     nightly, hourly = cron("0 3 * * *", name="nightly", args=[1]), every(hours=1, name="hourly", args=[1])
     assert {*write(monkeypatch, nightly, hourly)} == {f"{add.module_path} nightly", f"{add.module_path} hourly"}
     assert {*write(monkeypatch, nightly)} == {f"{add.module_path} nightly"}
     assert write(monkeypatch) == {}
 
 
-def test_a_process_without_the_function_leaves_its_schedules(db, monkeypatch):
+def test_a_process_without_the_function_keeps_its_schedules(db, monkeypatch):
     before = write(monkeypatch, cron("0 3 * * *", args=[1]))
     assert write(monkeypatch, known=()) == before
 
 
 @pytest.mark.promise
-def test_a_deploy_starts_nothing_and_keeps_what_was_missed(db, monkeypatch):
+def test_a_deploy_starts_no_task_and_keeps_missed_slots(db, monkeypatch):
     rule = cron("0 3 * * *", args=[1])
     [(name, slot)] = write(monkeypatch, rule).items()
     missed = slot - timedelta(days=1)
@@ -329,7 +329,7 @@ def test_a_deploy_starts_nothing_and_keeps_what_was_missed(db, monkeypatch):
     assert not Task.objects.exists()
 
 
-def test_schedules_of_the_program_stay_when_the_code_declares_none(hourly, monkeypatch):
+def test_schedules_set_at_run_time_are_kept_when_the_code_declares_none(hourly, monkeypatch):
     hourly(add.bind(1))
     assert {*write(monkeypatch)} == {"hourly"}
 
@@ -365,14 +365,14 @@ def test_set_takes_a_plain_line_and_logs_what_a_misleading_one_means(db, caplog)
         ),
     ],
 )
-def test_what_cannot_be_a_schedule_is_refused(db, monkeypatch, call, error, words):
+def test_an_invalid_schedule_is_refused(db, monkeypatch, call, error, words):
     write(monkeypatch, every(hours=1, name="own", args=[1]))
     with pytest.raises(error, match=words):
         call()
     assert Schedule.objects.count() == 1
 
 
-def test_what_json_cannot_hold_is_refused_where_it_is_declared():
+def test_arguments_that_are_not_json_are_refused_when_the_schedule_is_declared():
     """Otherwise the error would only appear when a worker starts."""
     with pytest.raises(PayloadError):
         task(schedule=every(hours=1, args=[object()]))(add.func)
@@ -403,7 +403,7 @@ def test_a_worker_leaves_the_slots_of_functions_that_it_lacks_to_others(hourly, 
     assert Task.objects.filter(function=add.module_path).count() == 1
 
 
-def test_without_the_tables_a_worker_goes_on(db):
+def test_detects_that_the_schedule_tables_are_missing(db):
     with connection.cursor() as cursor:
         cursor.execute("DROP TABLE dhara_slot")
     assert not tick.has_table(sql.on("default"))

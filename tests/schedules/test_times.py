@@ -67,7 +67,7 @@ def span(day):
 
 
 @pytest.mark.parametrize(("zone", "day"), CASES)
-def test_slots_are_when_cronie_runs_jobs(zone, day):
+def test_slots_match_the_times_at_which_cronie_runs_jobs(zone, day):
     start, end = span(day)
     for line in some(LINES, 15):
         expected = cronie.runs(line, zone, start, end)
@@ -123,7 +123,7 @@ def test_slots_are_the_same_from_any_moment(case, line, moments):
             assert cron.newest(after, until, most) == between[-most:], (after, until, most)
 
 
-def test_the_newest_slots_are_not_lost_where_many_share_one():
+def test_skipped_times_that_share_a_slot_count_once_among_the_newest():
     # Sixty times that the clock skips are due together, right after the change.
     newest = Cron("0-59 2 * * *", ZoneInfo("Europe/Berlin")).newest(
         span("2024-01-01")[0], span("2024-03-30")[1] + DAY / 2, 3
@@ -131,7 +131,7 @@ def test_the_newest_slots_are_not_lost_where_many_share_one():
     assert [f"{slot:%d %H:%M}" for slot in newest] == ["30 01:58", "30 01:59", "31 01:00"]
 
 
-def test_cronsim_searches_once_for_a_line_that_rarely_fits(monkeypatch):
+def test_cronsim_searches_once_for_a_line_that_rarely_matches(monkeypatch):
     searches = []
     cron = Cron("0 0 */28 2 MON#5", ZoneInfo("Europe/Berlin"))
     monkeypatch.setattr(times, "CronSim", lambda *args, **kwargs: searches.append(args) or CronSim(*args, **kwargs))

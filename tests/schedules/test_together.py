@@ -183,7 +183,7 @@ def test_a_worker_pauses_while_an_open_transaction_has_changed_a_due_schedule(se
     assert Task.objects.get().payload["args"] == [2]
 
 
-def test_a_schedule_that_cannot_start_is_late_everywhere(db, admin_client):
+def test_a_schedule_that_cannot_start_is_reported_as_late(db, admin_client):
     schedule = hourly(add.bind(1))
     Schedule.objects.update(cron="0 * * * *", every_seconds=None, time_zone="Nowhere")
     make_due(600)
@@ -308,7 +308,7 @@ def test_a_former_row_is_not_merged_if_a_slot_was_taken_during_the_statement(rel
     assert (merge.result(20), names()) == ([], ["shop.new", "shop.old"])
 
 
-def test_a_schedule_that_the_renamed_function_no_longer_has_ends_again(release):
+def test_a_schedule_that_the_renamed_function_dropped_is_removed_if_an_old_worker_recreates_it(release):
     release(**NEW, schedule=())
     new_code = registry._tasks, registry._aliases
     release(**OLD)

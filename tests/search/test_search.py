@@ -91,7 +91,7 @@ def test_a_text_is_taken_apart_into_terms(text, expected):
         ("a\x00b", 0, "a\x00b", "NUL", ""),
     ],
 )
-def test_what_is_not_understood_is_said_with_its_place_and_a_remedy(text, position, word, message, corrected):
+def test_a_syntax_error_has_a_position_and_a_remedy(text, position, word, message, corrected):
     error = problems(text)
     [problem] = error.problems
     assert (problem.position, problem.word) == (position, word)
@@ -101,7 +101,7 @@ def test_what_is_not_understood_is_said_with_its_place_and_a_remedy(text, positi
 
 
 @pytest.mark.fast
-def test_every_problem_is_told_and_all_are_corrected_at_once():
+def test_all_problems_are_reported_and_corrected_at_once():
     error = problems("stat:dead queue:x staet:dead")
     assert [problem.position for problem in error.problems] == [0, 18]
     assert error.corrected == "state:dead queue:x state:dead"
@@ -163,7 +163,7 @@ def test_a_search_can_be_written_and_read_again(asked):
 @example("-")
 @example(":")
 @example("payload.")
-def test_no_text_is_too_odd_to_be_parsed_or_refused_with_a_reason(text):
+def test_any_text_is_parsed_or_refused_with_a_reason(text):
     try:
         asked = parse(text)
     except SearchError as error:
@@ -196,7 +196,7 @@ def test_a_time_is_in_the_time_zone_of_django_unless_it_says_otherwise(text, exp
 
 
 @pytest.mark.fast
-def test_a_search_whose_times_are_written_out_means_the_same_later():
+def test_a_search_with_resolved_times_means_the_same_later():
     fixed = parse("state:dead after:2h -before:2026-11-01").at(NOW)
     assert str(fixed) == 'state:dead after:"2026-11-30T10:00:00+00:00" -before:"2026-11-01T00:00:00+00:00"'
     assert parse(str(fixed)) == fixed == fixed.at(NOW + timedelta(days=1))
@@ -303,7 +303,7 @@ SEARCHES = {
 
 
 @pytest.mark.parametrize("text", SEARCHES)
-def test_a_search_finds_what_it_says(shop, text):
+def test_each_search_finds_the_expected_tasks(shop, text):
     assert named(shop, found(text)) == SEARCHES[text]
 
 
@@ -328,7 +328,7 @@ def test_a_count_is_exact_up_to_a_bound(shop):
 @pytest.mark.thorough
 @examples(8)
 @given(asked=searches, size=st.integers(1, 4), window=st.integers(1, 5))
-def test_all_pages_together_are_what_one_look_at_every_row_finds(everything_of_the_shop, asked, size, window):
+def test_all_pages_together_equal_a_full_scan(everything_of_the_shop, asked, size, window):
     """No task is missing or repeated, whichever source is used and however small the window is."""
     names = dict(everything_of_the_shop.values_list("id", "finished_at"))
     matching = conditions.conditions(asked, "default", NOW_IN_SHOP)
@@ -405,7 +405,7 @@ def test_a_cursor_may_have_any_offset_that_python_knows(db):
         assert search.page("default", parse("state:dead"), cursor=cursor).ids == []
 
 
-def test_without_use_tz_pages_follow_each_other_and_times_mean_what_they_say(db, settings):
+def test_paging_and_time_filters_work_without_use_tz(db, settings):
     settings.USE_TZ, settings.TIME_ZONE = False, "America/St_Johns"
     tasks = [put(State.DEAD, age) for age in (30, 20, 10)]
     first = search.page("default", parse("state:dead"), size=2)
@@ -415,14 +415,14 @@ def test_without_use_tz_pages_follow_each_other_and_times_mean_what_they_say(db,
     assert not search.page("default", parse("state:dead before:1h")).ids
 
 
-def test_many_stars_are_one(db):
+def test_repeated_wildcards_are_collapsed(db):
     task = put(function="shop.tasks.send_receipt")
     with CaptureQueriesContext(connection) as captured:
         assert search.page("default", parse(f"function:shop{'*' * 1900}receipt")).ids == [task.id]
     assert ".*.*" not in str(captured.captured_queries)
 
 
-def test_a_search_through_a_window_says_how_far_it_looked(db, monkeypatch):
+def test_a_windowed_search_reports_how_far_it_scanned(db, monkeypatch):
     monkeypatch.setattr(results, "WINDOWS", (2,))
     tasks = [put(seconds_ago=100 - n) for n in range(4)]
     page = search.page("default", parse("queue:nothing"))
@@ -435,7 +435,7 @@ def test_a_search_through_a_window_says_how_far_it_looked(db, monkeypatch):
     assert (last.looked.complete, last.older) == (True, "")
 
 
-def test_a_search_of_payloads_that_takes_too_long_looks_through_fewer_rows(db, monkeypatch):
+def test_a_slow_payload_search_scans_fewer_rows(db, monkeypatch):
     put(payload={"args": [], "kwargs": {"order_id": 1}})
     slow = results._keys
 
@@ -452,7 +452,7 @@ def test_a_search_of_payloads_that_takes_too_long_looks_through_fewer_rows(db, m
 
 
 @pytest.mark.fast
-def test_a_time_limit_within_another_one_keeps_to_the_shorter_and_puts_it_back(db):
+def test_nested_time_limits_use_the_shorter_one_and_restore_the_outer_one(db):
     from django_dhara.database.sql import TooSlow, time_limit
 
     def limit():
@@ -489,7 +489,7 @@ def test_no_value_becomes_sql(shop, word, field):
 
 
 @pytest.mark.fast
-def test_a_row_is_found_by_the_very_name_it_has_however_odd(db):
+def test_a_queue_with_special_characters_is_found_by_its_name(db):
     names = ["a,b", 'say "hi"', "back\\slash", "-minus", "co:lon", "sp ace", "ünï", "pa*tern", "\u202eright", "a\nb"]
     for name in names:
         put(queue=name)

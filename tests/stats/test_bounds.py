@@ -30,7 +30,7 @@ def tasks(number, **columns):
     Task.objects.bulk_create(Task(id=uuid4(), queue=f"queue {each:05}", **values | columns) for each in range(number))
 
 
-def test_a_living_worker_is_seen_behind_any_number_of_lost_ones(db, monkeypatch):
+def test_a_live_worker_is_listed_despite_many_lost_workers(db, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.current.WORKERS", 20)
     workers(30)
     workers(1, name="late", silent=40, host="y")
@@ -40,21 +40,21 @@ def test_a_living_worker_is_seen_behind_any_number_of_lost_ones(db, monkeypatch)
     assert len(found) == 20
 
 
-def test_more_than_1000_workers_can_live(db):
+def test_more_than_1000_live_workers_are_listed(db):
     workers(1100, silent=0, queues=["mail"])
     workers(1, silent=0, host="z", queues=["reports"])
     assert len(stats.workers("default", None)) == 1101
     assert fleet.is_served("default", "reports")
 
 
-def test_health_finds_the_worker_that_lives_by_its_own_lease(db):
+def test_health_judges_each_worker_by_its_own_lease(db):
     workers(1, name="late", silent=40)
     workers(1, name="patient", silent=50, lease_seconds=600.0)
     finding = health.worker(sql.on("default"), ["default"], health.Wanted())
     assert (finding.is_good, "patient" in finding.reason) == (True, True)
 
 
-def test_the_queue_that_has_waited_for_longest_is_seen_among_thousands(db):
+def test_the_longest_waiting_queue_is_listed_among_thousands(db):
     tasks(1100)
     a_task(queue="zeta", run_at=ago(5000))
     found = {each.queue: each for each in stats.waiting("default", None)}
@@ -71,7 +71,7 @@ def test_every_paused_queue_is_seen(db):
     assert {each.queue: each for each in stats.waiting("default", None)}["zeta"].paused_at
 
 
-def test_deaths_of_another_backend_hide_none(db):
+def test_dead_tasks_of_another_backend_do_not_crowd_out_ours(db):
     a_task("DEAD", function="ours", finished_at=ago(60))
     with connection.cursor() as cursor:
         cursor.execute("""
@@ -80,7 +80,7 @@ def test_deaths_of_another_backend_hide_none(db):
     assert [each.function for each in stats.died("default", "default", 3600)] == ["ours"]
 
 
-def test_the_list_of_queues_has_those_in_which_something_waits(db, monkeypatch):
+def test_the_truncated_queue_list_keeps_paused_and_nonempty_queues(db, monkeypatch):
     monkeypatch.setattr(queue_data, "MAX_QUEUES", 5)
     Queue.objects.bulk_create(Queue(backend="default", name=f"idle {each}", paused_at=None) for each in range(10))
     Queue.objects.create(backend="default", name="paused", paused_at=Now())

@@ -37,7 +37,7 @@ def gauges():
     return {(one.name, *list(one.labels.values())[1:]): one.value for each in families for one in each.samples}
 
 
-def test_a_line_is_reported_with_the_first_thing_that_it_lacks():
+def test_held_tasks_are_reported_with_their_first_blocking_cause():
     enqueue_many([render.bind()] * 2)
     assert told() == {}
     Task.objects.update(run_at=ago(100))
@@ -53,7 +53,7 @@ def test_a_line_is_reported_with_the_first_thing_that_it_lacks():
 
 
 @pytest.mark.parametrize(("what", "name"), [(API, "api"), (call, call.module_path)])
-def test_a_long_pause_is_forgotten_if_tasks_wait_and_it_has_no_end(what, name):
+def test_a_long_indefinite_pause_with_waiting_tasks_is_reported_as_forgotten(what, name):
     limits.pause(what, reason="100% down")
     Override.objects.update(paused_at=ago(4000))
     assert told() == {"limit_paused": f"{name} is paused (100% down)."}
@@ -64,7 +64,7 @@ def test_a_long_pause_is_forgotten_if_tasks_wait_and_it_has_no_end(what, name):
     assert list(told()) == ["limit_paused"]
 
 
-def test_a_paused_key_does_not_put_its_function_behind():
+def test_a_paused_key_does_not_count_toward_its_functions_wait_time():
     call.enqueue("unpaid")
     Task.objects.update(run_at=ago(4000))
     call.enqueue("paid")
@@ -76,7 +76,7 @@ def test_a_paused_key_does_not_put_its_function_behind():
 
 
 @pytest.mark.parametrize("members", [3, 30])
-def test_a_task_is_behind_dead_ones_until_they_are_retried(members):
+def test_tasks_blocked_by_dead_tasks_are_reported_until_those_are_retried(members):
     first = enqueue_many([add.bind(1)] * members)
     for when in ("succeeded", "ended"):
         add.using(after=first, when=when).enqueue(2)
@@ -137,7 +137,7 @@ def test_commands_pause_and_resume_functions_limits_and_keys(what, free, capsys)
     assert len(taken()) == 2 - free
 
 
-def test_a_pause_that_is_unclear_is_refused():
+def test_invalid_pause_arguments_are_refused():
     for words, said in {
         "": "Specify one of",
         "default --limit pdf": "Specify one of",
@@ -154,7 +154,7 @@ def test_a_pause_that_is_unclear_is_refused():
     assert told() == {}
 
 
-def test_a_function_that_has_left_the_code_can_be_resumed():
+def test_a_function_removed_from_the_code_can_be_resumed():
     Override.objects.create(backend="default", is_function=True, name="shop.gone", paused_at=ago(1))
     call_command("dhara_resume", "--function=shop.gone")
     assert not Override.objects.paused()

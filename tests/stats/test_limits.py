@@ -20,7 +20,7 @@ def seen(name):
     return next(limit for limit in survey(here, "default").limits if limit.name == name)
 
 
-def test_a_limit_has_the_number_in_force_its_holders_and_its_waiters():
+def test_a_limit_shows_its_current_number_and_its_running_and_waiting_tasks():
     results = enqueue_many([render.bind(), preview.bind()] * 4)
     limits.set(PDF, 3)
     running = {claim.id for claim in taken()}
@@ -32,7 +32,7 @@ def test_a_limit_has_the_number_in_force_its_holders_and_its_waiters():
     assert detail(here, "default", "pd") is None
 
 
-def test_keys_that_are_closed_come_first_and_then_those_that_wait():
+def test_paused_and_throttled_keys_are_listed_before_keys_with_waiting_tasks():
     enqueue_many([call.bind("busy")] * 5 + [call.bind("calm")])
     limits.set(API, 1, key="big")
     taken()
@@ -47,7 +47,7 @@ def test_keys_that_are_closed_come_first_and_then_those_that_wait():
     assert [key.value for key in detail(here, "default", "api", offset=3, keys=1).keys] == ["calm"]
 
 
-def test_a_key_has_the_tasks_of_all_its_lines_and_no_others():
+def test_a_key_lists_its_own_tasks_across_functions():
     enqueue_many([book.bind("a", 1), refund.bind("a", 2), book.bind("a", 3), book.bind("ab", 4), book.bind("ab", 5)])
     taken()
     found = detail(here, "default", "ledger", value="a")
@@ -68,7 +68,7 @@ def test_pauses_are_seen_until_they_end():
     assert (survey(here, "default").paused_functions, seen("pdf").whole.change.pause) == ([], None)
 
 
-def test_a_task_that_is_not_due_has_not_waited():
+def test_a_task_that_is_not_due_has_no_wait_time():
     render.enqueue()
     Task.objects.update(run_at=ahead(60))
     assert seen("pdf").whole.waiting == (1, False, None)
@@ -79,7 +79,7 @@ def test_the_code_wins_over_a_rule_that_no_worker_has():
     assert (seen("pdf").rule.number, seen("gone").rule.number, seen("gone").is_live) == (2, 9, False)
 
 
-def test_many_lines_of_one_function_do_not_hide_those_of_another(monkeypatch):
+def test_many_keys_of_one_function_do_not_hide_another_functions_backlog(monkeypatch):
     for name, most in {"FEW_LINES": 4, "MANY_LINES": 6, "COUNT_LIMIT": 8}.items():
         monkeypatch.setattr(limit_backlog, name, most)
     enqueue_many([*(book.bind(account, 0) for account in range(20)), render.bind()])

@@ -41,7 +41,7 @@ def told():
         ),
     ],
 )
-def test_a_late_schedule_is_told_with_its_cause(db, columns, has_worker, remedy):
+def test_a_late_schedule_is_reported_with_its_cause(db, columns, has_worker, remedy):
     if has_worker:
         worker_row()
     a_schedule(due_at=ago(55), **columns)
@@ -52,13 +52,13 @@ def test_a_late_schedule_is_told_with_its_cause(db, columns, has_worker, remedy)
     assert told() == {}
 
 
-def test_schedules_of_one_function_are_one_trouble(db):
+def test_late_schedules_of_one_function_are_reported_together(db):
     for number in range(3):
         a_schedule(f"report-{number}", due_at=ago(100 + number))
     assert told()["schedule_late"].startswith("3 schedules of tests.app.tasks.add are late, such as report-0. ")
 
 
-def test_slots_that_are_skipped_again_and_again_are_told(db):
+def test_repeatedly_skipped_slots_are_reported(db):
     a_schedule(skipped=2)
     assert told() == {}
     Schedule.objects.update(skipped=3)
@@ -71,21 +71,21 @@ def test_slots_that_are_skipped_again_and_again_are_told(db):
     ("states", "is_told"),
     [(["DEAD"], True), (["DEAD", "DEAD"], True), (["COMPLETED", "DEAD"], False), (["DEAD", "COMPLETED"], False)],
 )
-def test_a_schedule_is_told_when_its_last_tasks_are_dead(db, states, is_told):
+def test_a_schedule_is_reported_when_its_last_tasks_are_dead(db, states, is_told):
     schedule = a_schedule()
     for number, state in enumerate(states):
         a_run(schedule, 1000 - number, state)
     assert ("schedule_dead" in told()) == is_told
 
 
-def test_a_topic_without_subscribers_is_told_for_a_day(db):
+def test_a_topic_without_subscribers_is_reported_for_a_day(db):
     publish("order.lost", order=1)
     assert told()["unheard"].startswith("Topic order.lost has no subscribers. ")
     Event.objects.update(published_at=ago(90_000))
     assert told() == {}
 
 
-def test_a_topic_that_somebody_subscribes_to_is_no_trouble(db, monkeypatch):
+def test_a_topic_with_subscribers_is_not_reported(db, monkeypatch):
     publish("order.lost", order=1)
     monkeypatch.setattr(stats.schedules.topics, "names", lambda: ["order.lost"])
     assert told() == {}
@@ -94,7 +94,7 @@ def test_a_topic_that_somebody_subscribes_to_is_no_trouble(db, monkeypatch):
     assert told() == {}
 
 
-def test_before_the_migration_there_is_nothing_to_tell(db):
+def test_the_overview_omits_schedules_before_the_migration(db):
     with without_tables():
         found = stats.overview("default", "default", stats.RANGES["5m"])
         assert (found.agenda, found.slow) == (None, [])
@@ -129,7 +129,7 @@ def touched(statement):
     return found["Plan"]["Shared Hit Blocks"] + found["Plan"]["Shared Read Blocks"]
 
 
-def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
+def test_ten_thousand_schedules_are_counted_in_one_table_scan(db):
     columns = "backend, source, function, payload, options, every_seconds, next_slot, due_at"
     with connection.cursor() as cursor:
         cursor.execute("TRUNCATE dhara_task, dhara_schedule CASCADE")  # also clears dead rows left by other tests
@@ -140,7 +140,7 @@ def test_ten_thousand_schedules_are_counted_in_one_look_at_the_table(db):
         )
     assert agenda("default", None).schedules.active == 10_001
     assert touched(stats.schedules._SCHEDULES) < 1000
-    assert touched(stats.schedules._TROUBLED) < 50_000  # looks up each schedule's last task
+    assert touched(stats.schedules._SCHEDULE_PROBLEMS) < 50_000  # looks up each schedule's last task
 
 
 def test_topics_are_found_without_reading_their_events(db):

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("seconds", [0, 0.0005, 0.001, 0.0011, 0.5, 1, 59.9, 3600, 86_400])
-def test_a_time_is_in_the_bucket_that_just_holds_it(seconds):
+def test_a_duration_goes_into_the_smallest_bucket_that_fits(seconds):
     number = bucket(seconds)
     assert seconds <= upper_bound(number) * 1.0000001
     assert number == 0 or seconds > upper_bound(number - 1)
@@ -79,7 +79,7 @@ def test_nothing_recorded_writes_nothing(execute):
     assert not Minute.objects.exists()
 
 
-def test_what_could_not_be_written_is_written_later(execute):
+def test_a_failed_flush_is_written_by_the_next_one(execute):
     recorder = Recorder(uuid4())
     recorder.add(an_event())
 
@@ -92,7 +92,7 @@ def test_what_could_not_be_written_is_written_later(execute):
     assert Minute.objects.get().completed == 1
 
 
-def test_the_standing_counts_tasks_by_what_they_wait_for(db):
+def test_current_counts_group_tasks_by_what_they_wait_for(db):
     for made in (
         {},
         {},
@@ -183,7 +183,7 @@ def test_quarters_are_pruned_after_35_days_and_not_before(execute):
     assert Quarter.objects.count() == 1
 
 
-def test_the_histograms_of_a_minute_that_is_over_are_gathered_in_one_row(execute):
+def test_histograms_of_a_past_minute_are_merged_into_one_row(execute):
     for ago_, number in ((5, 4), (0, 4)):
         for _ in range(number):
             a_minute(ago_, completed=2, run_histogram={"3": 2}, wait_histogram={"1": 1, "2": 1})
@@ -238,7 +238,7 @@ PLANTED = {"copied_and_then_deleted": copied_and_then_deleted, "without_adding":
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("bug", ["", *PLANTED])
-def test_two_who_roll_up_at_once_move_each_minute_once(sessions, monkeypatch, bug):
+def test_concurrent_rollups_move_each_minute_once(sessions, monkeypatch, bug):
     if bug:  # the test must detect the planted bug
         monkeypatch.setattr(rollup, "_MINUTES", PLANTED[bug](rollup._MINUTES))
     monkeypatch.setattr(rollup, "BATCH", 100)
@@ -258,7 +258,7 @@ def test_two_who_roll_up_at_once_move_each_minute_once(sessions, monkeypatch, bu
     assert (sums()[0] == before) is not bool(bug)
 
 
-def test_a_roll_up_that_is_killed_in_between_has_moved_nothing(sessions, execute):
+def test_a_rollup_killed_midway_moves_nothing(sessions, execute):
     a_day_of_minutes()
     before, _ = sums()
     killed, other, watcher = sessions(3)
@@ -321,7 +321,7 @@ def test_a_range_has_the_same_sum_before_and_after_the_roll_up(execute, name):
         assert [point.tally for point in after.points] == [point.tally for point in before.points]
 
 
-def test_a_series_is_of_one_queue_function_or_worker_or_of_each(execute):
+def test_a_series_can_be_filtered_or_grouped_by_queue_function_or_worker(execute):
     workers = [uuid4(), uuid4()]
     for worker in workers:
         for function in ("f", "g"):
@@ -350,7 +350,7 @@ def test_a_series_is_of_one_queue_function_or_worker_or_of_each(execute):
     assert stats.series("default", None, stats.RANGES["24h"], "queue", function="none of them") == {}
 
 
-def test_reading_is_stopped_after_a_time(transactional_db, other_session, monkeypatch):
+def test_slow_reads_time_out(transactional_db, other_session, monkeypatch):
     monkeypatch.setattr("django_dhara.stats.aggregates.LIMIT_SECONDS", 0.05)
     with transaction.atomic(using="default"), other_session.cursor() as cursor:
         cursor.execute("BEGIN")
@@ -363,7 +363,7 @@ def test_reading_is_stopped_after_a_time(transactional_db, other_session, monkey
     assert stats.history("default", None, stats.RANGES["1h"]).total.runs == 0
 
 
-def test_a_time_limit_is_the_shortest_and_ends_with_its_block(transactional_db):
+def test_the_shortest_time_limit_applies_and_ends_with_its_block(transactional_db):
     def now():
         return sql.on("default")("SELECT current_setting('statement_timeout'), current_setting('jit')", {})[0]
 
@@ -384,7 +384,7 @@ BOUND = {"server_side_binding": True}
 
 
 @pytest.mark.parametrize("options", [BOUND, {**BOUND, "prepare_threshold": 0}], ids=["bound", "prepared"])
-def test_everything_is_read_where_the_server_binds_values(database, options):
+def test_stats_work_with_server_side_binding(database, options):
     an_afternoon()
     a_crew()
     database("bound", **options)
@@ -397,7 +397,7 @@ def test_everything_is_read_where_the_server_binds_values(database, options):
         rolled_up(sql.on("bound"))
 
 
-def test_what_waits_is_told_by_queue(db):
+def test_waiting_tasks_are_reported_by_queue(db):
     for made in (
         {"queue": "mail", "run_at": ago(50)},
         {"queue": "mail", "run_at": ago(90), "priority": -5},
@@ -441,7 +441,7 @@ def nodes(plan):
         yield from nodes(part)
 
 
-def test_an_afternoon_needs_a_person_in_this_order(db):
+def test_attention_items_are_ordered_by_urgency(db):
     an_afternoon()
     a_crew()
     found = stats.overview("default", None, stats.RANGES["1h"])
@@ -490,20 +490,20 @@ def test_workers_of_one_name_are_told_apart(db):
         ({"queues": 5, "exclude_queues": ["mail"]}, ["unserved"]),
     ],
 )
-def test_who_serves_a_queue_decides_what_is_said(db, worker, kinds):
+def test_attention_items_depend_on_which_workers_serve_the_queue(db, worker, kinds):
     a_task(queue="mail", run_at=ago(30))
     if worker is not None:
         a_worker(**worker)
     assert [item.kind for item in stats.overview("default", None, stats.RANGES["1h"]).attention] == kinds
 
 
-def test_a_paused_queue_needs_no_worker_but_a_person(db):
+def test_a_paused_queue_is_reported_as_paused_not_as_unserved(db):
     a_task(queue="mail", run_at=ago(30))
     Queue.objects.create(backend="default", name="mail", paused_at=ago(90))
     assert [item.kind for item in stats.overview("default", None, stats.RANGES["1h"]).attention] == ["paused"]
 
 
-def test_few_of_a_kind_are_named_and_the_rest_counted(db):
+def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
     a_worker()
     for number in range(9):
         a_task(queue=f"queue {number}", run_at=ago(600 - number))
@@ -515,7 +515,7 @@ def test_few_of_a_kind_are_named_and_the_rest_counted(db):
     assert items[-1].sentence == "1 more queue needs attention."
 
 
-def test_an_old_snapshot_is_told_with_its_holder(commits, sessions, monkeypatch):
+def test_an_old_snapshot_is_reported_with_its_session(commits, sessions, monkeypatch):
     [session] = sessions(1)
     monkeypatch.setattr("django_dhara.stats.current._HOLDERS", present._HOLDERS.replace("'300 seconds'", "'0 seconds'"))
     assert stats.holders("default") == []
@@ -529,14 +529,14 @@ def test_an_old_snapshot_is_told_with_its_holder(commits, sessions, monkeypatch)
     session.connection.execute("ROLLBACK")
 
 
-def test_that_snapshots_may_be_hidden_is_known(a_role_that_sees_only_itself, other_session):
+def test_the_overview_flags_that_sessions_may_be_hidden(a_role_that_sees_only_itself, other_session):
     other_session.ensure_connection()
     assert not stats.overview("default", None, stats.RANGES["5m"]).hides_sessions
     with a_role_that_sees_only_itself():
         assert stats.overview("default", None, stats.RANGES["5m"]).hides_sessions
 
 
-def test_without_use_tz_a_week_in_which_clocks_were_changed_loses_no_point(settings):
+def test_a_dst_change_loses_no_point_without_use_tz(settings):
     settings.USE_TZ, settings.TIME_ZONE = False, "America/New_York"
 
     def on_the_wall(when):
@@ -562,7 +562,7 @@ def told_of_failures(range_):
     ]
 
 
-def test_what_fails_now_stands_before_what_failed_and_what_runs_well_again_is_a_note(db):
+def test_current_failures_are_listed_first_and_recovered_functions_are_notices(db):
     """An incident from earlier in the hour must not hide one that is happening now."""
     a_minute(40, function="over", completed=2, failed=90)
     a_minute(1, function="over", completed=30)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("one", [add, add.using(run_after=timedelta(minutes=5))], ids=["at once", "later"])
-def test_delay_is_a_time_and_says_enqueue_when_it_is_called(one):
+def test_calling_delay_raises_an_error_that_suggests_enqueue(one):
     with pytest.raises(TypeError, match=r"Use enqueue\(\.\.\.\)"):
         one.delay(1, 2)
 
@@ -40,26 +40,26 @@ def test_delay_stays_a_timedelta():
     ("name", "remedy"),
     [("apply_async", "enqueue"), ("s", "bind"), ("si", "bind"), ("retry", "Retry"), ("run", "call")],
 )
-def test_a_method_of_celerys_task_is_an_error_that_names_ours(name, remedy):
+def test_celery_task_methods_raise_an_error_that_names_the_equivalent(name, remedy):
     with pytest.raises(AttributeError, match=rf"'Task' object has no attribute '{name}'\. .*\b{remedy}\b"):
         getattr(add, name)
     assert not hasattr(add, name)
 
 
-def test_so_is_an_attribute_of_its_results_and_contexts(dhara_manual):
+def test_celery_result_and_context_attributes_raise_an_error_that_names_the_equivalent(dhara_manual):
     with pytest.raises(AttributeError, match=r"no attribute 'get'\. Use wait\("):
         add.enqueue(1, 2).get(timeout=3)
     with pytest.raises(AttributeError, match=r"no attribute 'retry'\. Raise django_dhara.Retry"):
         object.__new__(Context).retry(countdown=3)
 
 
-def test_other_names_are_unknown_as_ever():
+def test_other_unknown_attributes_raise_the_usual_error():
     with pytest.raises(AttributeError, match=r"^'Task' object has no attribute 'enqeue'") as caught:
         add.enqeue(1)
     assert (caught.value.name, caught.value.obj) == ("enqeue", add)
 
 
-def test_an_option_of_celerys_is_an_error_that_names_ours():
+def test_celery_options_raise_an_error_that_names_the_equivalent():
     for decorator in [task, *([django_task] if django.VERSION >= (6, 1) else [])]:
         with pytest.raises(TypeError, match=r"has no option 'bind'\. Use takes_context=True"):
             decorator(bind=True)(add.func)

@@ -251,7 +251,7 @@ def test_a_function_of_main_is_refused():
     ],
     ids=str,
 )
-def test_an_option_that_cannot_be_is_refused(options, message):
+def test_an_invalid_option_is_refused(options, message):
     with pytest.raises(InvalidTask) as refused:
         add.using(**options)
     assert str(refused.value).startswith(message)
@@ -266,7 +266,7 @@ def test_a_queue_that_is_not_in_queues_is_refused():
 
 
 @pytest.mark.fast
-def test_a_task_is_validated_by_the_rules_of_the_moment(monkeypatch):
+def test_validation_uses_the_current_backend_configuration(monkeypatch):
     backend = DharaBackend("default", {"QUEUES": [], "OPTIONS": {}})
     async_task, urgent = aadd, add.using(priority=5)
     for one in (async_task, urgent, add):
@@ -315,7 +315,7 @@ def test_a_task_is_validated_again_when_it_is_enqueued(db):
 
 
 @pytest.mark.fast
-def test_a_new_result_says_all_that_is_known(db):
+def test_a_new_result_has_all_its_fields_set(db):
     before = timezone.now()
     result = add.enqueue(1, b=3)
     assert isinstance(result, DjangoTaskResult)
@@ -359,9 +359,7 @@ def test_the_result_of_an_enqueue_equals_what_get_result_finds(db, arguments):
         assert getattr(found.task, name) == getattr(result.task, name), name
 
 
-def test_an_enqueue_inside_a_transaction_is_there_at_once_and_for_others_after_the_commit(
-    transactional_db, other_session
-):
+def test_other_sessions_see_an_enqueued_task_only_after_the_commit(transactional_db, other_session):
     def others_see():
         with other_session.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM dhara_task")
@@ -420,7 +418,7 @@ def test_run_after_takes_a_time_and_a_timedelta(db):
     assert add.using(run_after=at).using(run_after=timedelta(0)).enqueue(1).task.run_after <= timezone.now()
 
 
-def test_an_idempotency_key_gives_the_task_that_is_there(db):
+def test_a_repeated_idempotency_key_returns_the_existing_task(db):
     keyed = add.using(idempotency_key="k")
     first = keyed.enqueue(1)
     run_all()
@@ -531,7 +529,7 @@ def test_a_success_keeps_the_errors_of_its_earlier_attempts(db):
 @pytest.mark.parametrize(
     ("how", "state", "errors"), [("discard", State.DEAD, 1), ("retry", State.PENDING, 1), ("snooze", State.PENDING, 0)]
 )
-def test_a_function_says_how_it_ends(db, how, state, errors):
+def test_discard_retry_and_snooze_set_the_state_and_errors(db, how, state, errors):
     result = end.enqueue(how)
     run_all()
     result.refresh()
@@ -562,7 +560,7 @@ def test_a_canceled_task(db):
     assert result.return_value == 3
 
 
-def test_a_lost_run_is_an_error_and_an_attempt_of_its_own(db):
+def test_a_lost_run_counts_as_an_attempt_with_an_error(db):
     result = add.enqueue(1)
     execute = lifecycle_execute()
     lifecycle.claim(execute, "default", Wanted("default"), WORKER, limit=1, suspects=1, lease_seconds=30)
@@ -721,7 +719,7 @@ def give_in(context):
     raise TaskCanceled
 
 
-def test_a_function_that_gives_in_to_a_cancel_ends_canceled_and_did_not_fail(db):
+def test_a_function_that_honors_a_cancel_request_ends_canceled_not_failed(db):
     with heard(*DJANGOS, *OURS) as told:
         result = give_in.enqueue()
         run_all()
@@ -744,7 +742,7 @@ def test_task_committed_is_sent_at_the_commit_only(transactional_db):
     assert names(told) == ["enqueued", "committed", "enqueued"]
 
 
-def test_a_worker_sends_the_same(transactional_db):
+def test_a_worker_sends_the_same_signals(transactional_db):
     with heard(*DJANGOS, *OURS) as told:
         add.enqueue(1)
         die_by.enqueue("value")
@@ -785,7 +783,7 @@ def test_an_on_commit_callback_that_raises_changes_nothing(transactional_db):
 
 
 @pytest.mark.fast
-def test_a_dead_task_is_an_error_line_with_its_traceback_and_a_retried_one_is_none(db, caplog):
+def test_only_the_final_failure_is_logged_as_an_error_with_a_traceback(db, caplog):
     caplog.set_level(logging.DEBUG, PACKAGE)
     result = fail.enqueue("the reason")
     run_one()
@@ -808,7 +806,7 @@ def test_a_success_is_an_info_line_without_a_traceback(db, caplog):
     assert not any(record.exc_info for record in records)
 
 
-def test_a_canceled_task_is_no_error_line(transactional_db, caplog):
+def test_a_cancellation_is_not_logged_as_an_error(transactional_db, caplog):
     cancel(add.enqueue(1).id)
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
@@ -871,7 +869,7 @@ def test_on_django_6_0_our_decorator_is_needed_for_our_options():
 
 @pytest.mark.fast
 @pytest.mark.parametrize("decorator", [task, django_task], ids=["ours", "django's"])
-def test_run_after_is_no_option_of_a_decorator(decorator):
+def test_the_decorator_refuses_run_after(decorator):
     with pytest.raises(TypeError, match="run_after"):
         decorator(run_after=timezone.now())(add.func)
 

@@ -146,7 +146,7 @@ def odd(kind):
 
 
 @pytest.mark.fast
-def test_4_a_queue_or_an_alias_that_is_gone_harms_no_reader_and_no_worker(db):
+def test_4_tasks_of_a_removed_queue_or_alias_can_still_be_read_and_run(db):
     result = add.using(queue_name="old").enqueue(1)
     with override_settings(TASKS={"default": {"BACKEND": OURS, "QUEUES": ["new"]}}):
         assert add.get_result(result.id).task.queue_name == "old"
@@ -166,7 +166,7 @@ def test_4_a_worker_runs_a_task_of_a_queue_that_is_gone(transactional_db):
 
 
 @pytest.mark.fast
-def test_5_a_function_that_is_gone_can_be_read_and_waits_for_a_worker_that_has_it(db):
+def test_5_a_task_with_a_missing_function_is_readable_and_stays_pending(db):
     row = a_task(function="shop.gone.send", payload={"args": [1], "kwargs": {}})
     result = task_backends["default"].get_result(str(row.id))
     assert (result.task.module_path, result.task.name, result.args) == ("shop.gone.send", "send", [1])
@@ -193,14 +193,14 @@ def test_5_a_module_that_cannot_be_imported_is_a_failed_attempt(db, monkeypatch)
 
 @pytest.mark.fast
 @pytest.mark.parametrize("path", ["not_a_task", "sys", "Row"])
-def test_5_what_is_no_task_is_never_called(db, path):
+def test_5_an_object_that_is_not_a_task_is_never_called(db, path):
     row = a_task(function=f"{__name__}.{path}")
     run_all()
     row.refresh_from_db()
     assert (row.state, row.failures) == (State.PENDING, 0)
 
 
-def test_6_an_awkward_return_value_is_no_crash(transactional_db):
+def test_6_an_unserializable_return_value_does_not_fail_the_task(transactional_db):
     """The task completes, and any part of its return value that cannot be stored is left out (promise 11)."""
     results = [give.enqueue("set"), give.enqueue("fine")]
     assert burst() == 0

@@ -76,7 +76,7 @@ def test_the_metadata_of_a_call_wins_and_a_hook_that_raises_fails_the_run(config
     assert [each.errors[0].exception_class_path for each in run_all()] == ["builtins.LookupError"]
 
 
-def test_the_task_of_a_schedule_has_no_caller_for_hooks(configure):
+def test_hooks_add_no_caller_metadata_to_scheduled_tasks(configure):
     configure(HOOKS=["django_dhara.hooks.Locale"])
     with translation.override("de"):
         fire(task(schedule=every(hours=1))(send))
@@ -169,7 +169,7 @@ def test_a_wrong_option_is_refused(options, told):
 # Limits on attempts and lost runs
 
 
-def test_a_lost_run_does_not_bring_the_last_attempt_nearer():
+def test_a_lost_run_does_not_count_toward_max_attempts():
     task(takes_context=True, max_attempts=2)(tell_last).enqueue()
     Task.objects.update(lost=3)
     [result] = run_all(include_scheduled=True)

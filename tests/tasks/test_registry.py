@@ -67,7 +67,7 @@ def test_a_task_outside_the_tasks_modules_is_imported(module):
         ("tests.app.tasks.add\0", "is not the dotted path"),
     ],
 )
-def test_what_is_no_task_here_is_an_unknown_function(path, message):
+def test_a_path_that_is_not_a_task_raises_unknown_function(path, message):
     with pytest.raises(UnknownFunction, match=message):
         registry.resolve(path)
 
@@ -89,7 +89,7 @@ def test_an_error_at_import_is_not_an_unknown_function(module, text, error):
         assert not isinstance(caught.value, UnknownFunction)
 
 
-def test_a_module_that_could_not_be_imported_can_be_later(module):
+def test_a_failed_import_is_tried_again(module):
     module("repaired", "raise RuntimeError")
     with pytest.raises(RuntimeError):
         registry.resolve("repaired.work")
@@ -104,7 +104,7 @@ def test_a_copy_with_other_options_does_not_take_the_place_of_the_task():
     assert registry.resolve("tests.app.tasks.add").queue_name == "default"
 
 
-def test_a_copy_that_the_module_has_in_its_place_does(monkeypatch):
+def test_a_copy_that_replaces_the_task_in_its_module_is_resolved(monkeypatch):
     monkeypatch.setattr(tasks, "add", add.using(queue_name="elsewhere"))
     assert registry.resolve("tests.app.tasks.add").queue_name == "elsewhere"
     assert registry.known("tests.app.tasks.add").queue_name == "elsewhere"
@@ -132,14 +132,14 @@ def test_a_function_that_no_worker_could_find_cannot_be_a_task(monkeypatch):
 @pytest.mark.parametrize(
     ("function", "message"), [(nameless, "<lambda> cannot be found"), (run_as_a_script, "__main__.run_as_a_script")]
 )
-def test_who_decorates_such_a_function_is_told_why(monkeypatch, function, message):
+def test_the_error_explains_why_a_worker_could_not_find_the_function(monkeypatch, function, message):
     if function is run_as_a_script:
         monkeypatch.setattr(function, "__module__", "__main__")
     with pytest.raises(InvalidTask, match=message):
         task(function)
 
 
-def test_a_path_that_becomes_a_coroutine_is_no_plain_function_any_more(module, monkeypatch):
+def test_a_function_redefined_as_async_is_removed_from_the_plain_paths(module, monkeypatch):
     for name in ("async_paths", "plain_paths"):
         monkeypatch.setattr(registry, name, set())
     module("changing", "from django_dhara import task\n\n@task\ndef work(): ...\n")

@@ -55,7 +55,7 @@ def test_the_ceiling_doubles_with_every_attempt_up_to_the_cap():
 
 
 @pytest.mark.parametrize("attempt", [47, 1_025, 10**6, 10**400])
-def test_no_attempt_is_too_high(attempt):
+def test_huge_attempt_numbers_give_the_cap(attempt):
     assert ceiling(attempt, base=5.0) == 300
 
 
@@ -101,7 +101,7 @@ def test_exponential_goes_by_the_number_of_attempts():
 @pytest.mark.parametrize(
     ("base", "cap"), [(0, 1), (-1, 1), (2, 1), (math.nan, 1), (1, math.inf), (1, MAX_DELAY + 1), (True, 5), ("1", 5)]
 )
-def test_exponential_refuses_what_would_spin_or_never_come_back(base, cap):
+def test_exponential_refuses_an_invalid_base_or_cap(base, cap):
     with pytest.raises(ValueError, match="0 < base <= cap"):
         exponential(base, cap)
 
@@ -112,7 +112,7 @@ def test_constant_is_constant():
 
 
 @pytest.mark.parametrize("seconds", [-1, math.nan, math.inf, MAX_DELAY + 1, True, None, "1"])
-def test_constant_refuses_what_is_no_delay(seconds):
+def test_constant_refuses_an_invalid_delay(seconds):
     with pytest.raises(ValueError, match="number of seconds"):
         constant(seconds)
 
@@ -147,7 +147,7 @@ def test_by_exception_falls_back_to_exponential():
     ],
     ids=repr,
 )
-def test_by_exception_refuses_what_it_cannot_follow(mapping, error):
+def test_by_exception_refuses_an_invalid_mapping(mapping, error):
     with pytest.raises(error):
         by_exception(mapping)
 
@@ -168,7 +168,7 @@ def test_the_settings_of_a_policy_are_in_its_repr():
 # --- Custom policies
 
 
-def test_a_good_answer_is_taken():
+def test_a_valid_delay_from_a_policy_is_used():
     assert delay_from(answering(2), ValueError(), after(1), default=constant(9)) == (2.0, None)
     assert delay_from(answering(0), ValueError(), after(1), default=constant(9)) == (0.0, None)
     assert delay_from(answering(MAX_DELAY), ValueError(), after(1), default=constant(9)) == (MAX_DELAY, None)
@@ -192,14 +192,14 @@ def test_a_policy_that_raises_is_replaced_and_its_error_handed_back(error):
 @pytest.mark.parametrize(
     "answer", [math.nan, math.inf, -math.inf, -1, -(10**400), True, False, "5", [5], 5j, object], ids=repr
 )
-def test_an_answer_that_is_no_delay_is_replaced_and_the_problem_handed_back(answer):
+def test_an_invalid_delay_falls_back_to_the_default_policy_and_returns_the_error(answer):
     delay, problem = delay_from(answering(answer), ValueError(), after(1), default=constant(9))
     assert delay == 9
     assert isinstance(problem, ValueError | TypeError | OverflowError)
 
 
 @pytest.mark.parametrize("answer", [MAX_DELAY + 1, 10**12, 1e300, 10**400], ids=["cap", "12", "float", "int"])
-def test_a_delay_beyond_the_longest_is_replaced_and_the_problem_handed_back(answer):
+def test_an_excessive_delay_falls_back_to_the_default_policy_and_returns_the_error(answer):
     delay, problem = delay_from(answering(answer), ValueError(), after(1), default=constant(9))
     assert delay == 9
     assert isinstance(problem, ValueError)
@@ -216,12 +216,12 @@ def test_the_default_policy_may_say_never():
     assert delay_from(raising(problem), ValueError(), after(1), default=NEVER) == (None, problem)
 
 
-def test_two_broken_policies_leave_the_last_resort():
+def test_the_last_resort_delay_is_used_if_both_policies_fail():
     first = ValueError("first")
     assert delay_from(raising(first), ValueError(), after(1), default=raising(OSError())) == (LAST_RESORT, first)
 
 
-def test_a_task_that_cannot_tell_its_attempts_is_still_retried():
+def test_a_result_without_an_attempt_count_is_still_retried():
     delay, problem = delay_from(exponential(), ValueError(), object(), default=exponential())
     assert delay == LAST_RESORT
     assert isinstance(problem, AttributeError)

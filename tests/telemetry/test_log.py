@@ -82,7 +82,7 @@ def test_names_of_events_are_unique_and_of_one_form():
     assert all(name.replace(".", "").replace("_", "").isalpha() and name == name.lower() for name in names)
 
 
-def test_no_line_goes_past_the_catalogue():
+def test_all_logging_goes_through_the_catalog():
     """The `testing` package is exempt, because its log lines are meant for a project's own tests."""
     package = Path(django_dhara.__file__).parent
     sources = [path for path in package.rglob("*.py") if path.name != "log_lines.py" and "testing" not in path.parts]
@@ -135,7 +135,7 @@ def test_fields_do_not_meet_those_of_a_projects_record_factory(caplog):
 # --------------------------------------------------------------------------------------------------------- forged lines
 
 
-def test_a_name_or_an_error_from_outside_forges_no_line(caplog):  # K11
+def test_untrusted_text_cannot_forge_a_log_line(caplog):  # K11
     caplog.set_level(logging.INFO, "django_dhara")
     fail(EVIL, class_path=EVIL, message=EVIL)
     log_lines.DATABASE_LOST.log(worker=EVIL, reason=OSError(EVIL))
@@ -145,7 +145,7 @@ def test_a_name_or_an_error_from_outside_forges_no_line(caplog):  # K11
     assert all(value.isprintable() for record in caplog.records for value in vars(record).values() if value == EVIL)
 
 
-def test_in_text_only_a_record_begins_a_line():
+def test_text_format_indents_continuation_lines():
     first, *rest = written(LineFormatter(), failing_record()).splitlines()
     assert "ERROR shop: queue mail\\n2026-12-01" in first
     assert first.isprintable()
@@ -172,7 +172,7 @@ def test_in_json_the_event_and_its_fields_have_short_names(caplog):
     assert told["time"].endswith("+00:00")
 
 
-def test_in_json_what_a_function_logs_names_its_task():
+def test_json_records_logged_by_a_task_include_its_id():
     task = uuid.uuid4()
     token = current_task.set(task)
     try:
@@ -182,7 +182,7 @@ def test_in_json_what_a_function_logs_names_its_task():
     assert json.loads(line)["task_id"] == str(task)
 
 
-def test_in_json_arguments_that_do_not_fit_lose_no_line():
+def test_json_format_keeps_a_record_with_mismatched_arguments():
     told = json.loads(written(JSONFormatter(), logging.makeLogRecord({"msg": "%d", "args": ("x",)})))
     assert told["message"] == "%d (TypeError in its arguments)"
 
@@ -208,7 +208,7 @@ def test_a_thousand_failures_of_one_kind_are_two_lines(caplog):
     assert (record.dhara_event, record.dhara_count, record.dhara_fingerprint) == ("run.failed.repeated", 999, "f1")
 
 
-def test_after_the_summary_the_next_one_is_told_in_full(caplog):
+def test_the_first_failure_after_a_summary_is_logged_in_full(caplog):
     caplog.set_level(logging.INFO, "django_dhara")
     for _ in range(2):
         fail()
@@ -231,7 +231,7 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
     assert dead[0].dhara_fingerprint in dead[1].getMessage()
 
 
-def test_where_no_worker_sums_up_every_line_is_written(db, caplog):
+def test_every_failure_is_logged_outside_a_worker(db, caplog):
     caplog.set_level(logging.INFO, "django_dhara")
     signals.sums_up.clear()
     for _ in range(2):
@@ -272,7 +272,7 @@ def test_lines_of_other_backends_are_left_as_they_are(caplog):
     assert [bool(record.exc_info) for record in caplog.records] == [True, True]
 
 
-def test_what_comes_up_again_and_again_is_told_ever_more_rarely():
+def test_repeated_messages_are_logged_at_growing_intervals():
     clock = Clock()
     repeats = LogThrottle(10, 600, clock)
     told = {}
@@ -295,7 +295,7 @@ def test_what_comes_up_again_and_again_is_told_ever_more_rarely():
     }
 
 
-def test_what_has_not_come_up_for_long_is_new():
+def test_throttling_resets_after_a_quiet_period():
     clock = Clock()
     repeats = LogThrottle(10, 600, clock)
     assert (repeats.due("a"), repeats.due("a"), repeats.due("b")) == (0, None, 0)
@@ -303,7 +303,7 @@ def test_what_has_not_come_up_for_long_is_new():
     assert repeats.due("a") == 0
 
 
-def test_reasons_do_not_fill_the_memory():
+def test_the_throttle_remembers_a_bounded_number_of_reasons():
     repeats = LogThrottle(10, 600)
     for number in range(3 * log_lines.MAX_THROTTLED_MESSAGES):
         repeats.due(number)
@@ -311,7 +311,7 @@ def test_reasons_do_not_fill_the_memory():
     assert repeats.due(0) == 0
 
 
-def test_an_outage_is_told_with_a_count(caplog, monkeypatch):
+def test_an_outage_is_logged_with_a_count_of_suppressed_messages(caplog, monkeypatch):
     clock = Clock()
     monkeypatch.setattr(log_lines, "_throttle", LogThrottle(10, 600, clock))
     for _ in range(30):

@@ -66,7 +66,7 @@ def only(*names):
         (find_nothing.bind(), "CANCELED CANCELED COMPLETED", None),
     ],
 )
-def test_when_says_how_upstreams_and_their_parts_must_end(first, expected, words):
+def test_the_when_option_selects_which_upstream_outcomes_release_a_task(first, expected, words):
     members = enqueue_many([first, echo.bind()])
     waiters = [echo.using(after=members, when=when).enqueue() for when in ("succeeded", "dead", "ended")]
     run_all()
@@ -74,7 +74,7 @@ def test_when_says_how_upstreams_and_their_parts_must_end(first, expected, words
     assert (waiters[0].waits_for(), waiters[1].reason) == (words, None if words else NOT_NEEDED)
 
 
-def test_a_chain_waits_for_parts_and_over_empty_steps():
+def test_a_chain_waits_for_added_tasks_even_across_an_empty_step():
     echo.enqueue("of no flow")
     last = chain(step.bind("a", "b", "c"), [], step.using(priority=9).bind("d"))
     run_all()
@@ -139,14 +139,14 @@ def test_a_task_expires_while_time_passes():
     assert states(*waiters) == ["CANCELED", "COMPLETED"]
 
 
-def test_with_fifo_no_task_passes_a_retry():
+def test_with_fifo_no_task_overtakes_a_retry():
     enqueue_many([post.bind("a", "flaky"), post.using(priority=9).bind("a", "urgent")])
     run_all(include_scheduled=True)
     assert RAN == ["flaky", "flaky", "urgent"]
 
 
 @only("real", "Manual")
-def test_with_fifo_a_task_for_later_holds_up_only_its_key():
+def test_with_fifo_a_scheduled_task_blocks_only_its_own_key():
     later, behind, other = enqueue_many([post.using(run_after=HOUR).bind(1, ""), post.bind(1, ""), post.bind(2, "")])
     run_all()
     assert states(later, behind, other) == ["HELD", "HELD", "COMPLETED"]
@@ -154,7 +154,7 @@ def test_with_fifo_a_task_for_later_holds_up_only_its_key():
 
 
 @only("Inline")
-def test_a_long_chain_has_run_when_it_is_enqueued():
+def test_inline_runs_a_long_chain_during_the_enqueue():
     assert chain(*map(echo.bind, range(250))).return_value == 249
 
 

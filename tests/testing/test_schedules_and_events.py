@@ -93,7 +93,7 @@ def test_a_schedule_fires_without_waiting(mode):
     assert_enqueued(report, times=2)
 
 
-def test_a_task_that_waits_does_not_hold_up_the_next(mode):
+def test_fire_enqueues_even_if_the_previous_task_has_not_run(mode):
     fire(report)
     fire(report)
     assert_enqueued(report, times=2)
@@ -107,7 +107,7 @@ def test_one_of_several_schedules_is_fired_by_its_name(mode):
         fire("nightly")
 
 
-def test_what_runs_over_a_weekend(mode):
+def test_fire_all_fires_each_slot_across_a_daylight_saving_change(mode):
     fired = fire_all(report, since=FRIDAY, until=MONDAY)
     # The clocks of Berlin go forward on Sunday.
     assert [slot.isoformat()[:16] for slot, _ in fired] == ["2027-03-27T02:00", "2027-03-28T01:00", "2027-03-29T01:00"]
@@ -128,7 +128,7 @@ def test_all_schedules_are_fired_in_the_order_of_time(mode):
     ]
 
 
-def test_time_goes_on_where_it_stands_and_can_go_back(mode):
+def test_fire_all_continues_from_the_last_slot_and_since_can_rewind_it(mode):
     assert len(fire_all(report, since=FRIDAY, until=MONDAY)) == 3
     assert fire_all(report, until=MONDAY) == []
     [(slot, result)] = fire_all(report, until=MONDAY + timedelta(days=1))
@@ -150,7 +150,7 @@ def test_too_many_slots_are_refused(mode):
         fire_all(sync, since=FRIDAY, until=timedelta(days=5001))
 
 
-def test_a_schedule_of_the_program_fires_unless_it_is_paused(db):
+def test_a_schedule_set_at_run_time_fires_unless_it_is_paused(db):
     schedules.set("sync-7", every(minutes=5), sync.using(queue_name="slow").bind("7"))
     assert ended(fire("sync-7")).return_value == "7"
     assert_enqueued(sync, "7", queue="slow")
@@ -161,7 +161,7 @@ def test_a_schedule_of_the_program_fires_unless_it_is_paused(db):
         fire("sync-7")
 
 
-def test_a_function_has_such_a_schedule(mode):
+def test_assert_scheduled_compares_times_and_arguments(mode):
     assert_scheduled(report)
     assert_scheduled(report, cron("0 3 * * *", tz="Europe/Berlin", jitter=600))
     assert_scheduled(sync, every(hours=12), "new")
@@ -179,7 +179,7 @@ def test_a_function_has_such_a_schedule(mode):
         assert_scheduled(ship)
 
 
-def test_a_schedule_of_the_program_can_be_asserted(db):
+def test_assert_scheduled_finds_a_schedule_set_at_run_time(db):
     schedules.set("sync-7", cron("@daily"), sync.bind("7"))
     assert_scheduled(sync, cron("0 0 * * *", tz="UTC"), "7")
 
@@ -199,7 +199,7 @@ def test_an_event_is_published_and_its_subscribers_run(mode):
     assert_not_published("returned")
 
 
-def test_a_failing_assert_tells_what_was_published(mode):
+def test_a_failing_assertion_lists_the_published_events(mode):
     with pytest.raises(
         AssertionError, match=r"publish\('paid'\) should .* once, but was published 0 times\. Nothing was publ"
     ):
@@ -223,7 +223,7 @@ def test_an_event_that_one_subscriber_refuses_reaches_none(mode):
     assert_not_enqueued(ship)
 
 
-def test_what_follows_the_end_of_a_task_gets_its_result(mode):
+def test_a_task_triggered_by_another_task_gets_its_result(mode):
     dead, paid = charge.enqueue(-1), charge.enqueue(7)
     run_all()
     [told], [thanked] = assert_enqueued(tell_support), assert_enqueued(thank)
@@ -232,7 +232,7 @@ def test_what_follows_the_end_of_a_task_gets_its_result(mode):
     assert [ended(result).is_finished for result in (dead, paid)] == [True, True]
 
 
-def test_events_are_forgotten_with_the_calls(dhara_manual):
+def test_clearing_or_replacing_the_backend_also_clears_events(dhara_manual):
     publish("paid", order_id=7)
     dhara_manual.clear()
     assert published("paid") == []
@@ -242,7 +242,7 @@ def test_events_are_forgotten_with_the_calls(dhara_manual):
 
 
 class TestInATestCase(TestCase):
-    def test_all_of_it_is_part_of_the_transaction(self):
+    def test_schedules_events_and_triggers_run_in_the_test_transaction(self):
         fire(report)
         publish("paid", order_id=7)
         charge.enqueue(-1)

@@ -267,7 +267,7 @@ def tell_types(context, value):
 
 
 @pytest.mark.fast
-def test_every_ready_task_runs_and_its_result_is_told(db):
+def test_run_all_runs_every_ready_task_and_returns_the_results(db):
     first, second = write.enqueue("a"), write.using(priority=5).enqueue("b")
     later = write.using(run_after=timedelta(hours=1)).enqueue("later")
     results = run_all()
@@ -318,7 +318,7 @@ def test_one_task_at_a_time_can_be_run(db):
 
 
 @pytest.mark.thorough
-def test_a_task_that_enqueues_itself_for_ever_is_told(db):
+def test_run_all_raises_if_a_task_keeps_enqueuing_itself(db):
     chain.enqueue(100)
     with pytest.raises(RuntimeError, match=r"After 10 runs .*test_testing\.chain \(10\)"):
         run_all(max_runs=10)
@@ -342,7 +342,7 @@ def test_async_functions_run_on_the_connection_of_the_test(db, monkeypatch):
     assert result.return_value == 2
 
 
-def test_an_async_test_awaits_it(db):
+def test_arun_all_works_in_an_async_test(db):
     async def test():
         await awrite.aenqueue("a")
         await write.aenqueue("b")
@@ -352,7 +352,7 @@ def test_an_async_test_awaits_it(db):
     assert [result.return_value for result in results] == [1, "b"]
 
 
-def test_a_run_sees_the_language_and_time_zone_of_a_worker_and_leaves_those_of_the_test(db):
+def test_a_task_runs_with_the_default_language_and_time_zone_without_changing_the_tests(db):
     look_around.enqueue()
     with translation.override("de"), timezone.override("Europe/Berlin"):
         [result] = run_all()
@@ -390,7 +390,7 @@ def test_an_unknown_function_waits_for_a_worker_that_has_it(db, caplog):
 # ------------------------------------------------------------------------------------------------------- time
 
 
-def test_time_passes_for_rows_until_the_time_that_is_wanted(db):
+def test_the_at_argument_runs_only_the_tasks_due_by_that_time(db):
     hour, day = (write.using(run_after=timedelta(hours=hours)).enqueue(f"{hours} h") for hours in (1, 24))
     due_before = Row.objects.get(id=day.id).run_at
     assert [result.id for result in run_all(at=timezone.now() + timedelta(hours=2))] == [hour.id]
@@ -409,7 +409,7 @@ def test_tasks_run_in_the_order_of_their_times(db):
     assert timedelta(minutes=29) < waiting.run_at - timezone.now() <= timedelta(minutes=30)
 
 
-def test_a_task_that_snoozes_for_ever_is_told(db):
+def test_run_all_raises_if_a_task_snoozes_forever(db):
     poll.enqueue()
     with pytest.raises(RuntimeError, match="always snooze"):
         run_all(include_scheduled=True, max_runs=5)
@@ -431,14 +431,14 @@ def test_a_failing_query_breaks_neither_the_test_nor_the_next_task(db):
     assert notes() == ["after", "mine"]
 
 
-def test_a_failing_query_that_is_hidden_breaks_nothing_either(db):
+def test_a_caught_query_error_does_not_break_the_test_transaction(db):
     break_transaction_quietly.enqueue()
     [result] = run_all()
     assert (result.state, notes()) == (State.COMPLETED, [])
 
 
 @pytest.mark.fast
-def test_what_a_failing_function_wrote_stays_as_in_a_worker(db):
+def test_writes_of_a_failing_task_are_kept_as_in_a_worker(db):
     fail.enqueue()
     run_all()
     assert notes() == ["before"]
@@ -487,7 +487,7 @@ WHERE = [
     ],
 )
 @pytest.mark.parametrize("where", [*WHERE, pytest.param("memory", marks=pytest.mark.django_db)])
-def test_an_atomic_function_counts_as_a_whole_or_not_at_all(request, where, how, state, written):
+def test_an_atomic_task_commits_all_of_its_writes_or_none(request, where, how, state, written):
     if where == "memory":
         request.getfixturevalue("dhara_manual")
     all_or_nothing.enqueue(how)
@@ -520,7 +520,7 @@ def test_the_callbacks_of_a_block_without_savepoint_are_called_at_the_end(db):
     assert SEEN == ["not yet", "after", "without savepoint", "not yet", "after", "raise without savepoint"]
 
 
-def test_the_callbacks_of_the_test_itself_wait(db, django_capture_on_commit_callbacks):
+def test_the_tests_own_on_commit_callbacks_are_not_called(db, django_capture_on_commit_callbacks):
     with django_capture_on_commit_callbacks() as callbacks:
         transaction.on_commit(lambda: SEEN.append("mine"))
         enqueue_at_commit.enqueue()
@@ -555,7 +555,7 @@ def test_an_overdue_function_is_recorded_as_timed_out(db):
     assert (notes(), SEEN) == (["late"], ["was stopped"])
 
 
-def test_ctrl_c_and_what_pytest_raises_end_the_test_after_they_are_recorded(db):
+def test_ctrl_c_and_pytest_exceptions_are_recorded_and_then_reraised(db):
     interrupted = end_by.enqueue("keyboard")
     with pytest.raises(KeyboardInterrupt):
         run_all()
@@ -584,7 +584,7 @@ def run_and_expect_gone(case):
         run_all()
 
 
-def test_when_its_connection_dies_the_test_is_told_and_ends_in_peace(transactional_db):
+def test_a_lost_connection_raises_transaction_gone_and_teardown_still_works(transactional_db):
     def test(case):
         end_session.enqueue()
         run_and_expect_gone(case)
@@ -593,7 +593,7 @@ def test_when_its_connection_dies_the_test_is_told_and_ends_in_peace(transaction
     run_test_case(lambda case: case.assertEqual((Note.objects.count(), Row.objects.count()), (0, 0)))
 
 
-def test_when_a_function_rolls_the_test_back_it_is_told(transactional_db):
+def test_a_rollback_in_a_task_raises_transaction_gone(transactional_db):
     def test(case):
         end_transaction.enqueue("ROLLBACK")
         run_and_expect_gone(case)
@@ -602,7 +602,7 @@ def test_when_a_function_rolls_the_test_back_it_is_told(transactional_db):
     run_test_case(lambda case: case.assertEqual((Note.objects.count(), Row.objects.count()), (0, 0)))
 
 
-def test_nothing_is_left_behind(transactional_db):
+def test_a_test_case_leaves_no_rows_behind(transactional_db):
     def test(case):
         for each in (write.bind("a"), awrite.bind("b"), fail.bind(), break_transaction.bind(), overrun.bind("c")):
             each.task.enqueue(*each.args)
@@ -631,7 +631,7 @@ def test_in_a_test_case_the_row_is_there_at_once(db):
 
 
 class TestWorkerCommand(TestCase):
-    def test_it_says_that_it_cannot_run_here(self):
+    def test_the_worker_refuses_to_run_inside_a_test_case(self):
         write.enqueue("a")
         threads = threading.active_count()
         with pytest.raises(CommandError, match=r"inside a transaction.*run_all\(\)"):
@@ -677,7 +677,7 @@ def announced():
         signal.disconnect(receiver)
 
 
-def test_it_tells_what_a_worker_tells(transactional_db, announced):
+def test_run_all_sends_the_same_signals_as_a_worker(transactional_db, announced):
     calls = [write.bind("a"), awrite.bind("b"), fail.bind(), break_transaction.bind(), end_by.bind("discard")]
     calls += [poll.bind(), all_or_nothing.bind("raise"), cancel_itself.bind()]
     # On a busy machine a shorter timeout can end before the start is announced.
@@ -766,7 +766,7 @@ def answer_of(value):
 
 
 @pytest.mark.parametrize("name", AWKWARD)
-def test_an_awkward_value_has_the_same_answer_in_every_mode(db, request, name):
+def test_every_backend_treats_an_unusual_value_the_same_way(db, request, name):
     real = answer_of(AWKWARD[name])
     request.getfixturevalue("dhara_inline")
     assert str(answer_of(AWKWARD[name])) == str(real)
@@ -798,7 +798,7 @@ def test_inline_runs_at_the_enqueue_and_needs_no_database(dhara_inline):
     result.refresh()
 
 
-def test_inline_waits_for_nothing(dhara_inline):
+def test_inline_ignores_run_after_and_snooze_delays(dhara_inline):
     result = tell_types.using(run_after=timedelta(days=1)).enqueue(1)
     assert result.is_finished
     told = tell.using(metadata={"by": "me"}).enqueue("x")
@@ -806,7 +806,7 @@ def test_inline_waits_for_nothing(dhara_inline):
     assert told.progress == {"say": "x"}
 
 
-def test_inline_attempts_until_they_are_spent(db, dhara_inline, announced):
+def test_inline_retries_until_no_attempts_are_left(db, dhara_inline, announced):
     result = fail.enqueue()
     assert (result.state, result.attempts, len(result.errors)) == (State.DEAD, 3, 3)
     with pytest.raises(ValueError, match="Task failed"):
@@ -845,14 +845,14 @@ def test_inline_calls_may_be_nested(db, dhara_inline):
     assert notes() == ["followed"]
 
 
-def test_inline_runs_async_functions_from_both_worlds(db, dhara_inline):
+def test_inline_runs_async_tasks_from_sync_and_async_callers(db, dhara_inline):
     assert awrite.enqueue("a").return_value == 1
     assert async_to_sync(awrite.aenqueue)("b").return_value == 2
     assert async_to_sync(write.aenqueue)("c").return_value == "c"
 
 
 @pytest.mark.fast
-def test_manual_keeps_calls_until_they_are_asked_for(dhara_manual):
+def test_manual_keeps_tasks_until_the_test_runs_them(dhara_manual):
     assert isinstance(dhara_manual, ManualBackend)
     first, second = tell_types.enqueue(1), tell_types.using(priority=1).enqueue(2)
     tell_types.using(run_after=timedelta(hours=1)).enqueue(3)
@@ -929,7 +929,7 @@ def test_memory_takes_bulk_enqueues_and_sends_the_signals_of_an_enqueue(request,
     assert told == [(kind, [1]), (kind, [1]), (kind, [2]), (kind, [2])]
 
 
-def test_memory_has_no_rows_to_cancel(dhara_manual):
+def test_in_memory_backends_reject_cancel_and_the_worker_command(dhara_manual):
     result = tell_types.enqueue(1)
     with pytest.raises(TypeError, match="ManualBackend"):
         cancel(result.id)
@@ -947,7 +947,7 @@ def test_memory_takes_the_options_of_the_real_backend():
         assert result.return_value == [1, "1"]
 
 
-def test_other_backends_are_told_apart():
+def test_a_backend_of_another_library_raises_a_type_error():
     dummy = BaseTaskBackend.__module__.replace(".base", ".dummy") + ".DummyBackend"
     with override_settings(TASKS={"default": {"BACKEND": dummy}}):
         with pytest.raises(TypeError, match="DummyBackend"):
@@ -998,7 +998,7 @@ def test_what_has_run_still_counts_as_enqueued(db):
     assert result.is_finished
 
 
-def test_a_failing_assert_tells_what_was_enqueued(backend):
+def test_a_failing_assertion_lists_the_enqueued_tasks(backend):
     with pytest.raises(AssertionError, match="Nothing was enqueued on backend 'default'"):
         assert_enqueued(mail)
     mail.using(queue_name="mail").enqueue("a@x", urgent=True)
@@ -1017,7 +1017,7 @@ def test_a_failing_assert_tells_what_was_enqueued(backend):
         assert_not_enqueued(mail, "a@x", urgent=True)
 
 
-def test_a_failing_assert_does_not_flood(dhara_manual):
+def test_a_failing_assertion_truncates_its_message(dhara_manual):
     enqueue_many([tell_types.bind("x" * 10_000) for _ in range(100)])
     with pytest.raises(AssertionError) as failure:
         assert_not_enqueued()
@@ -1069,7 +1069,7 @@ def test_a_report_says_nothing_of_tasks_that_failed_in_another_test(transactiona
     assert "Tasks that failed" not in report
 
 
-def test_what_failed_alike_is_told_once_and_a_report_is_not_flooded(dhara_inline, monkeypatch):
+def test_identical_failures_are_reported_once_and_the_report_is_truncated(dhara_inline, monkeypatch):
     monkeypatch.setattr(causes, "_causes", Counter())
     for number in range(3):
         causes.keep("shop.tasks.send", "ValueError")
@@ -1098,7 +1098,7 @@ def test_without_queues_in_the_settings_a_task_may_have_any_queue(name):
         assert on_email.enqueue(1).task.queue_name == "email"
 
 
-def test_without_a_backend_of_ours_the_fixtures_say_so(request):
+def test_the_fixtures_raise_without_a_dhara_backend(request):
     with override_settings(TASKS={}), pytest.raises(pytest.UsageError, match="no backend of django_dhara"):
         request.getfixturevalue("dhara_inline")
 

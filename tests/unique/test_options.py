@@ -67,7 +67,9 @@ def expiry(result):
     ("first", "second", "minutes"),
     [(MINUTE, None, None), (None, MINUTE, None), (MINUTE, HOUR, 60), (HOUR, MINUTE, 60), (MINUTE, "a time", 60)],
 )
-def test_the_later_expiry_wins_and_none_wins_over_any(any_backend, function, in_one_bulk, first, second, minutes):
+def test_a_duplicate_keeps_the_later_expiry_or_none_if_either_call_has_none(
+    any_backend, function, in_one_bulk, first, second, minutes
+):
     second = timezone.now() + HOUR if second == "a time" else second
     calls = [function.using(expires=expires).bind(7) for expires in (first, second)]
     one, other = enqueue_many(calls) if in_one_bulk else [enqueue_many([call])[0] for call in calls]
@@ -86,7 +88,9 @@ def test_a_key_lives_as_long_as_its_task_waits(db):
 
 @pytest.mark.parametrize("function", [export, aexport], ids=["plain", "async"])
 @pytest.mark.parametrize("is_a_third_waiting", [False, True])
-def test_a_retry_does_not_write_replaced_arguments_after_newer_ones(any_backend, function, is_a_third_waiting):
+def test_a_retry_does_not_run_with_old_arguments_after_a_newer_call_has_started(
+    any_backend, function, is_a_third_waiting
+):
     first = function.enqueue(7, version=1, failure="retry")
     run_one()
     function.enqueue(7, version=2)

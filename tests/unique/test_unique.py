@@ -49,7 +49,7 @@ def take(execute=None):
     return claim(execute, "default", Wanted("default"), WORKER, limit=100, suspects=1, lease_seconds=60).claims
 
 
-def test_a_call_that_finds_its_like_waiting_adds_no_task(db):
+def test_no_task_is_added_if_an_equal_one_is_waiting(db):
     first = reindex.enqueue(7, reason="price")
     again = reindex.enqueue(product_id=7)
     assert (again.id, again.duplicate, first.duplicate) == (first.id, True, False)
@@ -57,7 +57,7 @@ def test_a_call_that_finds_its_like_waiting_adds_no_task(db):
     assert Task.objects.count() == 2
 
 
-def test_a_task_that_has_started_lets_the_next_one_wait(db):
+def test_a_started_task_does_not_prevent_a_new_one(db):
     first = reindex.enqueue(7)
     assert [str(claimed.id) for claimed in take()] == [first.id]
     second = reindex.enqueue(7)
@@ -65,7 +65,7 @@ def test_a_task_that_has_started_lets_the_next_one_wait(db):
     assert reindex.enqueue(7).id == second.id
 
 
-def test_a_retry_is_not_in_the_way_and_meets_nobody(db):
+def test_a_task_waiting_for_a_retry_does_not_conflict_with_a_new_one(db):
     first = reindex.enqueue(7)
     take()
     settle("fail", sql.on("default"), Task.objects.get())
@@ -75,7 +75,7 @@ def test_a_retry_is_not_in_the_way_and_meets_nobody(db):
     assert len(take()) == 2
 
 
-def test_revived_and_canceled_tasks_meet_nobody(db):
+def test_canceled_and_revived_tasks_do_not_conflict_with_a_new_one(db):
     first = reindex.enqueue(7)
     cancel(first)
     second = reindex.enqueue(7)
@@ -119,7 +119,7 @@ WAYS_BACK = {
 @pytest.mark.parametrize("way", WAYS_BACK)
 @pytest.mark.parametrize("twins", [0, 1])
 @pytest.mark.parametrize(("function", "state"), [(reindex, "PENDING"), (limited.reindex, "HELD")], ids=["", "limited"])
-def test_no_way_back_into_the_queue_raises_or_fails_its_batch(db, function, state, twins, way):
+def test_requeuing_a_batch_never_fails_on_a_duplicate(db, function, state, twins, way):
     enqueue_many([function.bind(7), function.bind(8)])
     assert len(taken(2) if function.limits else take()) == 2
     rows = list(Task.objects.all())
@@ -130,7 +130,7 @@ def test_no_way_back_into_the_queue_raises_or_fails_its_batch(db, function, stat
         assert function.enqueue(7).id == twin.id
 
 
-def test_until_its_end_it_lets_none_in(db):
+def test_until_ended_prevents_duplicates_while_the_task_runs(db):
     first = rebuild.enqueue(1)
     assert rebuild.enqueue(2).id == first.id
     take()
@@ -140,7 +140,7 @@ def test_until_its_end_it_lets_none_in(db):
     assert rebuild.enqueue(4).id != first.id
 
 
-def test_a_run_that_enqueues_its_next_one_does_not_meet_itself(db):
+def test_a_running_task_can_enqueue_its_own_successor(db):
     results = []
     HELD["during"] = lambda: (
         results.extend([rebuild.enqueue("next"), rebuild.enqueue("again")]) if not results else None
@@ -156,7 +156,7 @@ def test_a_run_that_enqueues_its_next_one_does_not_meet_itself(db):
     assert [row.state for row in Task.objects.all()] == ["COMPLETED"] * 2
 
 
-def test_the_last_call_wins_and_puts_the_run_off(db):
+def test_replace_uses_the_last_call_and_postpones_the_run_up_to_max_wait(db):
     later = timedelta(seconds=30)
     first = export.using(run_after=later).enqueue(7, version=1)
     Task.objects.update(run_at=ago(0), enqueued_at=ago(20))
@@ -170,7 +170,7 @@ def test_the_last_call_wins_and_puts_the_run_off(db):
     assert row.run_at - row.enqueued_at == timedelta(seconds=60)  # max_wait
 
 
-def test_a_bulk_has_each_key_once(db):
+def test_a_bulk_enqueue_adds_one_task_per_key(db):
     before = reindex.enqueue(1)
     results = enqueue_many([reindex.bind(number % 3) for number in range(9)])
     assert Task.objects.count() == 3
@@ -182,7 +182,7 @@ def test_a_bulk_has_each_key_once(db):
     assert len({result.id for result in replaced}) == 1
 
 
-def test_the_backends_for_tests_know_it(settings):
+def test_the_manual_backend_supports_unique_tasks(settings):
     settings.TASKS = {"default": {"BACKEND": "django_dhara.testing.ManualBackend"}}
     backend = task_backends["default"]
     first, again, other = (reindex.enqueue(number) for number in (7, 7, 8))
@@ -204,7 +204,7 @@ def test_the_backends_for_tests_know_it(settings):
 
 
 @pytest.mark.promise
-def test_a_task_that_was_met_starts_after_the_commit_of_whoever_has_met_it(sessions):
+def test_the_existing_task_does_not_start_until_the_duplicate_call_commits(sessions):
     """Otherwise the task would read the data before the caller's change, and nothing would process that change."""
     first = reindex.enqueue(7)
     [other] = sessions(1)
@@ -214,7 +214,7 @@ def test_a_task_that_was_met_starts_after_the_commit_of_whoever_has_met_it(sessi
     assert [str(claimed.id) for claimed in other.start(take).result(10)] == [first.id]
 
 
-def test_a_limited_task_that_was_met_sees_the_change_even_if_its_slot_is_freed_before_the_commit(sessions):
+def test_an_existing_limited_task_waits_for_the_duplicates_commit_even_if_its_slot_is_freed(sessions):
     count_notes.enqueue(7)
     [before], [other] = taken(), sessions(1)
     waiting = count_notes.enqueue(7)
@@ -226,7 +226,7 @@ def test_a_limited_task_that_was_met_sees_the_change_even_if_its_slot_is_freed_b
     assert [(result.id, result.return_value) for result in run_all()] == [(waiting.id, 1)]
 
 
-def test_a_task_that_is_always_held_starts_in_the_end(sessions):
+def test_an_overdue_task_is_no_longer_locked_by_duplicate_calls(sessions):
     first = reindex.enqueue(7)
     [other] = sessions(1)
     Task.objects.update(run_at=ago(11))
@@ -238,7 +238,7 @@ def test_a_task_that_is_always_held_starts_in_the_end(sessions):
 
 
 @pytest.mark.promise
-def test_racers_add_one_task(commits):
+def test_concurrent_enqueues_add_one_task_per_key(commits):
     results, errors = [], []
 
     def call():
@@ -284,6 +284,6 @@ def test_a_key_is_free_again_when_its_transaction_is_rolled_back(db):
         (lambda: reindex.using(idempotency_key="k"), "not both"),
     ],
 )
-def test_mistakes_are_named(make, words):
+def test_invalid_unique_arguments_raise_helpful_errors(make, words):
     with pytest.raises((ValueError, InvalidTask), match=words):
         make()

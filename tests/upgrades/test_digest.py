@@ -74,7 +74,7 @@ def changed(old, new):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_another_form_is_the_same_migration(form):
+def test_reformatting_keeps_the_digest(form):
     source = changed(*FORMS[form])
     ast.parse(source)
     assert source != SOURCE
@@ -82,11 +82,11 @@ def test_another_form_is_the_same_migration(form):
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_is_another_migration(change):
+def test_a_code_change_changes_the_digest(change):
     assert digest_of(changed(*CHANGES[change])) != digest_of(SOURCE)
 
 
-def test_what_python_prints_of_its_tree_is_the_same_migration():
+def test_unparsing_the_ast_keeps_the_digest():
     """`ast.unparse` is the most thorough formatter there is: it replaces all layout, comments and quotes."""
     assert digest_of(ast.unparse(ast.parse(SOURCE))) == digest_of(SOURCE)
     for path in (PROJECT / "django_dhara/migrations").glob("0*.py"):
@@ -94,11 +94,11 @@ def test_what_python_prints_of_its_tree_is_the_same_migration():
         assert digest_of(ast.unparse(ast.parse(source))) == digest_of(source)
 
 
-def test_every_python_makes_the_same_digest():
+def test_the_digest_is_the_same_on_every_python_version():
     assert digest_of(SOURCE) == PINNED
 
 
-def test_an_odd_escape_is_not_told_a_second_time():
+def test_an_invalid_escape_sequence_raises_no_warning():
     assert digest_of('x = "\\d"') == digest_of(r'x = r"\d"')
 
 

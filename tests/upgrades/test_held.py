@@ -29,7 +29,7 @@ def connection(database, settings, django_db_blocker):
         yield connection
 
 
-def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews, database, make_tables, connection):
+def test_an_old_worker_skips_held_tasks_and_a_new_one_runs_them(crews, database, make_tables, connection):
     make_tables("present")
     first = add.enqueue(1)
     after, limited = count.using(after=first).enqueue("after"), render.enqueue("limited")
@@ -43,7 +43,7 @@ def test_an_old_worker_starts_no_held_task_and_a_new_one_follows_up_on_it(crews,
     assert "Traceback" not in old.log
 
 
-def test_a_new_worker_waits_for_the_tables_and_then_keeps_limits(crews, database, make_tables, connection, tmp_path):
+def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, database, make_tables, connection, tmp_path):
     make_tables("previous")
     worker, go = crews["present"].run("dhara_worker"), tmp_path / "go"
     older = database.add("", "page", str(go), function=render.module_path)  # the first release has no limits
@@ -61,7 +61,7 @@ def test_a_new_worker_waits_for_the_tables_and_then_keeps_limits(crews, database
     assert "ERROR" not in worker.log
 
 
-def test_what_the_first_release_has_written_opens_whole(both, crews, database, make_tables, connection):
+def test_data_from_the_first_release_survives_the_upgrade(both, crews, database, make_tables, connection):
     make_tables("previous")
     ended, waiting = both[0].enqueue("ended"), database.add("add", 1)
     assert crews["previous"].run("dhara_worker", "--burst", "--queues", "ended").ends(60) == 0

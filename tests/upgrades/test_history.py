@@ -39,7 +39,7 @@ def only_line(log):
 
 
 @pytest.mark.fast
-def test_it_applies_what_is_new_and_keeps_a_digest_of_all_that_is_applied(garden, database):
+def test_new_migrations_are_applied_and_their_digests_stored(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert "Applying garden.0001_initial... OK" in garden.run()
     assert "No migrations to apply." in garden.run()
@@ -64,14 +64,14 @@ def test_a_changed_migration_is_refused_until_a_person_accepts_it(planted, datab
     planted.run(code=1)
 
 
-def test_another_form_changes_nothing(planted):
+def test_a_reformatted_migration_is_accepted(planted):
     source = planted.path("0002_size").read_text()
     planted.path("0002_size").write_text('"""Of another hand."""\n\n' + ast.unparse(ast.parse(source)) + "\n# end")
     assert planted.path("0002_size").read_text() != source
     assert "Applying garden.0003_name... OK" in planted.run()
 
 
-def test_a_deleted_migration_is_refused_by_its_name(planted, database):
+def test_a_deleted_migration_is_refused_and_named(planted, database):
     planted.path("0001_initial").unlink()
     line = only_line(planted.run(code=1))
     assert line.startswith("CommandError: garden.0001_initial was applied and is now gone. ")
@@ -79,7 +79,7 @@ def test_a_deleted_migration_is_refused_by_its_name(planted, database):
     assert "name" not in columns(database)
 
 
-def test_a_renamed_migration_is_refused_by_both_names(planted, database):
+def test_a_renamed_migration_is_refused_with_its_old_and_new_name(planted, database):
     planted.path("0002_size").rename(planted.path("0002_extent"))
     planted.change("0003_name", "0002_size", "0002_extent")
     line = only_line(planted.run(code=1))
@@ -99,7 +99,7 @@ def test_a_deleted_migration_can_be_accepted_once_and_for_all(planted, database)
     planted.run("--check")
 
 
-def test_several_troubles_are_told_at_once(planted):
+def test_several_problems_are_reported_together(planted):
     planted.change("0001_initial", "id int", "id bigint")
     planted.path("0002_size").unlink()
     line = only_line(planted.run(code=1))
@@ -109,7 +109,7 @@ def test_several_troubles_are_told_at_once(planted):
     planted.run("--accept", "garden.0002_size", "--accept", "garden.0001_initial")
 
 
-def test_what_plain_migrate_has_applied_is_the_baseline(garden, database):
+def test_migrations_applied_by_plain_migrate_become_the_baseline(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.run("migrate")
     garden.change("0001_initial", "id int", "id bigint")  # no digest is stored yet
@@ -120,7 +120,7 @@ def test_what_plain_migrate_has_applied_is_the_baseline(garden, database):
     garden.run(code=1)
 
 
-def test_what_was_unapplied_is_forgotten(planted, database):
+def test_unapplying_a_migration_deletes_its_digest(planted, database):
     planted.run("garden", "0001")
     assert set(kept(database)) == {"0001_initial"}
     planted.change("0002_size", "ADD size int", "ADD IF NOT EXISTS size bigint")
@@ -172,7 +172,7 @@ def test_migrations_of_an_app_that_left_the_project_are_not_missing(planted, dat
 
 
 @pytest.mark.fast
-def test_code_that_is_older_than_the_tables_may_be_let_pass(planted, database):
+def test_allow_newer_accepts_code_that_is_older_than_the_database(planted, database):
     planted.run()
     files = {name: planted.path(name).read_text() for name in ("0002_size", "0003_name")}
     for name in files:
@@ -190,7 +190,7 @@ def test_code_that_is_older_than_the_tables_may_be_let_pass(planted, database):
     assert "garden.0002_size was applied and is now gone" in only_line(planted.run("--allow-newer", code=1))
 
 
-def test_ours_that_were_written_anew_are_those_that_were_released(garden, database, tmp_path):
+def test_our_rewritten_migrations_keep_their_released_digests(garden, database, tmp_path):
     """Whichever version has applied them, the other one finds nothing changed."""
     released = tmp_path / "released"
     try:
@@ -213,14 +213,14 @@ def test_ours_that_were_written_anew_are_those_that_were_released(garden, databa
     garden.run("--allow-newer", **old)
 
 
-def test_accept_of_what_is_as_it_was_says_so(planted):
+def test_accepting_an_unchanged_migration_reports_nothing_to_accept(planted):
     assert "nothing to accept" in planted.run("--accept", "garden.0001_initial")
     line = only_line(planted.run("--accept", "garden.0009_typo", code=1))
     assert "--accept garden.0009_typo: no such migration is applied." in line
 
 
 @pytest.mark.fast
-def test_check_changes_nothing_and_says_what_is_amiss(garden, database):
+def test_check_reports_problems_and_changes_nothing(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert "garden.0001_initial is not applied" in only_line(garden.run("--check", code=1))
     assert database.value("SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace") == 0
@@ -249,12 +249,12 @@ def test_check_changes_nothing_and_says_what_is_amiss(garden, database):
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
-def test_a_mistake_is_one_line(garden, flags, code, word):
+def test_invalid_arguments_give_a_one_line_error(garden, flags, code, word):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert word in only_line(garden.run(*flags, code=code))
 
 
-def test_two_newest_migrations_are_one_line(garden):
+def test_conflicting_migrations_are_reported_without_a_traceback(garden):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.write("0002_one", "SELECT 1")
     garden.write("0002_other", "SELECT 1", after=["0001_initial"])
@@ -264,7 +264,7 @@ def test_two_newest_migrations_are_one_line(garden):
     assert "Traceback" not in log
 
 
-def test_a_migration_that_fails_is_shown_as_django_shows_it_and_what_came_before_is_kept(garden, database):
+def test_a_failing_migration_shows_its_traceback_and_earlier_digests_are_kept(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.write("0002_size", "ALTER TABLE bed ADD size nonsense")
     log = garden.run(code=1)
@@ -273,7 +273,7 @@ def test_a_migration_that_fails_is_shown_as_django_shows_it_and_what_came_before
     assert set(kept(database)) == {"0001_initial"}
 
 
-def test_flags_of_migrate_are_handed_on(garden, database):
+def test_flags_are_passed_on_to_migrate(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     assert "Planned operations:\ngarden.0001_initial" in garden.run("garden", "--plan")
     assert only_line(garden.run("garden", "-v0")).startswith("DATABASES['default'] has no table dhara_migration")
@@ -284,7 +284,7 @@ def test_flags_of_migrate_are_handed_on(garden, database):
     assert database.value("SELECT count(*) FROM django_migrations WHERE app = 'garden'") == 0
 
 
-def test_without_our_tables_the_names_are_compared_all_the_same(databases, tmp_path):
+def test_migration_names_are_compared_even_without_the_digest_table(databases, tmp_path):
     garden = Garden(tmp_path, {"default": databases.make().parameters})
     env = {"GARDEN_ROUTERS": "garden_settings.Apart"}
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
@@ -299,7 +299,7 @@ def test_without_our_tables_the_names_are_compared_all_the_same(databases, tmp_p
     garden.end()
 
 
-def test_a_test_of_the_django_kind_is_refused(db):
+def test_the_command_refuses_to_run_inside_a_transaction(db):
     from django.core.management import CommandError, call_command
 
     with pytest.raises(CommandError, match="transaction"):

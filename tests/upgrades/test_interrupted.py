@@ -23,12 +23,12 @@ def sqlite(tmp_path, django_db_blocker):
 
 
 @pytest.mark.thorough
-def test_a_migration_goes_on_after_a_cut_before_any_of_its_statements(connection):
+def test_migrations_resume_after_an_interruption_at_any_statement(connection):
     assert migrate_with_cuts(connection) > 30
     assert len(tables(connection)) > 8
 
 
-def test_what_is_undone_outside_of_a_transaction_goes_on_after_a_cut(connection):
+def test_reversing_a_non_atomic_migration_resumes_after_an_interruption(connection):
     migrate(connection, [("dhara", "0006_row_checks")])
     assert migrate_with_cuts(connection, [("dhara", "0005_reapers")]) > 1
     migrate(connection, [("dhara", "0004_dead_letters")])
@@ -37,7 +37,7 @@ def test_what_is_undone_outside_of_a_transaction_goes_on_after_a_cut(connection)
 
 
 @pytest.mark.parametrize("limit", ["lock_timeout", "statement_timeout"])
-def test_an_index_whose_making_was_cut_is_made_anew(connection, database, limit):
+def test_an_index_whose_build_was_interrupted_is_rebuilt(connection, database, limit):
     migrate(connection, [("dhara", "0003_operators")])
     other = Database(**database.parameters)
     with psycopg.connect(**database.parameters) as writer:
@@ -58,7 +58,7 @@ def test_an_index_whose_making_was_cut_is_made_anew(connection, database, limit)
 
 
 @pytest.mark.thorough
-def test_rows_with_times_that_no_page_can_show_are_mended_and_refused_from_then_on(connection, database):
+def test_out_of_range_times_are_corrected_and_then_rejected(connection, database):
     migrate(connection, [("dhara", "0004_dead_letters")])
     task = database.add("add", 1)
     database.rows("""
@@ -78,7 +78,7 @@ def test_rows_with_times_that_no_page_can_show_are_mended_and_refused_from_then_
 
 
 @pytest.mark.fast
-def test_sqlite_takes_our_migrations_there_and_back(sqlite):
+def test_migrations_apply_and_reverse_on_sqlite(sqlite):
     migrate(sqlite)
     assert "dhara_task" in tables(sqlite)
     migrate(sqlite, ZERO)
@@ -93,7 +93,7 @@ class Elsewhere:
 
 
 @pytest.mark.parametrize("kind", ["connection", "sqlite"])
-def test_a_database_without_the_queue_gets_nothing(kind, request, monkeypatch):
+def test_a_database_that_the_router_excludes_gets_no_tables(kind, request, monkeypatch):
     # Create this before setting the router: it may create the main test database, which needs all tables.
     elsewhere = request.getfixturevalue(kind)
     monkeypatch.setattr(router, "routers", [Elsewhere()])
@@ -103,7 +103,7 @@ def test_a_database_without_the_queue_gets_nothing(kind, request, monkeypatch):
 
 
 @pytest.mark.thorough
-def test_an_expiry_that_no_page_can_show_is_corrected_and_refused_from_then_on(connection, database):
+def test_an_out_of_range_expiry_is_corrected_and_then_rejected(connection, database):
     migrate(connection, [("dhara", "0011_limits_and_links")])
     database.add("add", 1)
     database.rows("UPDATE dhara_task SET expires_at = 'infinity'")

@@ -90,7 +90,7 @@ def traffic(database):
 
 
 @pytest.mark.timeout(300)
-def test_newer_migrations_hold_up_nobody_on_a_million_rows(filled, both, crews):  # C14
+def test_new_migrations_do_not_block_writes_on_a_million_rows(filled, both, crews):  # C14
     database = filled
     worker = crews["previous"].start()
     done = "SELECT count(*) FROM dhara_task WHERE queue = 'default' AND state = 'COMPLETED'"
@@ -115,7 +115,7 @@ def test_newer_migrations_hold_up_nobody_on_a_million_rows(filled, both, crews):
 
 
 @pytest.mark.timeout(300)
-def test_the_watch_sees_an_index_that_is_built_under_a_lock(filled):
+def test_the_lock_monitor_detects_a_blocking_index_build(filled):
     """Show that the test above would catch a bad migration: indexing a million rows takes longer than MOMENT."""
     with traffic(filled) as took, Watch(filled.parameters) as watch:
         before = len(took)

@@ -54,7 +54,7 @@ def gated(garden):
 
 
 @pytest.mark.fast
-def test_the_second_one_waits_and_then_finds_nothing_to_do(gated, database):
+def test_a_second_process_waits_and_then_finds_nothing_to_migrate(gated, database):
     with closed_gate(database):
         first = gated.start()
         pid = stands_at_the_gate(database)
@@ -69,7 +69,7 @@ def test_the_second_one_waits_and_then_finds_nothing_to_do(gated, database):
     assert database.rows(LOCKS) == []
 
 
-def test_of_five_at_once_one_migrates(garden, database):
+def test_concurrent_migrations_run_one_at_a_time(garden, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     processes = [garden.start() for _ in range(5)]
     assert [process.ends(60) for process in processes] == [0] * 5
@@ -77,7 +77,7 @@ def test_of_five_at_once_one_migrates(garden, database):
     assert applied(database) == ["0001_initial"]
 
 
-def test_who_waits_in_vain_says_so_and_ends_with_a_code_of_its_own(gated, database):
+def test_a_lock_timeout_is_reported_and_exits_with_3(gated, database):
     with closed_gate(database):
         first = gated.start()
         pid = stands_at_the_gate(database)
@@ -89,7 +89,7 @@ def test_who_waits_in_vain_says_so_and_ends_with_a_code_of_its_own(gated, databa
     assert first.ends(20) == 0
 
 
-def test_kill_9_frees_the_lock_when_the_server_has_ended_what_was_under_way(gated, database):
+def test_after_sigkill_the_lock_is_held_until_the_running_statement_ends(gated, database):
     with closed_gate(database):
         first = gated.start()
         pid = stands_at_the_gate(database)
@@ -118,7 +118,7 @@ def test_kill_9_between_two_statements_frees_the_lock_at_once(garden, database):
     assert applied(database) == ["0001_initial"]
 
 
-def test_a_session_that_is_ended_takes_the_migration_with_it(gated, database):
+def test_terminating_the_session_aborts_the_migration(gated, database):
     with closed_gate(database):
         first = gated.start()
         pid = stands_at_the_gate(database)
@@ -146,7 +146,7 @@ def test_a_connection_that_breaks_is_noticed(gated, database):
     assert applied(database) == []
 
 
-def test_a_migration_that_closes_the_connection_is_the_last_one(garden, database):
+def test_migrating_stops_after_a_migration_closes_the_connection(garden, database):
     garden.write("0001_initial", "migrations.RunPython(lambda apps, editor: editor.connection.close())", atomic=False)
     garden.write("0002_table", "CREATE TABLE bed (id int)")
     log = garden.run(code=1)
@@ -159,7 +159,7 @@ def test_a_migration_that_closes_the_connection_is_the_last_one(garden, database
 
 
 @pytest.mark.slow
-def test_who_waits_does_not_hold_up_a_concurrent_index(garden, database):
+def test_waiting_for_the_lock_does_not_block_a_concurrent_index_build(garden, database):
     """A blocking `pg_advisory_lock` would hold a snapshot. The index build would wait for it, and deadlock."""
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.write("0002_index", "CREATE INDEX CONCURRENTLY bed_id ON bed (id)", atomic=False)
@@ -199,7 +199,7 @@ def test_each_database_has_a_lock_of_its_own(databases, tmp_path):
     garden.end()
 
 
-def test_a_database_that_is_not_ours_is_refused(garden):
+def test_a_database_other_than_postgresql_is_refused(garden):
     garden.databases["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     garden.write("0001_initial", "SELECT 1")
     assert garden.run(code=1) == (
@@ -253,7 +253,7 @@ def pooler(garden, tmp_path):
     pooler.close()
 
 
-def test_a_pooler_is_refused_and_a_direct_way_past_it_is_taken(garden, pooler, database):
+def test_a_pooler_is_refused_and_a_direct_dsn_works(garden, pooler, database):
     garden.write("0001_initial", "CREATE TABLE bed (id int)")
     garden.run("dhara_migrate", "--check", code=1)  # --check is safe through a pooler
     [line] = garden.run(code=1).splitlines()

@@ -71,7 +71,7 @@ def a_migration(operations):
     return migration
 
 
-def test_our_migrations_hold_up_nobody():
+def test_our_migrations_take_no_long_blocking_locks():
     loader = MigrationLoader(None, load=False)
     loader.load_disk()
     later = {name: one for (app, name), one in loader.disk_migrations.items() if app == "dhara" and name > "0002"}
@@ -80,12 +80,12 @@ def test_our_migrations_hold_up_nobody():
 
 
 @pytest.mark.parametrize("case", HARMLESS)
-def test_what_holds_up_nobody_passes(case):
+def test_non_blocking_operations_pass(case):
     assert list(faults(a_migration(HARMLESS[case]))) == []
 
 
 @pytest.mark.parametrize("case", HARMFUL)
-def test_what_would_is_told(case):
+def test_blocking_operations_are_reported(case):
     [fault, *_] = faults(a_migration(HARMFUL[case]))
     assert fault.startswith("dhara.0009_some: ")
 
@@ -101,7 +101,7 @@ def test_what_would_is_told(case):
         ("integer REFERENCES dhara_queue", False),
     ],
 )
-def test_postgresql_rewrites_a_table_for_what_the_rules_say_and_for_nothing_else(db, column, rewrites):
+def test_postgresql_rewrites_the_table_exactly_when_the_rules_say(db, column, rewrites):
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_relation_filenode('dhara_task')")
         [before] = cursor.fetchone()

@@ -62,7 +62,7 @@ def missing(thing, was, path):
 
 
 @pytest.mark.parametrize("release", SURFACES)
-def test_the_modules_of_a_release_have_all_their_names(release):
+def test_released_names_and_arguments_still_exist(release):
     gone = []
     for path, names in SURFACES[release].items():
         module = import_module(path)

@@ -10,7 +10,7 @@ from tests.upgrades import versions
 from tests.upgrades.versions import NAMES
 
 
-def test_workers_wait_for_what_the_version_before_had_and_for_no_more(folders):
+def test_workers_require_only_the_migrations_of_the_previous_version(folders):
     assert versions.newest_migration(folders["previous"]) == registration.REQUIRED_MIGRATION
 
 
@@ -74,7 +74,7 @@ def test_either_version_takes_over_from_the_other(both, crews, database, killed,
 
 
 @pytest.mark.slow
-def test_a_deploy_with_traffic(both, crews, database, make_tables):
+def test_a_rolling_deploy_and_rollback_lose_no_tasks(both, crews, database, make_tables):
     """Migrate first, then replace the workers one by one, while both versions keep enqueueing."""
     previous, present = both
     make_tables("previous")

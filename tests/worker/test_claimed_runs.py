@@ -45,19 +45,19 @@ def gather_all(runs):
     runs._prefetch._mean = 0.0
 
 
-def test_few_tasks_with_large_arguments_are_claimed_ahead(runs, take):
+def test_large_arguments_reduce_the_prefetch(runs, take):
     take(1, payload='{"args": [1, 2], "kwargs": {}}'.ljust(1_000_000))
     gather_all(runs)
     assert runs.demand(None).limit == runs.slots + 32
 
 
-def test_a_task_that_was_deleted_before_its_arguments_were_read_ends_its_run_only(runs, take):
+def test_task_deleted_before_its_arguments_are_read_only_discards_its_own_run(runs, take):
     take(1, payload=None)
     gather_all(runs)
     assert [ending.outcome.verb for ending in runs.endings.values()] == ["discard"]
 
 
-def test_nobody_looks_for_coroutines_behind_brief_functions_until_they_stall(runs, take):
+def test_worker_full_of_fast_functions_claims_no_async_tasks_until_they_stall(runs, take):
     gather_all(runs)
     take(1010)
     assert runs.demand(None).limit == 0

@@ -24,7 +24,7 @@ ALL, PLAIN = Wanted("default"), frozenset({"plain"})
 
 
 @pytest.mark.parametrize("wanted", [ALL, Wanted("default", ("mail", "default"))])
-def test_it_is_claimed_once(db, wanted):
+def test_claim_by_id_takes_only_that_task_and_only_once(db, wanted):
     other, task = a_task(), a_task(max_attempts=1, expires_at=ago(1))
     [claim] = claim_one(here, task.id, wanted, TERMS)
     assert (claim.id, claim.lease, claim.tells_start, claim.is_expired) == (task.id, 1, True, True)
@@ -45,13 +45,13 @@ def test_it_is_claimed_once(db, wanted):
         *({"queue": name} for name in ("paused", "excluded", "other")),
     ],
 )
-def test_what_the_worker_must_leave_is_left(db, columns):
+def test_claim_by_id_skips_ineligible_tasks(db, columns):
     Queue.objects.create(backend="default", name="paused", paused_at=ago(1))
     wanted = Wanted("default", ("default", "paused", "excluded"), ("excluded",))
     assert claim_one(here, a_task(**columns).id, wanted, TERMS, unknown=["not.here"]) == []
 
 
-def test_a_locked_task_is_not_waited_for(sessions):
+def test_claim_by_id_does_not_wait_for_a_locked_task(sessions):
     [other], task = sessions(1), a_task()
     with other.connection.transaction(), sql.time_limit("default", 5):
         other.connection.execute("SELECT FROM dhara_task FOR KEY SHARE")
@@ -101,20 +101,20 @@ def test_the_only_task_of_each_transaction_is_claimed_by_its_id(worker):
         assert worker.claims() == ([], False)
 
 
-def test_it_overtakes_no_task_of_its_transaction(worker):
+def test_claim_by_id_does_not_overtake_a_task_of_the_same_transaction(worker):
     with transaction.atomic():
         add.enqueue(1)
         urgent = add.using(priority=1).enqueue(2)
     assert worker.claims() == ([urgent.id], False)
 
 
-def test_it_overtakes_no_task_of_another_queue(worker):
+def test_claim_by_id_does_not_overtake_a_task_in_another_queue(worker):
     urgent, _ = enqueue_many([add.using(priority=1, queue_name="mail").bind(1)] * 2)
     add.enqueue(2)
     assert worker.claims() == ([urgent.id], False)
 
 
-def test_it_overtakes_no_task_that_came_too_soon_for_a_notification(worker):
+def test_claim_by_id_does_not_overtake_a_task_whose_notification_was_throttled(worker):
     notify.send("default", "default", ["default"])
     assert worker.claims() == ([], False)
     first = add.enqueue(1)
@@ -123,7 +123,7 @@ def test_it_overtakes_no_task_that_came_too_soon_for_a_notification(worker):
     assert worker.claims() == ([first.id], False)
 
 
-def test_it_overtakes_no_task_when_a_claim_is_due_anyway(worker):
+def test_no_claim_by_id_when_a_regular_claim_is_due(worker):
     first = a_task()
     worker.now += 2
     add.enqueue(2)
@@ -131,21 +131,21 @@ def test_it_overtakes_no_task_when_a_claim_is_due_anyway(worker):
 
 
 @pytest.mark.parametrize(("limit", "free_slots", "kinds"), [(1, 2, PLAIN), (2, 1, PLAIN), (2, 2, PLAIN | {"async"})])
-def test_not_with_the_last_slot_nor_with_room_for_another_kind(worker, limit, free_slots, kinds):
+def test_no_claim_by_id_for_the_last_slot_or_with_capacity_for_another_kind(worker, limit, free_slots, kinds):
     worker.runs.demand.return_value, worker.runs.free_slots = Demand(limit, 0, [], kinds), free_slots
     unannounced = a_task()
     add.enqueue(1)
     assert [worker.claims(), worker.claims()] == [([], False), ([str(unannounced.id)], False)]
 
 
-def test_the_usual_claim_follows(worker):
+def test_regular_claim_follows_a_claim_by_id(worker):
     unannounced, only = a_task(), add.enqueue(1)
     assert worker.claims() == ([only.id], True)
     worker.now += 0.011
     assert worker.claims() == ([str(unannounced.id)], False)
 
 
-def test_a_notification_with_a_wrong_id_only_wakes(worker):
+def test_notification_with_an_invalid_id_triggers_a_regular_claim(worker):
     task = a_task()
     notify.send("default", "default", ["default"], only_task="no id")
     assert worker.claims() == ([str(task.id)], False)

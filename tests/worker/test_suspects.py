@@ -13,7 +13,7 @@ from tests.support.rows import a_task
 
 
 @pytest.mark.thorough
-def test_a_suspect_follows_the_other_at_once(transactional_db):
+def test_worker_runs_suspects_without_pausing_between_them(transactional_db):
     for number in range(5):
         a_task(lost=1, function="tests.app.tasks.count", payload={"args": [f"task {number}"], "kwargs": {}})
     with pytest.raises(SystemExit) as stopped:
@@ -25,7 +25,7 @@ def test_a_suspect_follows_the_other_at_once(transactional_db):
     assert Effect.objects.count() == 5
 
 
-def test_a_child_that_never_gets_ready_is_given_up():
+def test_worker_gives_up_on_a_child_that_never_becomes_ready():
     process = SuspectProcess(print, ring=print, fail=pytest.fail, max_tasks=0)
     process.ground = SimpleNamespace(is_ready=False, take_back=lambda: ["the suspect"], close=lambda: None)
     assert [run for second in range(30) for run in process.check(second, is_busy=True)] == ["the suspect"]

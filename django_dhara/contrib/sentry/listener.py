@@ -39,8 +39,8 @@ def _process(event: Event, hint: Hint) -> Event | None:
     """Filter every event of this process before it is sent. None drops the event."""
     if _is_dead_task_log_record(hint):
         return None
-    may_leave = arguments.may_send_arguments(sentry_sdk.get_client().options)
-    return event if may_leave else arguments.without_payloads(event)
+    may_send = arguments.may_send_arguments(sentry_sdk.get_client().options)
+    return event if may_send else arguments.without_payloads(event)
 
 
 def _is_dead_task_log_record(hint: Hint) -> bool:

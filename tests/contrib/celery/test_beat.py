@@ -54,7 +54,7 @@ def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
         (lambda: "daily", "'daily' is no crontab"),
     ],
 )
-def test_times_without_a_translation_say_why(make, reason):
+def test_an_unsupported_schedule_raises_with_the_reason(make, reason):
     with pytest.raises(ScheduleError, match=reason):
         recurrence_of(make())
 
@@ -88,7 +88,7 @@ def test_seconds_become_a_schedule():
     assert (schedule(90).seconds, repr(schedule(90))) == (90, "<freq: 1.50 minutes>")
 
 
-def test_the_zone_of_nowfun_counts_and_a_check_names_celerys_other_zone(app, echo):
+def test_the_zone_of_nowfun_is_used_and_a_check_warns_that_celery_5_7_differs(app, echo):
     app.conf.timezone, tokyo = "Europe/Paris", ZoneInfo("Asia/Tokyo")
     times = crontab(0, 3, nowfun=lambda: datetime.now(tokyo))
     app.add_periodic_task(times, echo.s(), name="east")
@@ -101,7 +101,7 @@ def test_the_zone_of_nowfun_counts_and_a_check_names_celerys_other_zone(app, ech
     assert check_celery() == []
 
 
-def test_a_check_names_a_method_that_workers_do_not_call(app, echo):
+def test_a_check_warns_that_workers_ignore_a_custom_remaining_estimate(app, echo):
     times = type("Holidays", (crontab,), {"remaining_estimate": lambda *_: timedelta()})(0, 3)
     app.add_periodic_task(times, echo.s(), name="rest")
     [warning] = check_celery()

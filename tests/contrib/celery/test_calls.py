@@ -39,7 +39,7 @@ def test_a_call_vanishes_with_its_transaction(add):
     assert (result.state, Row.objects.count()) == ("PENDING", 0)
 
 
-def test_values_arrive_and_return_as_they_were(app):
+def test_arguments_and_results_keep_their_types(app):
     values = [
         datetime(2030, 1, 2, 3, tzinfo=UTC),
         date(2030, 1, 2),
@@ -56,7 +56,7 @@ def test_values_arrive_and_return_as_they_were(app):
     assert (result.args, result.kwargs) == ([values], {"context": {"nested": values}})
 
 
-def test_wrong_arguments_are_refused_with_their_place(add):
+def test_invalid_arguments_raise_an_error_that_identifies_them(add):
     loop = []
     loop.append(loop)
     with pytest.raises(EncodeError, match=r"add: args\[1\]\['a'\] is a set.*Pass the id"):
@@ -82,13 +82,13 @@ def test_a_naive_eta_is_in_utc(echo, settings):
     assert row(echo.apply_async(eta=datetime(2040, 1, 1))).run_at == datetime(2040, 1, 1, tzinfo=UTC)
 
 
-def test_times_in_the_past_are_no_error(echo):
+def test_a_negative_countdown_or_expiry_is_accepted(echo):
     results = [echo.apply_async(countdown=-1), echo.apply_async(expires=-1)]
     run_all()
     assert [each.state for each in results] == ["SUCCESS", "REVOKED"]
 
 
-def test_low_numbers_stay_urgent_for_who_comes_from_redis(echo, settings):
+def test_low_priority_numbers_run_first_if_the_broker_was_redis(echo, settings):
     settings.CELERY_BROKER_URL = "redis://"
     assert row(echo.apply_async(priority=9)).priority == -9
     settings.CELERY_DHARA_LOW_PRIORITY_FIRST = False
@@ -104,7 +104,7 @@ def test_low_numbers_stay_urgent_for_who_comes_from_redis(echo, settings):
         lambda name, args, kwargs, options, task: {"queue": args[0]},
     ],
 )
-def test_a_route_yields_to_the_task_and_that_to_the_call(app, echo, routes):
+def test_the_queue_of_a_call_overrides_the_task_which_overrides_the_route(app, echo, routes):
     app.conf.task_routes = routes
     assert row(echo.delay("routed")).queue == "routed"
     echo.queue = "own"
@@ -163,7 +163,7 @@ def test_options_of_django_dhara_pass_through(app):
     assert task.delay(1) == task.delay(1) != task.delay(2)
 
 
-def test_a_name_that_this_project_lacks_waits_for_a_worker_that_has_it(app, add):
+def test_send_task_with_an_unknown_name_waits_for_a_worker_that_has_the_task(app, add):
     result = app.send_task("sum up", (1, 2), queue="far", countdown=5)
     assert (row(result).queue, registry.known("sum up")) == ("far", None)
     app.tasks["sum up"] = add
@@ -181,7 +181,7 @@ def test_a_name_that_this_project_lacks_waits_for_a_worker_that_has_it(app, add)
         (lambda task: task.app.worker_main(), "dhara_worker"),
     ],
 )
-def test_what_is_not_mapped_says_what_to_write(echo, use, remedy):
+def test_an_unsupported_feature_raises_with_an_alternative(echo, use, remedy):
     with pytest.raises((NotSupported, AttributeError), match=remedy):
         use(echo)
     assert not Row.objects.exists()
@@ -222,7 +222,7 @@ def test_a_task_class_knows_its_app(app, echo):
     assert type(echo).app is echo.app is type(echo)._get_app() is app
 
 
-def test_a_function_that_expects_a_model_of_pydantic_is_told_why_it_got_a_dict(app):
+def test_the_error_of_a_pydantic_task_explains_why_it_got_a_dict(app):
     result = app.task(pydantic=True)(lambda order: order.total).delay({"total": 1})
     run_all()
     with pytest.raises(AttributeError, match=r"no attribute 'total'.*pydantic=True is not supported.*validate it"):

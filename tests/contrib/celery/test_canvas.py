@@ -42,7 +42,7 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_shape_has_one_value_enqueued_as_a_replacement_and_eagerly(app, add, echo, shape):
+def test_a_flow_has_the_same_result_when_enqueued_used_as_a_replacement_or_run_eagerly(app, add, echo, shape):
     build, value = SHAPES[shape]
     swap = app.task(bind=True, name="swap")(lambda self, other: self.replace(signature(other)))
     direct, replaced = build(add, echo).delay(), (swap.s(build(add, echo)) | echo.s()).delay()
@@ -50,7 +50,7 @@ def test_a_shape_has_one_value_enqueued_as_a_replacement_and_eagerly(app, add, e
     assert direct.get() == replaced.get() == replaced.parent.get() == build(add, echo).apply().get() == value
 
 
-def test_a_failed_step_is_the_failure_of_those_after_it(echo, fail, either_backend):
+def test_a_failed_step_fails_the_later_steps(echo, fail, either_backend):
     result = (group(fail.s(), *[echo.s()] * 10) | echo.si() | echo.s()).delay()
     assert result.state == "PENDING"
     run_all()
@@ -93,7 +93,7 @@ def test_all_steps_are_enqueued_or_none(add, echo):
     assert not Row.objects.exists()
 
 
-def test_a_step_that_a_lock_declines_ends_its_chain(add, echo):
+def test_a_step_rejected_by_a_lock_ends_its_chain(add, echo):
     with mock.patch.object(add, "apply_async", return_value=EagerResult(None, None, "REJECTED")):
         assert (echo.s() | add.s(1) | echo.s()).delay().state == "REJECTED"
     assert Row.objects.count() == 1
@@ -125,7 +125,7 @@ def test_a_unique_task_can_retry_with_other_arguments(app):
     assert result.get(timeout=5) == 7
 
 
-def test_a_result_that_could_not_be_stored_is_an_error_for_whoever_reads_it(app, echo, either_backend):
+def test_reading_a_result_that_could_not_be_stored_raises(app, echo, either_backend):
     odd = app.task(name="odd")(lambda: {1, 2})
     taker, ignorer = (odd.s() | echo.s()).delay(), (odd.s() | echo.si(7)).delay()
     run_all()
@@ -276,7 +276,7 @@ def in_celerys_form(name, *args, options=(), **kwargs):
     return {"task": name, "args": args, "kwargs": kwargs, "options": dict(options), "subtask_type": kind}
 
 
-def test_the_dicts_that_celery_writes_are_read(add, echo):
+def test_signatures_serialized_by_celery_can_be_loaded(add, echo):
     frozen = {"task_id": "one", "reply_to": "x", "group_id": "g", "group_index": 0, "chord": in_celerys_form("echo")}
     chunks = in_celerys_form("celery.chunks", task=in_celerys_form("add"), it=[[1, 1], [2, 2]], n=1)
     header = in_celerys_form("celery.group", tasks=[in_celerys_form("echo", 1, options=frozen), chunks])
@@ -305,7 +305,7 @@ def test_a_result_survives_json_and_can_be_returned(app, add, echo):
     assert (type(inner), inner.get(), inner.parent.get()) == (GroupResult, [2, 3], 1)
 
 
-def test_children_are_the_calls_that_a_task_has_led_to(app, add, echo, either_backend):
+def test_children_lists_the_tasks_that_a_task_enqueued(app, add, echo, either_backend):
     @app.task
     def start():
         (echo.s(1) | add.s(1)).delay()
@@ -334,7 +334,7 @@ def test_a_chunk_needs_a_size(add, size):
         add.chunks([(1, 2)], size)
 
 
-def test_the_small_methods_of_signatures(app, add):
+def test_signatures_support_replace_invert_call_and_skew(app, add):
     app.conf.task_always_eager = True
     assert ~add.s(1, 2).replace(args=(3, 4)) == (group(add.s(1), add.s(2)) | add.s([]))(2).get()[1] + 3 == 7
     skewed = group(add.s() for _ in range(4)).skew(start=1, stop=5, step=2)

@@ -32,7 +32,7 @@ def hide_y(function, payload):
     return payload | {"kwargs": {"y": "hidden"}}
 
 
-def test_query_task_finds_the_tasks_that_a_worker_of_celery_would_hold(inspect, add, workers):
+def test_query_task_finds_active_and_scheduled_tasks(inspect, add, workers):
     running, later = start(add.apply_async((1, 2), task_id="mine"), workers[1]), add.apply_async((3, 4), countdown=99)
     ids = [running.id, later.id, add.delay(5, 6).id, "unknown"]
     found = inspect.query_task(*ids)
@@ -103,7 +103,7 @@ def test_only_the_chosen_workers_answer(app, options):
     assert [app.control.inspect(callback=heard.append, **options).ping()] == heard == [{"web-1": {"ok": "pong"}}]
 
 
-def test_questions_that_rows_cannot_answer_are_refused(app, inspect):
+def test_unsupported_inspect_queries_raise_helpful_errors(app, inspect):
     with pytest.raises(AttributeError, match="share the clock of the database"):
         inspect.clock()
     with pytest.raises(KeyError, match=r"only max-concurrency.*dhara_stats"):

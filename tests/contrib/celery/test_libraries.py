@@ -47,7 +47,7 @@ def receiver(**named):
     pass
 
 
-def test_any_receiver_on_celerys_own_signals_is_named_until_it_is_on_ours_too(app, celery):
+def test_a_check_reports_receivers_that_are_only_connected_to_celerys_own_signals(app, celery):
     internal = mock.Mock(__module__="celery.fixups.django")
     entries = [(1, weakref.ref(receiver)), (2, internal), (3, weakref.ref(lambda: "collected"))]
     celery.signals.task_prerun = SimpleNamespace(receivers=entries)
@@ -59,7 +59,7 @@ def test_any_receiver_on_celerys_own_signals_is_named_until_it_is_on_ours_too(ap
     assert found() == []
 
 
-def test_shared_task_is_adopted_where_celerys_lazy_package_reads_it_too(celery, monkeypatch):
+def test_adopt_shared_tasks_patches_both_celery_and_celery_app(celery, monkeypatch):
     monkeypatch.setitem(sys.modules, "celery.app", SimpleNamespace(shared_task=None))
     adopt_shared_tasks()
     assert celery.shared_task is sys.modules["celery.app"].shared_task is shared_task
@@ -72,14 +72,14 @@ def test_shared_task_cannot_be_adopted_without_celery(monkeypatch):
         adopt_shared_tasks()
 
 
-def test_libraries_that_read_celerys_results_are_named(app, installed, monkeypatch):
+def test_a_check_reports_libraries_that_read_celerys_results(app, installed, monkeypatch):
     installed.update(["celery_progress", "django_celery_results"])
     assert found() == ["W112", "W113"]
     monkeypatch.setitem(sys.modules, "celery", ours)
     assert found() == ["W113"]
 
 
-def test_django_celery_beat_is_named(app, installed):
+def test_a_check_reports_django_celery_beat(app, installed):
     installed.add("django_celery_beat")
     assert found() == ["W116"]
 
@@ -94,7 +94,7 @@ def test_the_stand_in_refuses_an_instrumentation_of_celery_with_a_remedy(tmp_pat
         refusals.exec_module(module)
 
 
-def test_a_health_check_is_named_until_it_gets_our_app(app, installed, settings):
+def test_a_check_reports_a_health_check_that_does_not_use_our_app(app, installed, settings):
     def route(*checks):
         view = type("HealthCheckView", (View,), {"__module__": "health_check.views", "checks": ()})
         patterns = [path("", include([path("health", view.as_view(checks=checks))]))]
@@ -117,7 +117,9 @@ def test_a_worker_lists_the_queues_under_the_names_of_the_settings(app):
     assert (listed(), listed("mail")) == (["celery", "default", "mail"], ["mail"])
 
 
-def test_tasks_and_entries_that_would_miss_their_tenant_are_named(app, echo, installed, settings, monkeypatch):
+def test_a_check_reports_tasks_and_beat_entries_that_would_run_without_their_tenant(
+    app, echo, installed, settings, monkeypatch
+):
     installed.add("django_tenants")
     monkeypatch.setitem(sys.modules, "tenant_schemas_celery", SimpleNamespace())
     app.task(name="aware", tenant_databases=None)(lambda: None)
@@ -139,13 +141,13 @@ def test_a_run_enqueues_its_successor_before_receivers_leave_its_tenant(app, db,
     assert heard[:2] == ["before_task_publish", "task_postrun"]
 
 
-def test_get_of_a_task_that_has_ended_ignores_the_id_that_celery_progress_passes_as_timeout(echo, db):
+def test_get_of_a_finished_task_ignores_the_invalid_timeout_from_celery_progress(echo, db):
     result = echo.delay(1)
     run_all()
     assert result.get(result.id) == 1
 
 
-def test_the_settings_of_libraries_are_not_called_unread_and_have_no_default(app, settings):
+def test_library_settings_are_not_reported_as_unused_and_have_no_default(app, settings):
     settings.CELERY_EMAIL_BACKEND = settings.CELERY_ONCE = settings.CELERY_SINGLETON_LOCK_EXPIRY = "set"
     assert found() == []
     assert not hasattr(app.conf, "task_tenant_databases")
@@ -173,7 +175,7 @@ def test_a_worker_reports_to_sentry_if_the_project_has_imported_it(app, version,
     assert install.called == reports
 
 
-def test_sentry_that_is_set_up_in_children_only_is_named(app):
+def test_a_check_warns_if_sentry_is_only_set_up_in_child_processes(app):
     @signals.worker_process_init.connect
     def set_up(**named):
         sentry_sdk.init()

@@ -101,7 +101,7 @@ def test_libraries_work_with_the_stand_in(shop, redis_url):
     assert expect_mails_and_error(worker) == ["W113"]
 
 
-def test_beside_celery_libraries_work_or_are_named_by_a_check(shop, redis_url, monkeypatch):
+def test_with_celery_imported_each_library_works_or_is_reported_by_a_check(shop, redis_url, monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_URL", redis_url)  # for a task that would stay with Celery
     tasks = "from shop import app\n@app.task\ndef fail(): raise ValueError('no stock')"
     modules = {"__init__": IMPORTS, "outside": MODULES["outside"], "urls": URLS}

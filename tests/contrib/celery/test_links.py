@@ -36,7 +36,7 @@ def report(app, heard):
     return app.task(name="report")(lambda request, exc, traceback: heard.append((request, exc, traceback)))
 
 
-def test_a_callback_gets_the_result_and_an_errback_is_not_needed(add, tell, heard, either_backend):
+def test_on_success_callbacks_get_the_result_and_errbacks_do_not_run(add, tell, heard, either_backend):
     add.apply_async((1, 2), link=[tell.s(), add.s(10) | tell.s()], link_error=tell.si("failed"))
     run_all()
     assert heard == [3, 13]
@@ -90,7 +90,7 @@ FLOWS = {
 
 
 @pytest.mark.parametrize("flow", FLOWS)
-def test_an_errback_of_a_flow_hears_of(echo, fail, tell, heard, either_backend, flow):
+def test_a_flows_errback_is_called_the_expected_number_of_times(echo, fail, tell, heard, either_backend, flow):
     build, count = FLOWS[flow]
     linked = build(echo.si(), fail.si()).on_error(tell.s())
     signature(json.loads(json.dumps(linked))).delay()
@@ -117,7 +117,7 @@ def test_the_errback_of_a_body_waits_for_the_whole_header(echo, fail, report, he
     assert result.parent[0].id in str(error)
 
 
-def test_the_callback_of_a_flow_follows_its_end(add, echo, tell, heard):
+def test_callbacks_run_for_chains_chords_and_groups(add, echo, tell, heard):
     (add.s(1, 1) | add.s(1)).apply_async(link=tell.s())
     chord([echo.s(1), echo.s(2)], echo.s()).apply_async(link=tell.s())
     members = group(echo.s(1), echo.s(2))

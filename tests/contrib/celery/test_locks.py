@@ -171,7 +171,7 @@ def test_a_step_whose_key_depends_on_an_earlier_result_takes_no_lock(locking, lo
     assert [each.get() for each in results] == [[1], [2]]
 
 
-def test_a_singleton_without_expiry_has_one_until_the_commit(single, locks):
+def test_a_singleton_lock_without_expiry_gets_a_temporary_one_until_the_commit(single, locks):
     with transaction.atomic():
         single.delay(1)
         assert locks.expiries == {"[1]": UNCOMMITTED_SECONDS}
@@ -189,7 +189,7 @@ def test_a_singleton_takes_over_the_lock_of_a_task_that_has_ended_but_not_of_an_
     assert single.delay(2) == "celery's"
 
 
-def test_a_dead_singleton_frees_its_lock_but_a_dead_task_leaves_celery_once_to_its_hook(single, once, locks):
+def test_a_dead_task_frees_a_singleton_lock_but_leaves_a_once_lock_to_the_library(single, once, locks):
     def fail(*args):
         raise OSError
 

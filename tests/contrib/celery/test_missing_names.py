@@ -46,7 +46,7 @@ def test_a_failed_import_says_what_to_use(line, kind, ending):
     assert str(caught.value).endswith(ending)
 
 
-def test_the_remedy_also_reaches_a_module_with_hundreds_of_names():
+def test_the_import_error_has_advice_even_in_a_module_with_hundreds_of_names():
     code = "".join(f"name{number} = 1\n" for number in range(300)) + f"from {OURS}.canvas import StampingVisitor"
     with pytest.raises(ImportError, match=UNSUPPORTED):
         exec(code, {})
@@ -65,7 +65,7 @@ except ModuleNotFoundError as error:
 
 
 @pytest.mark.thorough
-def test_the_remedy_also_reaches_a_library_that_imports_celery():
+def test_the_import_error_has_advice_when_importing_through_the_stand_in():
     printed = subprocess.check_output([sys.executable, "-c", STAND_IN], text=True)
     assert printed.startswith(f"celery.events No module named 'celery.events'. {UNSUPPORTED}")
 
@@ -75,7 +75,7 @@ def test_other_packages_keep_their_errors():
         import_module("django_dhara.contrib.sentri")
 
 
-def test_code_that_looks_for_a_name_finds_none():
+def test_introspection_treats_missing_names_as_absent():
     assert (hasattr(canvas, "StampingVisitor"), getattr(celery, "events", None)) == (False, None)
     assert (find_spec(f"{OURS}.events"), module_has_submodule(celery, "events")) == (None, False)
     assert "StampingVisitor" not in dict(inspect.getmembers(canvas))
@@ -109,7 +109,7 @@ def test_objects_can_be_copied_and_pickled(app, add):
         assert pickle.loads(pickle.dumps(each)) == copy.deepcopy(each) == each
 
 
-def test_no_remedy_is_for_something_that_exists():
+def test_names_listed_as_missing_do_not_exist():
     classes = {
         name: value
         for module in (

@@ -31,7 +31,7 @@ def test_any_value_comes_back_from_postgresql_as_it_was(value):
 
 
 @pytest.mark.parametrize("note", [[[0, 0]], [[0, 1, 2]], [["a", 1]], [[0.0, 1.0]], [7], "text", [None, 1], {"a": 1}])
-def test_a_note_that_does_not_fit_changes_no_value(note):
+def test_an_invalid_order_note_leaves_the_value_unchanged(note):
     assert _order.restored({"a": 10**400, "b": 2}, note) == {"a": 10**400, "b": 2}
 
 
@@ -57,7 +57,7 @@ def test_results_keep_their_order_through_flows_replacements_and_retries(app, ec
     assert result.parent[0].native.return_value["apple"] == 3
 
 
-def test_a_call_that_needs_no_note_has_none(app):
+def test_no_key_order_is_stored_if_jsonb_preserves_it(app):
     app.task(lambda zebra, b: {"a": 1, "bb": zebra}).delay(zebra={"a": 1, "b": 2}, b=0.5)
     run_all()
     assert (list(Row.objects.get().metadata), Row.objects.get().progress) == (["dhara.options"], None)

@@ -80,12 +80,12 @@ def lookup(thing, name):
     return getattr(thing, name) if found is missing else found
 
 
-def test_modules(paths):
+def test_each_celery_module_exists_or_has_advice(paths):
     assert len(paths) > 100
     assert [path for path in paths if is_bare(failure(import_module, OURS + path))] == []
 
 
-def test_names_in_modules(modules):
+def test_each_exported_name_exists_or_has_advice(modules):
     lines = [
         f"from {ours.__name__} import {name}"
         for theirs, ours in modules
@@ -95,13 +95,13 @@ def test_names_in_modules(modules):
     assert [line for line in lines if is_bare(failure(exec, line, {}))] == []
 
 
-def test_attributes(objects):
+def test_each_attribute_exists_or_has_advice(objects):
     pairs = [(ours, name) for theirs, ours in objects for name in public({*dir(type(theirs)), *vars(theirs)})]
     assert len(pairs) > 500
     assert sorted(f"{type(ours).__name__}.{name}" for ours, name in pairs if is_bare(failure(lookup, ours, name))) == []
 
 
-def test_class_methods_on_the_class(objects):
+def test_each_class_method_exists_or_has_advice(objects):
     pairs = [
         (type(ours), name)
         for theirs, ours in objects
@@ -112,13 +112,13 @@ def test_class_methods_on_the_class(objects):
     assert [f"{cls.__name__}.{name}" for cls, name in pairs if is_bare(failure(getattr, cls, name))] == []
 
 
-def test_settings(app):
+def test_each_setting_is_readable_or_has_advice(app):
     names = import_module("celery.app.defaults").DEFAULTS
     assert len(names) > 100
     assert [name for name in names if is_bare(failure(getattr, app.conf, name))] == []
 
 
-def test_parameters(modules, objects):
+def test_each_keyword_argument_is_accepted_or_explicitly_rejected(modules, objects):
     pairs = [(*both, name) for both in modules for name in public(getattr(both[0], "__all__", ()))]
     pairs += [(*both, name) for both in objects for name in public(dir(type(both[0])))]
     functions = [

@@ -56,7 +56,7 @@ def test_a_retry_waits_as_in_celery(app, options, delays):
 
 
 @pytest.mark.parametrize("changes", [{"max_retries": 5}, {"kwargs": {"page": 2}, "max_retries": 5}])
-def test_a_retry_that_its_row_cannot_hold_keeps_id_queue_and_chain(app, echo, changes):
+def test_a_retry_in_a_new_row_keeps_its_id_queue_and_chain(app, echo, changes):
     seen = []
 
     @app.task(bind=True, max_retries=1)
@@ -108,7 +108,7 @@ def test_a_function_can_ignore_and_reject_its_task(app, error, state):
     assert run_one().state == state
 
 
-def test_an_exception_that_cannot_be_built_again_is_named(app):
+def test_an_exception_that_cannot_be_rebuilt_becomes_a_task_error_with_its_name(app):
     result = app.task(raising(JSONDecodeError("bad", "", 0))).delay()
     run_all()
     with pytest.raises(exceptions.TaskError, match="JSONDecodeError: bad"):
@@ -147,7 +147,7 @@ def test_only_terminate_stops_a_running_task(app, terminate):
 
 
 @pytest.mark.parametrize("items", [["a", "b", "c"], ["a", "a"]])
-def test_each_retry_without_an_exception_is_a_further_run(app, echo, either_backend, items):
+def test_each_retry_with_throw_false_adds_one_run(app, echo, either_backend, items):
     sent = []
 
     @app.task(bind=True)
@@ -206,7 +206,7 @@ def test_a_function_can_end_its_automatic_retries(app):
     assert (Attempt.objects.count(), type(result.result)) == (3, KeyError)
 
 
-def test_get_tells_its_callbacks(echo):
+def test_get_calls_callback_and_on_message(echo):
     heard, result = [], echo.delay(7)
     run_all()
     assert result.get(callback=lambda *pair: heard.append(pair), on_message=heard.append) == 7
@@ -293,7 +293,7 @@ def test_a_rejected_task_knows_that_it_was_delivered_before(app, echo):
     assert deliveries == [False, True] * 2
 
 
-def test_a_state_of_its_own_outlasts_ignore(app, either_backend):
+def test_a_custom_state_is_kept_after_ignore(app, either_backend):
     @app.task(bind=True)
     def hand_off(self):
         self.update_state(state="WAITING", meta={"zebra": 1, "b": 2})
@@ -339,7 +339,7 @@ def test_reading_the_state_of_a_running_task_warns_without_track_started(app, is
 @pytest.mark.parametrize(
     ("limit", "number", "seconds"), [("10/m", 10, 60), ("3/h", 3, 3600), (5, 5, 1), ("0.5/s", 1, 2), (" 7 / s", 7, 1)]
 )
-def test_a_rate_limit_is_a_rate_beside_the_tasks_own_limits(app, limit, number, seconds):
+def test_rate_limit_is_added_to_the_tasks_own_limits(app, limit, number, seconds):
     own, rate = app.task(rate_limit=limit, dhara={"limits": Limit(2)})(lambda: None).native.limits
     assert (type(own), type(rate), rate.number, rate.seconds) == (Limit, Rate, number, seconds)
 

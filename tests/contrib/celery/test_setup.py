@@ -40,11 +40,11 @@ assert not settings.configured and "django_dhara.models" not in sys.modules
 
 
 @pytest.mark.thorough
-def test_an_app_and_its_tasks_can_be_made_before_the_settings_under_either_name():
+def test_an_app_and_its_tasks_can_be_created_before_settings_are_configured():
     subprocess.run([sys.executable, "-c", EARLY], check=True)
 
 
-def test_tasks_that_stay_with_celery_are_named(app, monkeypatch):
+def test_a_check_reports_tasks_that_still_belong_to_celery(app, monkeypatch):
     theirs = SimpleNamespace(main="default", tasks=["celery.chord", "library.send"])
     monkeypatch.setitem(sys.modules, "celery", SimpleNamespace(current_app=theirs))
     [message] = check_celery()
@@ -54,7 +54,7 @@ def test_tasks_that_stay_with_celery_are_named(app, monkeypatch):
         stand_in_for_celery()
 
 
-def test_old_names_of_settings_count_unless_there_is_a_new_one(app, settings):
+def test_an_old_setting_name_applies_unless_the_new_one_is_set(app, settings):
     settings.CELERY_ALWAYS_EAGER = True
     assert app.conf.task_always_eager
     assert Celery(config_source="django.conf:settings").conf.task_always_eager
@@ -69,7 +69,7 @@ def test_a_setting_can_be_patched(app):
     assert not app.conf.task_always_eager
 
 
-def test_discovery_passes_over_missing_packages_but_not_over_broken_ones(app, tmp_path, monkeypatch):
+def test_discovery_skips_missing_packages_and_reports_broken_ones(app, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "broken_jobs.py").write_text("import missing_library")
     app.autodiscover_tasks(["no.such.package", "json"])
@@ -78,7 +78,7 @@ def test_discovery_passes_over_missing_packages_but_not_over_broken_ones(app, tm
     assert [(each.id, "missing_library" in each.msg) for each in check_celery()] == [("dhara.E101", True)]
 
 
-def test_an_unknown_option_is_an_attribute_and_no_mistake(app):
+def test_an_unknown_option_becomes_an_attribute_without_a_warning(app):
     assert app.task(verbose_name="Report", ignore_result=True)(lambda: None).verbose_name == "Report"
     assert check_celery() == []
 
@@ -88,7 +88,7 @@ def test_a_base_that_is_not_ours_is_refused(app):
         app.task(base=dict)(lambda: None)
 
 
-def test_a_wrong_entry_costs_no_other(app, add):
+def test_an_invalid_beat_entry_does_not_disable_the_others(app, add):
     app.add_periodic_task(60, add.s(1), name="wrong")
     app.add_periodic_task(60, add.s(1, 2), name="right")
     assert (running_entries(), registry.known("add")) == ({"right"}, add.native)
