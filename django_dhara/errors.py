@@ -124,7 +124,7 @@ class LeaseLost(DharaError):
 
 
 class NotCommitted(DharaError):
-    """`wait()` was called before the task was committed. No worker could ever have run it."""
+    """`wait()` was called before the task was committed, so no worker can see it and the wait would never end."""
 
 
 class WaitTimeout(DharaError, TimeoutError):
@@ -146,7 +146,7 @@ class Discard(DharaError):
 
 class _Later(DharaError):
     def __init__(self, delay: float | timedelta = 0, message: str = "") -> None:
-        given: object = delay  # text, too: it may come from a Retry-After header
+        given: object = delay  # may also be a string, such as the value of a Retry-After header
         self.delay = float(given) if isinstance(given, str | bytes) else to_seconds(given)
         if not 0 <= self.delay < float("inf"):
             raise ValueError(f"{type(self).__name__} needs a delay of zero or more seconds, not {delay!r}")
@@ -186,7 +186,7 @@ class ChildDied(Recorded):
 class TaskTimeout(Recorded, TimeoutError):
     """The run exceeded its timeout. The traceback, if there is one, shows where the function was at that time.
 
-    If another attempt follows, a function that is still running on a thread gets it from its next query.
+    If the task will be retried and the function is still running on a thread, its next query raises this exception.
     """
 
 

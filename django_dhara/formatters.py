@@ -86,7 +86,7 @@ def _value(value: Any) -> Any:
         return value
     try:
         return json.loads(json.dumps(value, allow_nan=False))
-    except Exception:  # noqa: BLE001 - any object, and its text is better than no record
+    except Exception:  # noqa: BLE001 - the value can be any object; logging its text is better than losing the record
         return _text(value)
 
 

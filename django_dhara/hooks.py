@@ -37,7 +37,7 @@ class Hook:
 
 
 class Locale(Hook):
-    """Runs each task in the language and the time zone that were active at its enqueue."""
+    """Runs each task in the language and the time zone that were active when it was enqueued."""
 
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
         zone = getattr(timezone.get_current_timezone(), "key", None)  # a fixed-offset time zone has no key
@@ -53,10 +53,10 @@ class Locale(Hook):
 
 @cache
 def load(path: str) -> Hook:
-    """The hook at a dotted path.
+    """Import and instantiate the hook class at a dotted path.
 
     Raises:
-        ImproperlyConfigured: there is none.
+        ImproperlyConfigured: the path cannot be imported, or is not a subclass of `Hook`.
     """
     try:
         found = import_string(path)

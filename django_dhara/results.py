@@ -204,7 +204,7 @@ def _seconds(timeout: object) -> float:
     """A timeout in seconds; infinite for None.
 
     Raises:
-        ValueError: it is not a timeout.
+        ValueError: the value is negative or is not a duration.
     """
     seconds = inf if timeout is None else to_seconds(timeout)
     if not seconds >= 0:

@@ -175,7 +175,7 @@ def delay_from(
 
     If the policy raises an exception or returns an invalid delay, `default` is used for this attempt, and if that fails
     too, `LAST_RESORT`. KeyboardInterrupt and SystemExit are caught as well, because the failed run must be settled.
-    Invalid are NaN, infinity, negative numbers, booleans, other types and anything above `MAX_DELAY`.
+    NaN, infinity, negative numbers, booleans, other types and anything above `MAX_DELAY` are invalid delays.
 
     Args:
         backoff: the task's policy.

@@ -43,13 +43,13 @@ lease_lost = Signal()
 summed_up = Signal()
 #: A worker starts: `worker` (its name), `processes` (0 with threads). Its first claim waits for the receivers.
 worker_started = Signal()
-#: A worker claims nothing more, and waits for its running functions: `worker`, `processes`.
+#: A worker has stopped claiming tasks and is waiting for its running functions: `worker`, `processes`.
 worker_stopping = Signal()
 #: A worker has settled its last run: `worker`, `processes`. It exits when the receivers have returned.
 worker_stopped = Signal()
 #: Sent in a child process before its first run, with the sender None.
 child_started = Signal()
-#: Sent in a child process that ends in order, with the sender None. The receivers have one second.
+#: Sent in a child process that exits cleanly, with the sender None. The receivers have one second.
 child_stopping = Signal()
 
 

@@ -23,5 +23,5 @@ def isolation_explained() -> Iterator[None]:
             raise
         raise SerializationFailure(
             "This transaction is above READ COMMITTED and conflicts with a concurrent one, for example over an "
-            "idempotency key, a unique task or a task to wait for: run it again from its start."
+            "idempotency key, a unique task or a task to wait for: retry the whole transaction."
         ) from error

@@ -14,7 +14,7 @@ def can_hold(execute: Execute) -> bool:
 def if_present(table: str, column: str) -> str:
     """SQL that reads a text column, or NULL if the table does not have that column yet.
 
-    This works because an unknown column name resolves to the outer query. It saves frequent statements a catalog
-    lookup.
+    This works because an unknown column name resolves to the outer query. This way, frequent statements do not
+    need a catalog lookup.
     """
     return f"(SELECT (SELECT {column} FROM (SELECT {table}.*) AS own) FROM (SELECT NULL::text AS {column}) AS absent)"

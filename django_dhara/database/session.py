@@ -21,7 +21,8 @@ from django_dhara.database.prepared import numbered
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
 
-#: Deadlock, serialization failure, lock timeout, statement timeout: the statement did nothing and can be tried again.
+#: The SQLSTATEs for a deadlock, a serialization failure, a lock timeout and a statement timeout. The statement had no
+#: effect and can be retried.
 TRY_AGAIN = frozenset({"40P01", "40001", "55P03", "57014"})
 #: A prepared statement is unknown or exists already, because a pooler has switched the server session. Continue without
 #: prepared statements.

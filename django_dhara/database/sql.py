@@ -112,7 +112,7 @@ def on(alias: str, *, prepare: bool = False) -> Execute:
 def run(
     connection: Any, statement: str, parameters: Mapping[str, Any], *, prepare: bool = False
 ) -> Sequence[tuple[Any, ...]]:
-    """Run one statement on a connection of Django's, and return its rows."""
+    """Run one statement on a Django connection, and return its rows."""
     try:
         if prepare and (found := prepared.run(connection, statement, parameters)) is not None:
             return found
@@ -125,7 +125,7 @@ def run(
             raise
 
 
-#: No such table, column or schema: some migrations of django_dhara are not applied.
+#: The SQLSTATEs for a missing table, column or schema. They mean that some of our migrations are not applied.
 NOT_MIGRATED = frozenset({"42P01", "42703", "3F000"})
 
 

@@ -193,7 +193,7 @@ def _key(key: Any, walk: Walk, depth: int) -> str:
     kind = type(key)
     if issubclass(kind, Sequence | Mapping) and not issubclass(kind, str | bytes):
         raise _Refused(f"a key of type {_name(kind)}; JSON has text keys only, send a list of pairs", PayloadTypeError)
-    # A separate size limit: as a value 1e300 has 301 digits, but as a key it stays the text "1e+300".
+    # Use a separate size budget, because 1e300 has 301 digits as a value, but stays the text "1e+300" as a key.
     plain = _any(key, Walk(sys.maxsize, strict=walk.strict, mend=walk.mend), depth)
     if type(plain) is not str:
         walk.converts(f"a key of type {_name(kind)} comes back as str")

@@ -122,7 +122,7 @@ class ChildProcess:
         if self.lives:
             self.end(0.0)
             return f"no child answered with django_dhara {__version__}; was the code replaced under this worker?"
-        return f"{how_it_ended(self.end(0.0))}. What they printed is above."
+        return f"{how_it_ended(self.end(0.0))}. See their output above."
 
     def _first_message(self) -> Any:
         deadline = monotonic() + START_SECONDS

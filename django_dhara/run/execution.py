@@ -138,7 +138,7 @@ class Run:
     at_risk: bool = False
     #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
     abandoned: bool = False
-    #: The run has exceeded its timeout, and another attempt follows.
+    #: True if the run has exceeded its timeout and the task will be retried.
     is_superseded: bool = False
     #: True once an exception has been raised in the function to stop a superseded run; see `overdue.py`.
     was_stopped: bool = False
@@ -359,7 +359,7 @@ def begin(run: Run) -> Callable[[], Any]:
     return partial(_call, task.func, first + run.args, run.kwargs)
 
 
-#: Gets one more item in the child after each fork. Comparing process ids instead would cost two system calls per run.
+#: Grows by one item in the child after each fork. Detecting forks by process id would cost two system calls per run.
 _forks: list[None] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _forks.append(None))

@@ -28,7 +28,7 @@ from django_dhara.telemetry import log_lines
 IDLE_SECONDS = 60.0
 #: An event loop that has not run for this many seconds is blocked by a function that does not await.
 BLOCKED_SECONDS = 1.0
-#: Very short functions run on this many threads. Another thread joins in if no run has started for this many seconds.
+#: Very short functions run on `BRIEF_THREADS` threads. Another joins in if no run has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 Done = Callable[[Run], None]
@@ -150,7 +150,7 @@ class PlainExecutor(Executor):
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._tickets.put(True)  # the run may be taken back before a thread takes the ticket
+        self._tickets.put(True)  # the ticket only wakes a thread; the run may have been taken back by then
 
     def close(self) -> None:
         """End the idle threads now, and busy ones after their run."""

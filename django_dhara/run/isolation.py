@@ -2,7 +2,7 @@
 
 Django's own `close_old_connections()` does not undo an open transaction, disabled autocommit or a `SET search_path`,
 and does not notice a dead socket. Language, time zone and context variables need no reset, because each run has a
-context of its own (see `executors.py`). Only the decimal context needs one.
+context of its own (see `executors.py`). Only the decimal context has to be reset.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
 
 
 def own_context(inherited: Context) -> Context:
-    """Return the context that this thread copies for each run, with its own cache connections like a web server thread.
+    """Return the context that this thread copies for each run. It has its own cache connections, as a web thread does.
 
     Django stores cache connections in the context. Without this, all threads would share the main thread's connections
     or, with newer versions of asgiref, each run would open new ones.

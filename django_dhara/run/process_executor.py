@@ -164,7 +164,7 @@ class ProcessExecutor(PlainExecutor):
             child.end(CLOSE_SECONDS)
 
     def _serve_with(self, child: ChildProcess) -> bool:
-        """Send runs to the child as long as it can take them; False if this thread is not needed any more."""
+        """Send runs to the child as long as it can take them. Returns False if this thread is no longer needed."""
         while self._is_fit(child):
             try:
                 is_wanted = self._tickets.get(timeout=IDLE_TICK_SECONDS)

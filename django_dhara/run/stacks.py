@@ -63,7 +63,7 @@ def of_thread(ident: int | None) -> Frames:
 
 
 def of_coroutine(coroutine: Any) -> Frames:
-    """The stack of a suspended coroutine: its `await` and those inside it."""
+    """The stack of a suspended coroutine, including the frames of everything that it is awaiting."""
     return _from_call([*_awaiting(coroutine)][-FRAMES:])
 
 

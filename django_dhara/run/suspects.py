@@ -16,7 +16,7 @@ from django_dhara.run.executors import Done, Fail, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.telemetry import log_lines
 
-#: A child without suspects ends after this many seconds.
+#: A child exits after it has had no suspect to run for this many seconds.
 IDLE_SECONDS = 60.0
 #: The worker gives up on a child that is not ready after this many seconds.
 MAX_WAIT_SECONDS = 20.0

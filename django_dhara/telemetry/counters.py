@@ -105,8 +105,8 @@ PUBLISHED = Counts("backend", "topic", "heard")
 RESCUED = Counts("backend", "queue")
 #: Runs that lost their lease.
 LEASES_LOST = Counts("backend", "queue")
-#: Failed statements of a worker: `lost` (the connection was lost), `busy` (tried again), `refused`; and `connect` for
-#: failed attempts to connect.
+#: A worker's database errors. `kind` is `lost` (the connection was lost), `busy` (the statement is retried), `refused`
+#: (the statement was rejected) or `connect` (an attempt to connect failed).
 DATABASE_ERRORS = Counts("session", "kind")
 #: Sessions that a worker has opened, by purpose.
 CONNECTS = Counts("session")

@@ -234,7 +234,9 @@ CONNECTION_LEFT = _of_workers(
 CONNECTION_STUCK = _of_workers(
     "connection.not_closed", ERROR, "Connection '%(database)s' could not be closed and was discarded"
 )
-CONNECTIONS_STUCK = _of_workers("run.connections_not_closed", WARNING, "Connections of %(function)s were not closed")
+CONNECTIONS_STUCK = _of_workers(
+    "run.connections_not_closed", WARNING, "Could not close the connections opened by %(function)s"
+)
 LOOP_BLOCKED = _of_workers(
     "run.blocks_loop",
     WARNING,
@@ -248,16 +250,12 @@ LOOP_STOPPED = _of_workers(
 FUNCTION_UNKNOWN = _of_workers(
     "function.unknown", ERROR, "%(reason)s It is left to other workers for %(seconds)g s.", "function"
 )
-OUTCOME_REFUSED = _of_workers(
-    "outcome.refused", ERROR, "The outcome of task %(task_id)s could not be stored: %(reason)s"
-)
+OUTCOME_REFUSED = _of_workers("outcome.refused", ERROR, "Could not store the outcome of task %(task_id)s: %(reason)s")
 OUTCOME_MINIMAL = _of_workers(
-    "outcome.minimal", ERROR, "The outcome of task %(task_id)s could not be stored; a minimal one is stored instead"
+    "outcome.minimal", ERROR, "Could not store the outcome of task %(task_id)s; storing a minimal one instead"
 )
-REPORT_REFUSED = _of_workers(
-    "report.refused", ERROR, "Progress or a checkpoint of task %(task_id)s could not be stored"
-)
-TOKEN_LOST = _of_workers("rate.token_lost", WARNING, "A token of the rate '%(rate)s' could not be returned: %(reason)s")
+REPORT_REFUSED = _of_workers("report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s")
+TOKEN_LOST = _of_workers("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
 TASK_UNREADABLE = _of_workers(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )
@@ -276,8 +274,9 @@ CELERY_STARTED_UNTRACKED = _of_tasks(
 CELERY_LIMITS_ON_THREADS = _of_workers(
     "celery.limits_on_threads",
     WARNING,
-    "Celery tasks with a time limit: %(count)d, such as %(function)s. On threads, a soft limit waits for sleep() or a "
-    "socket, and a hard limit cannot kill the function. Start the worker with --processes to stop them as Celery does.",
+    "%(count)d Celery task(s) have a time limit, such as %(function)s. On threads, a soft limit cannot interrupt "
+    "sleep() or a socket call, and a hard limit cannot kill the function. Start the worker with --processes to stop "
+    "them as Celery does.",
 )
 TRACER_FAILED = _of_workers("tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span")
 RECEIVERS_SLOW = _of_workers(
@@ -393,7 +392,7 @@ API_SCHEDULE_CHANGED = Event(
     "api.schedule_changed", INFO, "%(caller)s: %(verb)s schedule %(schedule)s via the API", _api, ("backend",)
 )
 API_LIMIT_CHANGED = Event("api.limit_changed", INFO, "%(caller)s: %(verb)s %(what)s via the API", _api, ("backend",))
-API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API answers 503: %(reason)s", _api)
+API_UNAVAILABLE = Event("api.unavailable", WARNING, "The API is responding with 503: %(reason)s", _api)
 API_TOKENS_UNCOUNTED = Event(
     "api.tokens_uncounted", WARNING, "Invalid tokens are not being counted: the cache raised %(error_class)s", _api
 )

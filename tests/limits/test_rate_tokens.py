@@ -82,7 +82,7 @@ def test_a_failed_return_is_logged_and_does_not_hide_the_exception(rate, monkeyp
     monkeypatch.setattr(options, "time", SimpleNamespace(sleep=sleep))
     with pytest.raises(SoftTimeout):
         rate.take()
-    assert f"A token of the rate '{rate.name}' could not be returned: the server is away" in caplog.text
+    assert f"Could not return a token to rate limit '{rate.name}': the server is away" in caplog.text
 
 
 def test_canceled_coroutines_return_their_tokens(rate):

@@ -345,7 +345,7 @@ def test_an_out_of_range_or_invalid_delay_does_not_block_other_tasks(crew, datab
     until(lambda: database.states(*others) == ["COMPLETED"] * 3, 10)
     until(lambda: database.states(odd) == ["PENDING"], 10)
     assert "Lease lost" not in worker.log
-    assert "could not be stored" not in worker.log
+    assert "Could not store" not in worker.log
     assert database.value("SELECT max(lost) FROM dhara_task") == 0
 
 

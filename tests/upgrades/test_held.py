@@ -57,7 +57,7 @@ def test_a_new_worker_waits_for_migrations_and_then_enforces_limits(crews, datab
     until(lambda: database.states() == {"COMPLETED"})
     assert (database.history(older), database.value("SELECT count(*) FROM dhara_worker")) == ([], 1)
     assert worker.stop(30) == 0
-    assert "could not be stored" not in worker.log
+    assert "Could not store" not in worker.log
     assert "ERROR" not in worker.log
 
 
