@@ -33,9 +33,9 @@ class Tally:
     wake: set[tuple[str, str]] = field(default_factory=set)
     #: Number of tasks to which the change does not apply, such as finished tasks in a cancel.
     refused: int = 0
-    #: Number of tasks that another transaction had locked: try again.
+    #: Number of tasks that another transaction had locked. The caller should try these again.
     busy: int = 0
-    #: Number of ids without a task.
+    #: Number of ids that match no task.
     missing: int = 0
     #: For `copy_all`: each copied task and its copy.
     copies: dict[UUID, UUID] = field(default_factory=dict)
@@ -70,7 +70,7 @@ FROM changed
 #: The tasks that `_CANCEL` has ended, as opposed to running tasks that it only asked to stop.
 _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
-#: The counters start at 0 again. The rows of earlier attempts stay. The task no longer expires.
+#: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
 _REVIVE = """/* dhara:revive */
 WITH held AS MATERIALIZED (
     SELECT id FROM dhara_task WHERE id = ANY (%(id)s::uuid[]) AND state IN ('DEAD', 'CANCELED')
@@ -164,26 +164,29 @@ _WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
 
 
 def cancel(execute: Execute, id_: UUID) -> Answer | None:
-    """pending, held -> canceled; a running task is asked to stop. None: there is no such task."""
+    """Cancel a pending or held task, or ask a running one to stop. Return None if the task does not exist."""
     tally = cancel_all(execute, [id_], wait=True)
     answer: Any = next(iter(tally.changed), "finished")
     return None if tally.missing else answer
 
 
 def revive(execute: Execute, id_: UUID) -> bool | None:
-    """dead, canceled -> pending, held, with its counters at 0. False: it is in another state. None: no such task."""
+    """Make a dead or canceled task pending or held again, and reset its counters.
+
+    Return False if the task is in another state, and None if it does not exist.
+    """
     tally = revive_all(execute, [id_], wait=True)
     return None if tally.missing else bool(tally.changed)
 
 
 def run_now(execute: Execute, id_: UUID) -> bool | None:
-    """Make a waiting task due now. False: the task was not scheduled for later. None: there is no such task."""
+    """Make a waiting task due now. Return False if it was not scheduled for later, and None if it does not exist."""
     tally = run_now_all(execute, [id_], wait=True)
     return None if tally.missing else bool(tally.changed)
 
 
 def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """`cancel` for many tasks.
+    """Like `cancel`, but for many tasks.
 
     Args:
         wait: whether to wait for rows that another transaction has locked; a claim or a settle locks them only for a
@@ -194,7 +197,7 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """`revive` for many tasks; `wait` as in `cancel_all`.
+    """Like `revive`, but for many tasks. See `cancel_all` for `wait`.
 
     A revived task that depends on another revived task waits for it again. Call this in a transaction, so that no
     worker claims the task in between.
@@ -206,7 +209,7 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """`run_now` for many tasks; `wait` as in `cancel_all`."""
+    """Like `run_now`, but for many tasks. See `cancel_all` for `wait`."""
     return _change(
         execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
     )
@@ -226,17 +229,17 @@ def change_queue_all(
 
 
 def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int, wait: bool = False) -> Tally:
-    """Give pending and held tasks another priority; `wait` as in `cancel_all`."""
+    """Change the priority of pending and held tasks. See `cancel_all` for `wait`."""
     return _change(execute, _CHANGE_PRIORITY, list(ids), _HAS_ANOTHER_PRIORITY, wait=wait, priority=priority)
 
 
 def put_off_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
-    """Make waiting tasks due in `seconds`, unless they are due later already; `wait` as in `cancel_all`."""
+    """Make waiting tasks due in `seconds`, unless they are already due later. See `cancel_all` for `wait`."""
     return _change(execute, _PUT_OFF, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
 
 
 def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
-    """Delete finished tasks with their attempts, unless other tasks still need them; `wait` as in `cancel_all`.
+    """Delete finished tasks with their attempts, unless other tasks still need them. See `cancel_all` for `wait`.
 
     A DEAD task that is still needed is "discarded": its row stays, but nothing waits for its success any longer.
     """

@@ -29,5 +29,5 @@ RETURNING id
 
 
 def write_checkpoint(execute: Execute, worker: UUID, task: UUID, lease: int, checkpoint: str) -> bool:
-    """running -> running: store a checkpoint. Returns False if the run has lost its lease."""
+    """Store a running task's checkpoint. Return False if the run has lost its lease."""
     return bool(execute(_WRITE, {"id": task, "lease": lease, "worker": worker, "checkpoint": checkpoint}))

@@ -1,4 +1,4 @@
-"""The claim: a worker takes ready tasks.
+"""The statement with which a worker claims ready tasks.
 
 A lane is a pair of queue and priority with pending tasks. The claim scans each lane separately.
 """
@@ -85,8 +85,8 @@ class ClaimView(NamedTuple):
     """Where a claim starts to scan the index. By default it is a full scan.
 
     Args:
-        since: the scan of a lane that is not in `places` starts at this `run_at`. "-infinity": all lanes are scanned
-            from their beginning.
+        since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
+            scanned from their beginning.
         places: the first pending task of each known lane in the last scan, as JSON.
     """
 
@@ -144,10 +144,10 @@ def claim(
     durable: bool = True,
     suspicion: int = REPEATED,
 ) -> Claimed:
-    """pending -> running: claim at most `limit` ready tasks for a worker, and read its commands.
+    """Claim at most `limit` ready tasks for a worker, mark them as running, and read the worker's commands.
 
     Args:
-        limit: 0 only reads the commands.
+        limit: if 0, only the commands are read.
         suspects: how many of the tasks may have a lost run.
         lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
@@ -321,7 +321,7 @@ _START_OF_RUN = """
               {history},
               task.attempted_at IS NULL, {line}, {is_expired}, {is_paused}
 """
-#: `run_at`, `started_at` and `attempted_at` of `Claim`.
+#: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
 #: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever `_parsed` can
 #: derive them.
@@ -436,6 +436,6 @@ def _exclude(text_: str) -> Any:
 
 
 def _tasks_of(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> str:
-    """The ready tasks of the current row of the CTE `lane`, from the position `begins` on."""
+    """Return SQL that selects the ready tasks for the current row of the CTE `lane`, starting at `begins`."""
     tasks = ready.trusted().filter(condition(begins), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority"))
     return compiled(tasks.order_by("run_at", "id"), alias, limit=limit)

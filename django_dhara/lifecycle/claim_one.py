@@ -35,7 +35,7 @@ def claim_one(
     unknown: Collection[str] = (),
     durable: bool = True,
 ) -> list[Claim]:
-    """pending -> running: claim a task that has never failed, if `claim` with these arguments could take it."""
+    """Claim a pending task if it has never failed and `claim` could take it with the same arguments."""
     parameters = {
         "id": task,
         "backend": wanted.backend,

@@ -1,4 +1,4 @@
-"""pending, held -> canceled: tasks that have not started in time."""
+"""Cancels pending and held tasks that have not started in time."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SELECT * FROM decided
 
 
 def expire(execute: Execute, backend: str, *, limit: int) -> list[Decided]:
-    """pending, held -> canceled, for at most `limit` tasks that have not started by their `expires_at`."""
+    """Cancel at most `limit` pending or held tasks that have not started by their `expires_at`."""
     return decide(execute, _EXPIRE, backend=backend, limit=limit)
 
 

@@ -16,7 +16,7 @@ WAITS_AS = f"CASE WHEN {if_present('task', 'line')} IS NULL THEN 'PENDING' ELSE 
 
 @dataclass(slots=True)
 class ClaimNotes:
-    """Extra input and output of a claim that concern held tasks, so that those need no separate statement."""
+    """Information about held tasks that is passed to and from a claim, which saves a separate statement."""
 
     #: The claim skips tasks below this priority, because held tasks take precedence over them.
     lowest_priority: int = -100

@@ -99,7 +99,7 @@ _NONE = (None,) * 8
 def insert(
     execute: Execute, backend: str, parent: UUID | None, tasks: Sequence[NewTask], *, now: datetime | None = None
 ) -> Mapping[str, datetime]:
-    """new -> pending, held. Return each task's enqueue time by id, omitting tasks with a duplicate idempotency key.
+    """Insert pending or held tasks. Return their enqueue times by id, omitting those with a duplicate idempotency key.
 
     Args:
         parent: the task whose run enqueues them.
@@ -121,7 +121,7 @@ def insert(
 def insert_alike(
     execute: Execute, backend: str, parent: UUID | None, like: NewTask, payloads: Mapping[str, str]
 ) -> datetime:
-    """new -> pending, for tasks that differ only in id and payload, and have no idempotency key, limit or expiry."""
+    """Insert pending tasks that differ only in id and payload, and have no idempotency key, limit or expiry."""
     own = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
     now: datetime = execute(_INSERT_ALIKE, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
     return now

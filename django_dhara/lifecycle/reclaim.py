@@ -42,6 +42,6 @@ WHERE mine.id NOT IN (SELECT id FROM chosen) AND task.worker_id IS DISTINCT FROM
 def reclaim(
     execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float, max_lost: int
 ) -> set[tuple[UUID, int]]:
-    """pending -> running: repeat a worker's claims that were undone. Return the runs that could not be reclaimed."""
+    """Repeat a worker's claims that a crash has undone. Return the runs that could not be reclaimed."""
     mine = {"id": array([id_ for id_, _ in leases]), "number": array([number for _, number in leases])}
     return set(execute(_RECLAIM, {**mine, "worker": worker, "lease": lease_seconds, "max_lost": max_lost}))

@@ -34,7 +34,7 @@ class ReaperCheckIn(NamedTuple):
 
     #: The database's time, in seconds since 1970.
     now: float
-    #: Seconds until tasks may be rescued; 0 or less: at once.
+    #: Seconds until tasks may be rescued. If it is 0 or less, they may be rescued immediately.
     grace_seconds: float
     #: Are there runs whose lease has ended?
     has_abandoned: bool
@@ -171,7 +171,7 @@ def rescue(
     limit: int = 500,
     until: float = inf,
 ) -> list[Rescued]:
-    """running -> pending, held, dead or canceled: take back the tasks whose lease has ended.
+    """Take back running tasks whose lease has expired. Each becomes pending, held, dead or canceled.
 
     A worker that still writes heartbeats has one more lease to renew them.
 
@@ -199,7 +199,7 @@ RETURNING task.id
 
 
 def spare(execute: Execute, alias: str, backend: str, *, lease_seconds: float, limit: int = 500) -> int:
-    """running -> running: extend the expired leases of all workers, and return how many there were.
+    """Extend the expired leases of all workers, and return how many there were.
 
     Args:
         lease_seconds: the new length of the leases, counted from now.
@@ -261,7 +261,7 @@ def prune(
     keyed_older_than: float,
     limit: int = 1000,
 ) -> int:
-    """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago. Returns how many.
+    """Delete at most `limit` tasks that ended in `state` at least `older_than` seconds ago, and return the count.
 
     Tasks that others still need are kept. DEAD ones among them are discarded, as by `delete_all`.
 
@@ -309,7 +309,8 @@ def _ages(backend: str, older_than: float, keyed_older_than: float) -> dict[str,
 
 @cache
 def _prune(alias: str, state: State, *, has_links: bool = True) -> str:
-    """Pinned tasks are left out before the limit. Otherwise they could fill every batch."""
+    """Return SQL that locks the tasks to prune. It excludes pinned tasks before the limit is applied, because they
+    could otherwise fill every batch."""
     expired = _expired(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
     rest = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
     return compiled(rest.select_for_update(skip_locked=True), alias, limit="%(limit)s")

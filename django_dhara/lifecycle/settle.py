@@ -36,8 +36,8 @@ from django_dhara.states import (
 class Ending(NamedTuple):
     """One run and how it ended.
 
-    `seconds` is how long the function ran; None if it was not started. `ended` is when it ended, by the worker's
-    monotonic clock; None: just now. During an outage the outcome is settled long after that.
+    `seconds` is how long the function ran, or None if it was not started. `ended` is when it ended, by the worker's
+    monotonic clock, or None for the current time. During an outage, the outcome is settled long after the run ended.
     """
 
     id: UUID
@@ -180,9 +180,10 @@ SELECT nr, state FROM settled
 
 
 def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[Settled]:
-    """running -> completed, pending, held, dead or canceled, for many runs. Results are in the order of `endings`.
+    """Write the outcomes of many runs, and return the results in the order of `endings`.
 
-    The statement that changes the state also counts the failure, interruption or snooze.
+    Each task becomes completed, pending, held, dead or canceled. The same statement counts the failure, interruption or
+    snooze.
 
     Args:
         max_interrupted: the number of interruptions that makes a task DEAD.
@@ -263,7 +264,7 @@ def _columns(ending: Ending, now: float) -> tuple[Any, ...]:
 
 
 def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> State:
-    """running -> completed, in the open transaction of `execute`'s connection.
+    """Mark a running task as completed, in the open transaction of `execute`'s connection.
 
     Raises:
         LeaseLost: the run has lost its lease. The caller must roll back.
@@ -272,7 +273,9 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     before = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
     [answer] = settle(execute, worker, [ending], max_interrupted=1)
     if answer.state is not State.COMPLETED or (State.RUNNING,) not in before:
-        raise LeaseLost(f"task {ending.id} is no longer this run's (lease {ending.lease}); all of it is rolled back")
+        raise LeaseLost(
+            f"task {ending.id} no longer belongs to this run (lease {ending.lease}); its work is rolled back"
+        )
     return answer.state
 
 
@@ -324,7 +327,7 @@ RETURNING task.id, task.lease
 
 
 def start(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
-    """running -> running: store that the functions of these runs are about to be called. Returns those that may start.
+    """Record that the functions of these runs are about to be called, and return the runs that may start.
 
     Only claims with `tells_start` need it. If such a run is lost before this, it does not count as an attempt.
     """
@@ -376,7 +379,7 @@ RENEW = _RENEW
 
 
 def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *, lease_seconds: float) -> Renewal:
-    """running -> running: extend the leases to `lease_seconds` from now, even if they have expired.
+    """Extend the leases to `lease_seconds` from now, even if they have expired.
 
     A run has lost its lease only if the renewal is refused.
     """
@@ -403,7 +406,7 @@ def beat(execute: Execute, worker: UUID) -> None:
 
 
 class Report(NamedTuple):
-    """The progress and the checkpoint of a run, as JSON text. None: no change."""
+    """The progress and the checkpoint of a run, as JSON text. None leaves the stored value unchanged."""
 
     id: UUID
     lease: int
@@ -429,7 +432,7 @@ RETURNING task.id, task.lease
 
 
 def report(execute: Execute, reports: Sequence[Report]) -> set[tuple[UUID, int]]:
-    """running -> running: store progress and checkpoints. Returns the runs whose report was stored."""
+    """Store the progress and checkpoints of running tasks. Return the runs whose report was stored."""
     parameters = {
         "id": [r.id for r in reports],
         "lease": [r.lease for r in reports],

@@ -9,7 +9,7 @@ from __future__ import annotations
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-#: The levels. FIRST: one lost run. REPEATED: several, or one more would make the task DEAD.
+#: The suspicion levels. FIRST means one lost run. REPEATED means several, or that one more would make the task DEAD.
 CLEARED, FIRST, REPEATED = 0, 1, 2
 
 _NAME = "cleared_losses"

@@ -1,4 +1,4 @@
-"""pending -> held: a task that was released waits again, because one of its upstreams was revived."""
+"""Holds a released task again when one of its upstreams is revived."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
 
 
 def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[UUID]) -> None:
-    """pending -> held, for the tasks that were released because some of the given tasks had failed.
+    """Hold the pending tasks that were released because some of the given tasks had failed.
 
     Args:
         revived: tasks that this transaction has revived.
@@ -52,7 +52,7 @@ def wait_again(execute: Execute, revived: Sequence[UUID], unfinished: Sequence[U
 
 
 def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime | None = None) -> None:
-    """pending -> held, for the tasks that were revived together with some of their upstreams.
+    """Hold the pending tasks that were revived together with some of their upstreams.
 
     Args:
         revived: tasks that one statement of this transaction has revived.

@@ -59,7 +59,7 @@ class Burst:
         self.is_over = not found
         self._gives_up_at = min(self._gives_up_at, monotonic() + MAX_WAIT_SECONDS)
         if found and monotonic() >= self._gives_up_at:
-            self._fail(f"tasks that are due have been locked by others for {MAX_WAIT_SECONDS:g} s: {_listed(found)}")
+            self._fail(f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_listed(found)}")
         self._claim_scope.forget()
         return bool(found)
 

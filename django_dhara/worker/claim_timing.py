@@ -62,7 +62,7 @@ class ClaimCoordinator:
         self._runs, self._listening, self._commands = runs, listening, commands
         self.scope, self.taker = ClaimScope(), LimitClaimer(wanted, options.poll_seconds)
         self._claiming = SafeClaimer(worker, wanted, options)
-        #: How many more tasks the worker may claim; None: any number.
+        #: How many more tasks the worker may claim, or None if there is no limit.
         self.tasks_left: int | None = None
         self.is_draining = False
         #: Whether a run was settled, and whether a failed claim may have left tasks assigned to this worker. The code
@@ -81,7 +81,7 @@ class ClaimCoordinator:
         self._was_pending = self._was_in_vain = False
         #: Until this time, the sender of the last notification may commit more tasks without notifying again.
         self._unannounced_until = 0.0
-        #: Has a claim after that time found nothing, and has nothing woken the worker since?
+        #: True if a claim after that time found the queue empty, and the worker has not been woken since.
         self._has_caught_up = False
 
     @property

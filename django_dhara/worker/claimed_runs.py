@@ -76,7 +76,7 @@ class ClaimedRuns:
         self._unknown = UnknownFunctions()
         self._reported_blocked: set[Run] = set()
         self._reported_full = False
-        #: An overdue function blocks the event loop, so that no other `async def` function can run here.
+        #: True if an overdue function blocks the event loop, so that no other `async def` function can run here.
         self.is_stuck = False
         self._outbox: deque[tuple[Run, Outcome | None, announcements.HeldException | None, bool]] = deque()
         #: The exceptions of runs that have ended and are not settled yet.
@@ -178,7 +178,7 @@ class ClaimedRuns:
         return next((run for run in self._runs if run.key == (task, lease)), None)
 
     def to_renew(self, before: float) -> list[Run]:
-        """Runs whose lease ends before this monotonic time."""
+        """Return the runs whose lease ends before the given monotonic time."""
         return [run for run in self._runs if run.lease_ends < before and not run.is_hopeless]
 
     # ------------------------------------------------------------------------------------------------ claiming
@@ -302,7 +302,7 @@ class ClaimedRuns:
         self._stop_function(run)
 
     def cancel(self, run: Run) -> None:
-        """The task was canceled: ask its function to stop."""
+        """Ask the function of a canceled task to stop."""
         run.canceled = True
         self._stop_function(run)
 

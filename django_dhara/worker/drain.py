@@ -30,7 +30,7 @@ class Drain:
         self.is_wanted = False
         #: The number of stop signals received. The second one interrupts the running functions at once.
         self.signals = 0
-        #: When functions are interrupted, by the monotonic clock; None: the drain has not begun.
+        #: When functions are interrupted, by the monotonic clock. It is None until the drain begins.
         self._ends: float | None = None
         self._is_written = False
 

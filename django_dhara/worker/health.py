@@ -86,9 +86,9 @@ class Wanted(NamedTuple):
     """Selects the worker that must be alive. If several workers match, one live worker is enough.
 
     Args:
-        who: its name, its id, or HOST:PID; empty: any.
-        queue: a queue that it serves; empty: any.
-        max_age: the maximum age of its last heartbeat, in seconds; None: its lease.
+        who: the worker's name, id or HOST:PID. If empty, any worker matches.
+        queue: a queue that the worker must serve. If empty, any queue matches.
+        max_age: the maximum age of its last heartbeat, in seconds. Defaults to the length of its lease.
     """
 
     who: str = ""
@@ -153,9 +153,7 @@ def examine(connect: Callable[[str], Execute], chosen: list[DharaBackend], wante
         wanted: the worker to check for, or None to skip the worker and reaper checks.
     """
     if not chosen:
-        return [
-            Finding("settings", False, "TASKS has no DharaBackend whose OPTIONS can be read; run `manage.py check`")
-        ]
+        return [Finding("settings", False, "TASKS has no DharaBackend with valid OPTIONS; run `manage.py check`")]
     found: list[Finding] = []
     for alias in dict.fromkeys(backend.settings.database for backend in chosen):
         of_this = [backend for backend in chosen if backend.settings.database == alias]

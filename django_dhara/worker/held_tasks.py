@@ -40,7 +40,7 @@ PAUSE_RATIO = 20.0
 #: How often a worker declares its limits again, so that their rows are kept.
 DECLARE_SECONDS = 60.0
 
-#: The only statement that a project without limits and flows pays for. It runs once every SWEEP_SECONDS.
+#: In a project without limits and flows, this is the only statement that the sweep runs, once every SWEEP_SECONDS.
 _HAS_SWEEP_WORK = f"""/* dhara:has_held */
 SELECT EXISTS ({FIRST_LANE} OFFSET 0), EXISTS ({PENDING_LIMITED}), EXISTS ({OVERDUE} OFFSET 0), {sweep.HAS_WORK}
 """

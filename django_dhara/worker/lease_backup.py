@@ -38,7 +38,7 @@ AGAIN_SECONDS = 60.0
 
 
 class LeaseBackup:
-    """The worker's side: it shares the started runs with the backup process, and keeps that process running.
+    """Shares the worker's started runs with the backup process, and keeps that process running.
 
     Args:
         options: the worker's options.

@@ -21,7 +21,7 @@ from uuid import UUID
 
 #: When the control loop last ran, by the monotonic clock, which all processes share.
 LOOP_TIMESTAMP = struct.Struct("d")
-#: A run: its task's id, its lease, and when its timeout ends. The rows follow `LOOP_TIMESTAMP`.
+#: Each row holds a run's task id, its lease number, and when it times out. The rows follow `LOOP_TIMESTAMP`.
 ROW = struct.Struct("16sqd")
 #: Sent to the worker, which answers with a byte. A process without a handler ignores this signal.
 SIGNAL = signal.SIGURG

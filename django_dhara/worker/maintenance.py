@@ -76,7 +76,7 @@ class Reaper:
         self._last_contact = monotonic()
         self._grace_ends = self._sweep_at = 0.0
         self._has_table = False
-        #: Until when a rescue is valid, by the database's clock, in seconds since 1970.
+        #: The time at which a rescue statement expires, by the database's clock, in seconds since 1970.
         self._good_until = 0.0
         #: After a shortage, expired leases are renewed instead of rescued, until a pass that began after this time has
         #: completed. 0 means that they are rescued as usual.
@@ -177,7 +177,7 @@ class Pruner:
         self._pause = options.prune_seconds / len(self._jobs)
 
     def tick(self, execute: Execute) -> None:
-        """Delete one batch; the next follows soon while there is more."""
+        """Delete one batch. If more rows remain, schedule the next batch soon."""
         if self._jobs[0](execute) < self.BATCH:
             self._unfinished = [job for job in self._unfinished if job is not self._jobs[0]]
             self._jobs.append(self._jobs.pop(0))
@@ -224,7 +224,7 @@ class TaskPruning:
 
 
 def serve(services: list[Service], options: Options, name: str) -> int:
-    """Run the services on a session of their own until SIGTERM or SIGINT; for a process without a worker.
+    """Run the services in a process that has no worker, on their own session, until SIGTERM or SIGINT.
 
     Returns:
         The exit code.
@@ -273,7 +273,7 @@ def record_jobs(options: Options) -> list[Callable[[Execute], int]]:
 
 
 def prune(execute: Execute, *, alias: str, backend: str, options: Options, state: State, seconds: float) -> int:
-    """Delete one batch; returns how many tasks."""
+    """Delete one batch of tasks and return the count."""
     return lifecycle.prune(
         execute,
         alias,
@@ -338,7 +338,7 @@ SELECT count(*) FROM gone
 
 
 def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
-    """Delete one batch of bulk changes; returns how many.
+    """Delete one batch of bulk changes and return the count.
 
     After its last step, a bulk change is kept for the longest retention period of finished tasks, and for at least a
     day. This protects a change that is still running, or whose result is about to be read. Does nothing until migration
@@ -376,7 +376,7 @@ def _prune_by_time(execute: Execute, table: str, key: str, time: str) -> int:
 
 
 def prune_events(execute: Execute) -> int:
-    """Delete one batch of expired events; returns how many."""
+    """Delete one batch of expired events and return the count."""
     return _prune_by_time(execute, "dhara_event", "id", "kept_until")
 
 

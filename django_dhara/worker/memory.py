@@ -41,7 +41,8 @@ def available() -> int | None:
 
 
 def _left_in_group(group: Path, limit_file: str, field: str) -> int | None:
-    """Cached files do not count as used, since the kernel drops them before it kills a process."""
+    """Return the bytes left under a cgroup's limit. Cached files do not count as used, since the kernel drops them
+    before it kills a process."""
     limit, used = _find(group / limit_file, r"(\d+)"), _find(group / "memory.stat", rf"{field} (\d+)")
     return int(limit) - int(used) if limit and used else None
 

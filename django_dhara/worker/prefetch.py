@@ -114,7 +114,7 @@ class KindShare:
     """
 
     def __init__(self) -> None:
-        #: The share of coroutines among the tasks claimed lately; None: nothing was claimed yet.
+        #: The share of coroutines among recently claimed tasks, or None if nothing has been claimed yet.
         self._share: float | None = None
 
     def brought(self, coroutines: int, total: int) -> None:

@@ -72,7 +72,7 @@ class SafeClaimer:
                 self._one_by_one = demand.limit if error.is_overdue else 0
                 raise
         found = claim(limit=1, with_contents=False)
-        self._one_by_one -= len(found.claims)  # no claim: the row may still be locked by the claim that failed
+        self._one_by_one -= len(found.claims)  # if none was found, the failed claim may still have the row locked
         return found._replace(claims=[claimed for claimed in found.claims if self._read(execute, claimed)])
 
     def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
@@ -99,7 +99,7 @@ class SafeClaimer:
         return [claimed for claimed in claims if self._read(execute, claimed)]
 
     def _read(self, execute: Execute, claimed: Claim) -> bool:
-        """Read the task's contents into the claim; False if the task was postponed instead."""
+        """Read the task's contents into the claim. Return False if the task was postponed instead."""
         is_read = False
         if self._reading != claimed.id:
             self._reading = claimed.id

@@ -57,7 +57,7 @@ class Scheduler:
         self._lines: dict[DueSchedule, str | None] = {}
 
     def tick(self, execute: Execute) -> None:
-        """Take one batch of slots; the next follows at once while there is more."""
+        """Enqueue the tasks for one batch of due slots. If more are due, the next batch follows immediately."""
         if not self._has_declared and not self._declare(execute):
             return
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
@@ -68,7 +68,8 @@ class Scheduler:
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._lines, self.is_waiting = {}, False
-            renames.follow(execute, self._backend.alias)  # before the old name's row is due: it is not paused
+            # Follow renames now, because the row with the old name is not paused and could become due.
+            renames.follow(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
     def _declare(self, execute: Execute) -> bool:
@@ -83,7 +84,7 @@ class Scheduler:
         return True
 
     def _take(self, execute: Execute, now: datetime) -> float:
-        """Take one batch of slots. Returns the seconds until the next try."""
+        """Enqueue the tasks for one batch of due slots, and return the seconds until the next attempt."""
         alias = self._backend.alias
         schedules = tick.due(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known = [each for each in schedules if registry.known(each.function) is not None]

@@ -24,7 +24,7 @@ Job = Callable[[Execute], Iterable[T]]
 
 #: If no second session can be opened, the control loop settles alone for this many seconds.
 SESSION_RETRY_SECONDS = 5.0
-#: The current job and the next one, so that the thread does not wait for the control loop.
+#: The thread holds its current job and the next one, so that it does not wait for the control loop.
 MAX_JOBS = 2
 
 

@@ -15,7 +15,7 @@ class UnknownFunctions:
     """The paths of the functions that this worker could not import."""
 
     def __init__(self) -> None:
-        #: Until when each function is excluded from claims, by the monotonic clock.
+        #: The time until which each function is excluded from claims, by the monotonic clock.
         self._until: dict[str, float] = {}
 
     def add(self, path: str, reason: BaseException | None) -> None:
