@@ -46,12 +46,12 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
 
-#: Rows in one INSERT. Larger statements are no faster: the time is spent on the rows.
+#: The maximum number of rows per INSERT. Larger statements are no faster, because the cost per row dominates.
 CHUNK = 1000
 
 
 class AliasWarning(RuntimeWarning):
-    """A task is enqueued while a transaction is open on another database only: it will not roll back with that one."""
+    """The only open transaction is on another database, so rolling it back will not undo the enqueue."""
 
 
 class Enqueued(Sequence[TaskResult]):
@@ -184,7 +184,7 @@ def warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
         if other.in_atomic_block:
             warnings.warn(
                 f"A transaction is open on {other.alias!r}, but this task is enqueued on {connection.alias!r}: "
-                f"it will not roll back with it. Open the transaction with atomic(using={connection.alias!r}).",
+                f"a rollback will not undo the enqueue. Use atomic(using={connection.alias!r}).",
                 AliasWarning,
                 stacklevel=_level_of_caller(),
             )
@@ -371,7 +371,7 @@ _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
 def _committed(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
-    It runs as an `on_commit` callback: an `atomic()` block that ended without an exception does not prove a commit.
+    This is an `on_commit` callback, because leaving an `atomic()` block without an error does not guarantee a commit.
     """
     for row in rows:
         row.committed = True

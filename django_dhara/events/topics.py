@@ -115,7 +115,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
         if when not in ENDS:
             raise InvalidTask(f"on({what.module_path}, …) takes one of {', '.join(ENDS)}, not {when!r}.")
         if subscriber.module_path == what.module_path:
-            raise InvalidTask(f"{what.module_path} cannot follow its own end: it would never stop.")
+            raise InvalidTask(f"{what.module_path} cannot subscribe to itself: it would run forever.")
         if any(limit.per for limit in subscriber.limits):
             raise InvalidTask(
                 f"{subscriber.module_path} only receives a task result, so its limits cannot have per=..."

@@ -4,7 +4,7 @@
     inputs.py      passes the results of other tasks as arguments
     links.py       the rows that record which task waits for which
     link_tasks.py  inserts the links of new tasks
-    release.py     held -> pending or canceled: the statement that ends a wait
+    release.py     the statement that releases or cancels a waiting task
     advance.py     updates links and releases tasks when their upstreams have ended
     follow_up.py   advances flows after an enqueue or an operator's change has committed
     sweep.py       periodically advances the flows that were missed

@@ -18,9 +18,10 @@ BATCH = 1000
 
 
 class Advance:
-    """The remaining work, done one statement at a time because a cancellation can spread to any number of tasks.
+    """Tracks the work that remains to advance some flows.
 
-    The object is truthy while there is more to do.
+    The work is done one statement at a time, because a cancellation can spread to any number of tasks. The object is
+    truthy while there is more to do.
 
     Args:
         ended: tasks and sets that may have ended.

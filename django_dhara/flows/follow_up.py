@@ -1,4 +1,4 @@
-"""The work after a change to tasks has committed: wakes workers, sends signals and advances flows."""
+"""Wakes workers, sends signals and advances flows after a change to tasks has been committed."""
 
 from __future__ import annotations
 

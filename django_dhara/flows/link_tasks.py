@@ -116,7 +116,10 @@ WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = 
 
 
 def _look_at_commit(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()) -> None:
-    """Check for finished upstreams after the commit, since one that ends before it cannot see the new links."""
+    """Check for finished upstreams after the commit.
+
+    An upstream that ends before the commit cannot see the new links, so it does not update them.
+    """
     transaction.on_commit(partial(_look, database, owners, without_links, parts), using=database, robust=True)
 
 

@@ -22,7 +22,7 @@ CHANNEL = "dhara ended"
 #: check has to scan many dead index entries, so a statement for only a few tasks skips it.
 ANY_FAILED = f"""(cardinality(%(id)s::uuid[]) < 100 OR (
     SELECT true FROM dhara_link WHERE status IN ({DEAD}, {CANCELED}) ORDER BY status LIMIT 1) IS NOT NULL)"""
-#: SQL: was the row `task` canceled, discarded or deleted?
+#: An SQL condition that is true if the row `task` was canceled, discarded or deleted.
 WILL_NEVER_SUCCEED = f"(coalesce(task.state, 'CANCELED') = 'CANCELED' OR task.reason = '{DISCARDED}')"
 
 

@@ -167,7 +167,7 @@ class Flow:
         return count
 
     def revive(self) -> int:
-        """Retry its dead and canceled tasks, and return how many. Tasks that have not run yet wait for them again."""
+        """Retry the dead and canceled tasks, and return their number. Tasks that have not run wait for them again."""
         from django_dhara.lifecycle.change import HAS_NO_COPY
         from django_dhara.lifecycle.wait_again import wait_again
 

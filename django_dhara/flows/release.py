@@ -99,7 +99,10 @@ SELECT * FROM decided
 
 
 def release(execute: Execute, ids: Sequence[UUID]) -> list[Decided]:
-    """held -> pending or canceled, for the given tasks whose wait is over. A limited task stays HELD for its limits."""
+    """Release (HELD to PENDING) or cancel each of these tasks whose wait is over.
+
+    A released task that has limits stays HELD until they allow it to start.
+    """
     return decide(execute, _RELEASE, id=array(ids))
 
 
@@ -117,5 +120,5 @@ SELECT * FROM decided
 
 
 def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[Decided]:
-    """held -> canceled, for parts that wait for their own step."""
+    """Cancel these HELD parts, which are waiting for their own step."""
     return decide(execute, _BREAK_CYCLE, id=array(parts))

@@ -27,10 +27,11 @@ START: SweepCursor = [0, _NIL_ID, _NIL_ID]
 
 _UNFINISHED = f"SELECT * FROM dhara_link WHERE status < {COMPLETED} {{}} ORDER BY status, owner_id, upstream_id LIMIT"
 _AWAITING = f"SELECT id FROM dhara_task WHERE {AWAITING} {{}} ORDER BY id LIMIT"
-#: Is there anything to sweep?
+#: An SQL condition that is true if there is anything to sweep.
 HAS_WORK = f"EXISTS (({_UNFINISHED.format('')} 1) OFFSET 0) OR EXISTS (({_AWAITING.format('')} 1) OFFSET 0)"
 
-#: Deletes orphaned links too: those whose owner is neither a task nor a set that something waits for.
+#: Reads the next slice of links. It also deletes orphaned links, whose owner is neither an existing task nor a set that
+#: something waits for.
 _LINKS = f"""/* dhara:sweep_links */
 WITH slice AS MATERIALIZED (
     {_UNFINISHED.format("AND (status, owner_id, upstream_id) > (%(status)s, %(owner)s::uuid, %(upstream)s::uuid)")}

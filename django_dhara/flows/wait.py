@@ -109,7 +109,7 @@ class Watch:
             return False
 
     def _read(self) -> tuple[bool, str]:
-        """Whether the task has ended, and its queue."""
+        """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
             part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
             self._last_seen = f"its part {part.id} is {part.state}" if part else f"it is {state}"

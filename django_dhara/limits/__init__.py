@@ -7,7 +7,7 @@ rules.py         the limits that the code declares, and which of them apply
 overrides.py     the numbers and pauses that are set at run time
 capacity.py      counts how many more tasks may start under each key
 fairness.py      the round-robin order in which a worker serves the waiting tasks
-claim.py         held -> running: the statement that starts limited tasks
+claim.py         the statement that claims limited tasks
 claimer.py       finds and claims limited tasks for one worker
 rate_tokens.py   `Rate.take()` and `throttle()`, for running functions
 token_waiter.py  reserves a token for a waiting function, and returns it if it is not used

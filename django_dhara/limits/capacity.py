@@ -19,8 +19,8 @@ from django_dhara.limits.keys import key_of, keys_of, split
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
-#: Without `burst`, a bucket holds this many seconds' worth of tokens. A worker can also be this late without losing
-#: tokens.
+#: Without `burst`, a bucket holds this many seconds' worth of tokens. This is also how late a worker can be before
+#: tokens go to waste.
 SLACK_SECONDS = 0.05
 
 #: The current number of tokens in the row `known`. The query must provide `per_second` and `capacity`. `least` ignores
@@ -30,7 +30,8 @@ TOKENS = """least(capacity, known.tokens
 #: A row is deleted an hour after its bucket is full again, which is assumed to take ten years at most.
 KEPT_UNTIL = """greatest(known.kept_until, statement_timestamp() + make_interval(
         secs => 3600 + least(coalesce((capacity - least(known.tokens - 1, 0)) / per_second, 0), 3e8)))"""
-#: The overrides of the given keys, their limits and a function, as one string, so that `take` can detect a change.
+#: Selects the overrides that apply to the given keys, to their limits and to the function. The result is a single
+#: string, so that the claim statement can easily detect a change.
 OVERRIDES = f"""
     SELECT coalesce(json_agg(json_build_array(is_function, name, value, number, {PAUSED},
                                               extract(epoch FROM paused_until), reason) ORDER BY id), '[]')::text
@@ -219,7 +220,7 @@ class Capacities(dict[str, KeyCapacity]):
             execute(_REWIND, {**self._asked, "key": array(self._ahead)})
 
     def parameters(self, keys: Sequence[str]) -> dict[str, Any]:
-        """Return the parameters with which `take` checks that this state is still current and updates the keys."""
+        """Return the parameters that the claim statement needs to detect a stale read and to update the keys."""
         rooms = [self[key] for key in keys]
         return {
             **self._asked,

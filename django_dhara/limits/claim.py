@@ -25,7 +25,7 @@ from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 #: row.
 VALID_SECONDS = 60
 
-#: NULL for a task that is not a suspect.
+#: A task's suspicion level, or NULL if the task is not a suspect.
 _SUSPICION = f"CASE WHEN lost > 0 THEN nullif({level_of('dhara_task')}, {CLEARED}) END"
 _MAY_START = f"""run_at <= statement_timestamp()
         AND (lost = 0 OR (%(suspects)s > 0 AND {level_of("dhara_task")} <= %(suspicion)s::int))
@@ -110,7 +110,7 @@ class ClaimOutcome(NamedTuple):
 def take(
     execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Capacities, terms: ClaimSettings
 ) -> ClaimOutcome:
-    """held -> running: claim the first tasks of the given lines.
+    """Claim the first tasks of the given lines, changing them from HELD to RUNNING.
 
     Args:
         shares: the maximum number of tasks to claim from each line, from `share_out()`.
@@ -141,5 +141,5 @@ RETURNING 1
 
 
 def hold_again(execute: Execute, backend: str, *, limit: int) -> int:
-    """pending -> held: correct limited tasks that are PENDING and so occupy a slot. Returns how many there were."""
+    """Move limited tasks from PENDING, where they occupy a slot, back to HELD. Returns how many were moved."""
     return len(execute(_HOLD_AGAIN, {"backend": backend, "limit": limit}))

@@ -101,7 +101,10 @@ class LimitClaimer:
         return self.is_needed and (not self._wakes_at or min(times, default=inf) < monotonic() + seconds)
 
     def keep_rules(self, seconds: float) -> None:
-        """Keep the current rules for `seconds`: after an outage, the workers that declared them seem dead at first."""
+        """Keep the current rules for `seconds`.
+
+        Right after an outage, the workers that declared them appear to be dead, so the rules would be dropped.
+        """
         self._keeps_rules_until = monotonic() + seconds if self._rules else 0.0
 
     def wake(self) -> None:
@@ -186,7 +189,8 @@ class LimitClaimer:
         _put_back(turns, rooms, waiting + served)
         if taken.missed:
             turns.skip_ahead()
-        for claim in taken.claims:  # drop the keys without a rule (module not imported yet), so that `admit` notices
+        # A key has no rule if its module is not imported yet. Drop such keys, so that `admit` sees they are missing.
+        for claim in taken.claims:
             claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
         return taken.claims
 
@@ -205,7 +209,10 @@ def _rank(turns: RoundRobin) -> tuple[int, float]:
 
 
 def _put_back(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
-    """Return lines to the rotation. A full key with `per` blocks only its lines; one without blocks the whole lane."""
+    """Return lines to the rotation.
+
+    A full key with a `per` value blocks only the lines that use it. A full key without one blocks the whole lane.
+    """
     if rooms.pause:
         turns.close("", rooms.pause.seconds)
     for line in lines:

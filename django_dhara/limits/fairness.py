@@ -1,4 +1,4 @@
-"""The order in which a worker serves the lines of one lane. This is only a plan: `take` checks everything again.
+"""The order in which a worker serves the lines of one lane. This is only a plan: the claim rechecks everything.
 
 Lines are served round-robin, so a long line does not delay a short one. A line whose key is full is set aside but keeps
 its position. It comes back when one of this worker's tasks frees the key, when the key's waiting time is over, or after
@@ -114,7 +114,7 @@ class RoundRobin:
         return min((due_in for due_in, _ in found if due_in > 0), default=inf)
 
     def add(self, line: str) -> None:
-        """Add a new line at the back. A line from `pop` keeps its position unless it was served."""
+        """Add a new line at the back. A line returned by `pop` keeps its position unless it was served."""
         if line not in self._known:
             heappush(self._next, (self._remember(line), line))
 

@@ -46,7 +46,7 @@ def keys_of(line: str) -> list[str]:
 
 
 def value_of(given: object) -> str:
-    """Convert a `per` value to its text in a key. 7 and "7" give the same text, and so does converting twice."""
+    """Convert a `per` value to its text in a key. 7 and "7" give the same text. The conversion is idempotent."""
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
         text = json.dumps(text)

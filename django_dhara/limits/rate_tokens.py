@@ -134,7 +134,7 @@ def throttle_seconds(delay: object) -> float:
 
 
 def _retry_after(header: str) -> float:
-    """The header is a number of seconds or an HTTP date, which is always in UTC. Any other text gives NaN."""
+    """Parse a Retry-After header: seconds, or an HTTP date (always in UTC). Returns NaN for any other text."""
     with suppress(ValueError):
         return float(header)
     with suppress(ValueError, OverflowError):
@@ -144,7 +144,10 @@ def _retry_after(header: str) -> float:
 
 
 def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
-    """Return the keys to throttle. Rates are preferred over other limits, and among those, the ones with `per`."""
+    """Return the keys to throttle.
+
+    If the task has rates, only they are considered. If any of the remaining limits have `per`, only those are used.
+    """
     chosen = [limit for limit in limits if limit.seconds] or limits
     names = {limit.name for limit in [limit for limit in chosen if limit.per] or chosen}
     return [key for key in keys_of(line) if split(key)[0] in names]

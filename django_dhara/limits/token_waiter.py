@@ -33,7 +33,10 @@ BACK_OFF_SECONDS = 4.0
 
 
 class Token(NamedTuple):
-    """A reserved token and when it is due: `due` is Unix time on the database's clock, `due_here` is monotonic time."""
+    """A reserved token and when it is due.
+
+    `due` is Unix time on the database's clock. `due_here` is the same moment on this process's monotonic clock.
+    """
 
     due: float
     due_here: float
@@ -87,7 +90,8 @@ class Waiter:
         if room.opens_in > patience:
             return room.opens_in
         self._factor = _draw_factor()
-        if room.opens_in > left_in_run:  # wake at the run's timeout; once overdue, wait until a token is free
+        if room.opens_in > left_in_run:
+            # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
             return max(left_in_run or room.opens_in, PAUSE_SECONDS)
         back_off = min(room.opens_in, BACK_OFF_SECONDS) * random.uniform(0.5, 1)
         return max(room.opens_in - bound * self._factor, back_off, PAUSE_SECONDS)

@@ -6,7 +6,7 @@
     times.py        calculates when a schedule is due
     define.py       stores schedules that are declared in code, set at run time or created in the admin
     owners.py       distinguishes the schedules of the HTTP API from those of `schedules.set()`
-    renames.py      keeps one schedule when a function is renamed
+    renames.py      prevents duplicate schedules when a function is renamed
     change.py       the statements that pause, resume, run and remove a schedule
     tick.py         enqueues the tasks of the slots that are due
     slots.py        stores a task's slot in its metadata

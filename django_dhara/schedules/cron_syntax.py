@@ -156,7 +156,10 @@ def warnings_of(line: str) -> list[str]:
 
 
 def _long_step(field: Field, text: str, parsed: CronSim) -> str:
-    """Warn about a long step, which restarts in each cycle: `*/7` has almost equal gaps, but `*/45` does not."""
+    """Warn about a step that is long enough to give uneven gaps.
+
+    Counting restarts in each cycle. For minutes, `*/7` still gives almost equal gaps, but `*/45` does not.
+    """
     found = _STEP.fullmatch(text)
     if found is None:
         return ""

@@ -269,8 +269,8 @@ def write_declared(execute: Execute, backend: str) -> None:
         define(execute, backend, definitions)
     except ScheduleError as error:
         problems.append(str(error))
-    # A rejected schedule keeps its existing row. Unprintable names are left out: PostgreSQL may be unable to store
-    # them.
+    # A rejected schedule keeps its existing row.
+    # Unprintable names are left out, because PostgreSQL may be unable to store them.
     kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
     execute(_END, {"backend": backend, "function": registry.imported(backend), "name": kept})
     if problems:

@@ -141,7 +141,7 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
         raise ScheduleError(f"{error}.") from None
     zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
     if len(zones) > 1:
-        raise ScheduleError(f"{line!r} has its own time zone, which is not {tz!r}: give only one of them.")
+        raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: give only one of them.")
     return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_checked(**options))
 
 
@@ -309,7 +309,10 @@ def _zone_names() -> dict[str, str]:
 
 
 def _offset_hint(name: str) -> str:
-    """`UTC+2` is not accepted, because POSIX reads it as two hours behind UTC, and most people as two hours ahead."""
+    """Suggest a zone name to use instead of an offset such as `UTC+2`.
+
+    Offsets are rejected as ambiguous: POSIX reads `UTC+2` as two hours behind UTC, but most people mean ahead.
+    """
     offset = re.fullmatch(r"(?:UTC|GMT)? ?([+-][0-9]{1,2})(?::?00)?", name, re.IGNORECASE)
     hours = int(offset[1]) if offset else 0
     if not hours or not -12 <= hours <= 14:

@@ -1,4 +1,4 @@
-"""Keeps one schedule when a function with a schedule in code is renamed with `aliases=`.
+"""Prevents duplicate schedules when a function that declares a schedule is renamed with `aliases=`.
 
 The name of such a schedule contains the name of its function, so its row is renamed, keeping its next slot, its pause
 and its history. If a worker of the old release starts later, it recreates the old row. New workers merge the two rows
@@ -73,7 +73,7 @@ SELECT id FROM removed
 
 
 def declared_name(function: str, recurrence: Recurrence) -> str:
-    """The name of a schedule in code."""
+    """Return the name under which a schedule declared in code is stored."""
     return f"{function} {recurrence.name}".strip()
 
 

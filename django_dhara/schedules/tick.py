@@ -69,7 +69,7 @@ def has_table(execute: Execute) -> bool:
 
 
 def next_due_time(execute: Execute, backend: str, unknown: Collection[str] = ()) -> tuple[datetime, datetime | None]:
-    """Return the time of the database, and when the next schedule is due.
+    """Return the database's current time, and when the next schedule is due.
 
     Args:
         unknown: the paths of functions that this process does not have. Their slots are left to other workers.

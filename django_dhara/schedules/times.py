@@ -148,9 +148,9 @@ class Period(NamedTuple):
     start: datetime
     end: datetime
     offset: timedelta
-    #: `shown` is the wall-clock time at `start`. `pending` is the earliest wall-clock time at which a fixed time has
-    #: not had its slot yet.
+    #: The wall-clock time at `start`.
     shown: datetime
+    #: For cron lines with a fixed time: the earliest wall-clock time that earlier periods have not covered.
     pending: datetime
 
     def first(self, is_fixed: bool) -> datetime:
@@ -166,13 +166,13 @@ class Period(NamedTuple):
 
 
 def _periods(zone: tzinfo, moment: datetime) -> Iterator[Period]:
-    """The period of this moment, and those after it."""
+    """Yield the period that contains `moment`, and then all later ones."""
     for year in range(moment.year, END_OF_TIME.year):
         yield from (period for period in _year(zone, year) if period.end > moment)
 
 
 def _periods_back(zone: tzinfo, moment: datetime) -> Iterator[Period]:
-    """The period of this moment, and those before it."""
+    """Yield the period that contains `moment`, and then all earlier ones, newest first."""
     for year in range(moment.year, BEGINNING.year - 1, -1):
         yield from (period for period in reversed(_year(zone, year)) if period.start <= moment)
 

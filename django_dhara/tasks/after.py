@@ -43,7 +43,7 @@ LINKED_LATER = After(sets=(TaskSet(()),))
 
 
 class EmptyStage(list[Any]):
-    """The result of `enqueue_many()` with no calls. A task that waits for it inherits the upstreams of that call."""
+    """The result of `enqueue_many([], after=...)`. A task that waits for it waits for that `after` instead."""
 
     def __init__(self, upstreams: After) -> None:
         super().__init__()
@@ -86,7 +86,7 @@ def _id_of(given: object) -> str:
     try:
         return str(UUID(str(given)))
     except ValueError:
-        raise InvalidTask(f"after: {given!r} is not the id of a task of django_dhara.") from None
+        raise InvalidTask(f"after: {given!r} is not a django_dhara task id.") from None
 
 
 MARK = "result of"

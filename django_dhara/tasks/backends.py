@@ -74,8 +74,10 @@ def our_backend(alias: str) -> DharaBackend:
 
 
 def backend_class() -> type[DharaBackend]:
-    """Import `DharaBackend` lazily, because its module imports this one. Used for `isinstance` and as a signal
-    sender."""
+    """Return `DharaBackend`, for `isinstance` checks and as a signal sender.
+
+    It is imported lazily, because its module imports this one.
+    """
     from django_dhara.backend import DharaBackend
 
     return DharaBackend

@@ -43,13 +43,13 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
         return []
     aliases = {call.task.backend for call in calls}
     if len(aliases) > 1:
-        raise ValueError(f"enqueue_many takes calls of one backend, not of {', '.join(sorted(aliases))}.")
+        raise ValueError(f"enqueue_many needs all calls to use one backend, but got {', '.join(sorted(aliases))}.")
     backend: DharaBackend = backend_of(calls[0].task)
     return backend.enqueue_many(calls)
 
 
 def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
-    """Return the calls as a list. If an item is not a `Call`, raise a TypeError that names the function `place`."""
+    """Return the calls as a list. Raises TypeError for any other item. `place` names the caller in the message."""
     given: object = calls
     found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
     for call in found:

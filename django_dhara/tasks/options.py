@@ -40,8 +40,10 @@ class UniqueOption:
 
 
 class Delay(timedelta):
-    """The type of `Task.delay`. In Celery `delay` is a method, so calling it raises an error that suggests
-    `enqueue`."""
+    """The type of `Task.delay`.
+
+    Celery users expect `delay` to be a method, so calling it raises an error that suggests `enqueue`.
+    """
 
     def __call__(self, *args: Any, **kwargs: Any) -> Never:
         raise TypeError(

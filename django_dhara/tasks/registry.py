@@ -110,7 +110,7 @@ def queues(backend: str) -> set[str]:
 
 
 def loaded() -> set[tuple[str, str, str]]:
-    """Backend, default queue and path of each task whose module is already imported. It imports nothing."""
+    """Return (backend, default queue, path) for each task whose module is already imported. Imports nothing."""
     return {(task.backend, task.queue_name, path) for path, task in list(_tasks.items())}
 
 

@@ -44,7 +44,7 @@ def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
 
 
 def _chosen(equal: list[Row]) -> Row:
-    """Of several equal calls, return the one whose arguments are used: the last that replaces, or else the first."""
+    """Choose which of several equal calls supplies the arguments: the last with `replace=True`, or else the first."""
     return next((row for row in reversed(equal) if row.replaces), equal[0])
 
 
@@ -83,7 +83,7 @@ def _covers(
 
 
 def extend_new(execute: sql.Execute, rows: Sequence[Row]) -> None:
-    """After a bulk insert, give each new unique task the latest expiry among the equal calls that it stands for."""
+    """After a bulk insert, give each new unique task the latest expiry of all the calls that were merged into it."""
     for equal in by_key(rows).values():
         row = _chosen(equal)
         if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):

@@ -30,7 +30,7 @@ class ExistingTask(NamedTuple):
     """The newest task with a given key.
 
     Attributes:
-        is_alive: new calls count as duplicates of this task, and `find` has locked it if asked to.
+        is_alive: whether new calls count as duplicates of this task. If so, `find(lock=True)` has locked it.
         is_waiting: the task has not started.
         patience: how many seconds the task may be overdue before a new task takes over its key.
         expires: the task has an expiry time.
@@ -47,8 +47,8 @@ class ExistingTask(NamedTuple):
 
 #: A task that was claimed and then handed back still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
-#: A running task has the same first limit key. In that case the task is overdue because of its limit, and not because
-#: enqueues keep it locked.
+#: Whether a running task has the same first limit key. If so, the waiting task is overdue because of its limit, and not
+#: because enqueues keep it locked.
 _IS_BEHIND_A_RUN = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""

@@ -304,7 +304,7 @@ def test_a_retry_does_not_expire():
     ("mistake", "words"),
     [
         (lambda: echo.using(after=echo.bind()), "Enqueue it first"),
-        (lambda: echo.using(after="7"), "'7' is not the id"),
+        (lambda: echo.using(after="7"), "'7' is not a django_dhara task id"),
         (lambda: echo.using(when="failed"), "not 'failed'"),
         (lambda: echo.using(when="dead").enqueue(), "add after="),
         (lambda: echo.using(after=uuid4()).enqueue(), "cannot be waited for"),
