@@ -1,8 +1,8 @@
 """The counters of a process since its start, as metric families. `telemetry.counters` and the worker's `stats.Recorder`
 hold the values.
 
-Where the labels are known in advance, a counter is 0 before its first event, because Prometheus cannot see the increase
-to a first value."""
+Where the labels are known in advance, a counter is reported as 0 before its first event. Otherwise, Prometheus would
+miss the first increase."""
 
 from __future__ import annotations
 

@@ -212,9 +212,9 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     ),
 }
 
-#: The index is looked up by name, because a partitioned or renamed one is not ours. Unknown values are missing, not 0:
-#: row counts if the server does not track them, and the oldest snapshot if some sessions are hidden, unless a visible
-#: one is old anyway.
+#: The index is looked up by name, because a partitioned or renamed one is not ours. Unknown values are omitted rather
+#: than reported as 0. Row counts are unknown if the server does not track them. The oldest snapshot is unknown if some
+#: sessions are hidden, but it is still reported if a visible session is already old.
 _TABLES = f"""/* dhara:metrics_tables */
 SELECT 'dhara_table_rows', kind, n FROM pg_stat_user_tables
 CROSS JOIN LATERAL (VALUES ('live', n_live_tup), ('dead', n_dead_tup)) AS tuple(kind, n)

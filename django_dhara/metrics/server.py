@@ -19,7 +19,7 @@ from prometheus_client.exposition import choose_encoder
 from django_dhara.metrics.families import ProcessFamilies, WorkerFamilies
 from django_dhara.worker import Worker
 
-#: After this time without an iteration the control loop counts as hung. Its statements have shorter time limits.
+#: The control loop is considered hung after this long without an iteration. Its statements have shorter time limits.
 HUNG_SECONDS = 30.0
 #: Time limit for a client to send its request.
 REQUEST_SECONDS = 10.0

@@ -55,7 +55,7 @@ def order_of(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
 def decode(
     args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
-    """The arguments that a function gets, from those in a row with this metadata."""
+    """Decode a row's stored arguments into those that the function receives."""
     named, *backwards = _order.restored([dict(kwargs), *reversed(args)], (metadata or {}).get(_facts.ORDER))
     return _lookup.decode(backwards[::-1]), {_RECEIVED.get(key, key): _lookup.decode(x) for key, x in named.items()}
 

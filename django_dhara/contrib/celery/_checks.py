@@ -73,7 +73,9 @@ def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
     soft, hard = _options.setting(task, "soft_time_limit"), _options.setting(task, "time_limit")
     if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
         message = f"The soft_time_limit of {task.name} ({soft}) is above its time_limit ({hard}). Celery refuses that."
-        yield Warning(message, hint="Lower soft_time_limit. Until then, both end at time_limit.", id="dhara.W131")
+        yield Warning(
+            message, hint="Lower soft_time_limit. Until then, both limits fire at time_limit.", id="dhara.W131"
+        )
     if hard and not soft and getattr(task.on_failure, "__func__", None) is not Task.on_failure:
         message = f"on_failure of {task.name} is not called if the task exceeds its time_limit. Celery 5.7 calls it."
         hint = "Set a lower soft_time_limit, or use link_error or @django_dhara.on(task.native, 'dead')."
@@ -92,7 +94,7 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
         yield Warning(message, hint="Remove rate_limit.", id="dhara.W102")
     elif rate:
         yield Warning(
-            f"The rate_limit of {task.name} ({limit}) counts over all workers together, not for each worker.",
+            f"The rate_limit of {task.name} ({limit}) is shared by all workers instead of applying to each one.",
             hint="Multiply it by your number of Celery workers if you need the same total. "
             "Then add 'dhara.W130' to SILENCED_SYSTEM_CHECKS.",
             id="dhara.W130",
@@ -101,7 +103,7 @@ def _check_rate(task: Task) -> Iterator[CheckMessage]:
 
 def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for old, new in app.conf.outdated().items():
-        message = f"The setting {old} counts here and in Celery 5.7, but Celery 5.6 ignores it."
+        message = f"The setting {old} is honored here and in Celery 5.7, but Celery 5.6 ignores it."
         yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
     needless = []
     for name, spelling in sorted(app.conf.given().items()):
@@ -117,7 +119,7 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     if needless:
         yield Warning(
             f"django_dhara does not read these settings: {', '.join(needless)}.",
-            hint="Remove those that only Celery reads, once you no longer need the way back.",
+            hint="Remove those that only Celery reads, once you are sure that you will not switch back.",
             id="dhara.W104",
         )
 

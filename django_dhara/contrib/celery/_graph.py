@@ -86,7 +86,7 @@ def _role(metadata: dict[str, Any]) -> Any:
 
 
 def _waiters(task: UUID) -> set[UUID]:
-    """The tasks that wait for this one, or for a task or a set of which it is a part."""
+    """The tasks that wait for this one, or for any task or set that contains it."""
     waiters, wholes = set(), {task}
     while wholes:
         owners = _owners(wholes)

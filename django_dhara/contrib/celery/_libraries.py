@@ -87,14 +87,14 @@ def _receivers(signal: object) -> Iterator[Any]:
 def _check_readers_of_celery() -> Iterator[CheckMessage]:
     if apps.is_installed("celery_progress") or "celery_progress.views" in sys.modules:
         yield Warning(
-            "The views of celery-progress read Celery's result backend, which has no task of django_dhara.",
+            "The views of celery-progress read Celery's result backend, which does not contain django_dhara's tasks.",
             hint=f"{_STAND_IN}.",
             id="dhara.W112",
         )
     has_urls = apps.is_installed("health_check") and getattr(settings, "ROOT_URLCONF", None)
     if has_urls and any(map(_pings_celery, _health_checks(get_resolver().url_patterns))):
         yield Warning(
-            "The Ping of django-health-check asks Celery's broker, where no worker of django_dhara answers.",
+            "The Ping of django-health-check uses Celery's broker, so it cannot reach django_dhara's workers.",
             hint=f"Give it your app: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN}.",
             id="dhara.W112",
         )
@@ -122,13 +122,13 @@ def _check_unused_tables() -> Iterator[CheckMessage]:
             "Workers of django_dhara do not run the periodic tasks of django-celery-beat.",
             hint=(
                 "Move its rows with `manage.py dhara_import celery-beat`, and create new ones with "
-                "django_dhara.schedules.set(). Remove the app once you no longer need the way back."
+                "django_dhara.schedules.set(). Remove the app once you are sure that you will not switch back."
             ),
             id="dhara.W116",
         )
     if apps.is_installed("django_celery_results"):
         yield Warning(
-            "The tables and the admin of django-celery-results get no results of django_dhara.",
+            "django_dhara's results do not appear in the tables or the admin of django-celery-results.",
             hint=(
                 "Read results with AsyncResult, django_dhara.models.Task or the admin of django_dhara. "
                 "Remove the app once you no longer need its old rows."

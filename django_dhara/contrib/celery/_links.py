@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 ERRBACK = "celery.errback"
-#: The longest interval between checks of a chord header that has a failed task but is still running others.
+#: The longest polling interval for a chord header in which one task has failed while others are still running.
 MAX_PAUSE_SECONDS = 30
 
 
@@ -106,7 +106,7 @@ def after_eager_failure(request: Context, error: Exception) -> None:
             continue
         try:
             each(request, error, ExceptionInfo(error).traceback)
-        except Exception:  # noqa: BLE001 - the code of the project
+        except Exception:  # noqa: BLE001 - project code can raise anything
             log_lines.CELERY_HOOK_FAILED.log(function=request.task, task_id=request.id, exc_info=True)
 
 

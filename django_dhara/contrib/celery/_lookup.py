@@ -73,7 +73,7 @@ def find(task_id: object) -> TaskResult | None:
 
 
 def free(task_id: object) -> None:
-    """Make a caller-chosen id reusable unless its task is still queued: Celery also runs a second call with that id."""
+    """Let a caller-chosen id be used again, as Celery does, unless its task is still queued."""
     if has_rows():
         _holders(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
         return

@@ -82,7 +82,7 @@ def aware(when: datetime) -> datetime:
 
 
 def setting(task: Task, name: str) -> Any:
-    """The task's option, or else its app's setting. Other apps count too: Celery's worker may have used one of them."""
+    """The task's option, or else the app's setting. All apps are checked, as Celery's worker may have used any."""
     own = getattr(task, name)
     configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
     return next(filter(None, configured), None) if own is None else own
@@ -141,7 +141,7 @@ def _own_limits(task: Task) -> list[Any]:
 
 
 def priority_sign(task: Task) -> int:
-    """-1 if low numbers are urgent, as they are on Redis."""
+    """Return -1 if lower numbers mean higher priority, as on Redis, and 1 otherwise."""
     conf = task.app.conf
     is_reversed = conf.dhara_low_priority_first
     if is_reversed is None:

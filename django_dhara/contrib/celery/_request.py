@@ -30,7 +30,7 @@ class Context:
     timelimit: Any = None
     time_limit: float | None = None
     soft_time_limit: float | None = None
-    #: In ISO format.
+    #: `eta` and `expires` are ISO 8601 strings.
     eta: str | None = None
     expires: str | None = None
     group: str | None = None
@@ -49,7 +49,7 @@ class Context:
     # Fields of a Celery message that have no equivalent here.
     chord = origin = None
 
-    #: The context of django_dhara, in a worker.
+    #: django_dhara's own task context. None outside a worker.
     dhara: context.Context | None = None
     #: Set by `retry()` and `replace()`, which take effect even if the function catches their exceptions.
     next_try: Retry | None = None

@@ -84,7 +84,7 @@ def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, A
 
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
-    """Enforce the times that have no column: a later step's countdown, and the expiry of a beat task or a retry."""
+    """Enforce timing that no column covers: a later step's countdown, and the expiry of a beat task or a retry."""
     facts, result = _facts.part(metadata, _facts.REQUEST), context.task_result
     if "pause" in facts and context.checkpoint is None:
         context.save_checkpoint("paused")

@@ -136,8 +136,8 @@ def _check(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
         warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
     if place.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
         warn(
-            f"{task.name} waits for another task. Its `expires` counts from now, but in Celery from the end of that "
-            "task. Pass a datetime as `expires` to say when it is too late."
+            f"{task.name} waits for another task. Its `expires` counts from now, whereas Celery counts from the end "
+            "of that task. Pass a datetime as `expires` to set a fixed deadline."
         )
 
 
@@ -207,7 +207,7 @@ def _as_text(time: object) -> str | None:
 
 
 def ancestors() -> dict[str, Any]:
-    """The ids of the task that makes a call, and of the first task that led to it."""
+    """The `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
     caller = _state.get_current_task()
     return (
         {}

@@ -25,15 +25,15 @@ _INSTRUMENTS = {
 
 
 def stand_in_for_celery() -> None:
-    """Let `import celery` return this package, in the whole process.
+    """Make `import celery` return this package throughout the process.
 
     Raises:
-        ImproperlyConfigured: Celery is imported already.
+        ImproperlyConfigured: Celery has already been imported.
     """
     package = sys.modules[__package__]
     if sys.modules.setdefault("celery", package) is not package:
         raise ImproperlyConfigured(
-            "Celery is imported already. Call stand_in_for_celery() earlier: at the top of the project's __init__.py."
+            "Celery is already imported. Call stand_in_for_celery() earlier: at the top of the project's __init__.py."
         )
     for module in walk_packages(package.__path__, f"{__package__}."):
         sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)
@@ -42,7 +42,7 @@ def stand_in_for_celery() -> None:
 
 
 def adopt_shared_tasks() -> None:
-    """Let Celery's `shared_task` make tasks of this package from now on. The rest of Celery stays as it is.
+    """Replace Celery's `shared_task` with this package's version. The rest of Celery is unchanged.
 
     Raises:
         ImproperlyConfigured: Celery is not installed.

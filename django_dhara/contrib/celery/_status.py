@@ -28,7 +28,7 @@ class Status(NamedTuple):
 
 
 class Missing(NamedTuple):
-    """Marks a successful task whose result could not be stored. Reading the result raises, but not the state."""
+    """Marks a successful task whose result could not be stored. Reading `result` raises; `state` still works."""
 
     error: ResultMissing
 

@@ -33,7 +33,7 @@ _REMEDIES = {
     "save restore": "Store the ids of the members, and build GroupResult(results=[AsyncResult(id), ...]).",
     "solar": "Let a daily task compute the time, and enqueue the work with eta=.",
     "steps heartbeat_sent": "Use the signal worker_ready, or for a probe dhara_worker --heartbeat-file.",
-    "Request": "To hear of timeouts and lost workers, use a task with @django_dhara.on(task.native, 'dead').",
+    "Request": "To be notified of timeouts and lost workers, use a task with @django_dhara.on(task.native, 'dead').",
     "setup_logging after_setup_logger after_setup_task_logger log": "Workers log as Django's LOGGING says.",
     "task_received": "Use task_prerun.",
     "task_unknown task_rejected task_internal_error": "Workers log such problems to the logger 'django_dhara'.",

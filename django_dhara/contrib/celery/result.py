@@ -76,7 +76,7 @@ class AsyncResult:
     @property
     @blocking
     def native(self) -> TaskResult | None:
-        """The result of django_dhara; None if there is no such task."""
+        """The underlying django_dhara result, or None if the task does not exist."""
         return _lookup.find(self.id)
 
     @property
@@ -168,9 +168,9 @@ class AsyncResult:
         """Wait for the end of the task, and return its value or raise its exception.
 
         Args:
-            callback: gets the id and the value.
-            on_message: gets a dict with `status` and `result` whenever these have changed, at most once in `interval`.
-            on_interval: is called once in each `interval`.
+            callback: called with the task's id and value.
+            on_message: called with a dict of `status` and `result` when either changes, at most once per `interval`.
+            on_interval: called once per `interval`.
 
         Raises:
             TimeoutError: it has not ended within `timeout` seconds.
@@ -336,7 +336,7 @@ class ResultSet:
         return sum(each.successful() for each in self)
 
     def get(self, timeout: float | None = None, propagate: bool = True, **options: Any) -> list[Any]:
-        """The values in their order; see `AsyncResult.get`. The timeout is for all together."""
+        """Return the members' values in order; see `AsyncResult.get`. The timeout covers the whole set."""
         end = monotonic() + (inf if timeout is None else timeout)
         return [each.get(max(end - monotonic(), 0), propagate, **options) for each in self]
 

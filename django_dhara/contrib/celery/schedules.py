@@ -98,12 +98,12 @@ class BaseSchedule:
 
     @keywords(ffwd=None)
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
-        """From now until the first time after `last_run_at`. It is negative if that time has passed."""
+        """The time left until the first run after `last_run_at`. It is negative if that run is overdue."""
         then, now = self._after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
         return then.astimezone(UTC) - now.astimezone(UTC)
 
     def is_due(self, last_run_at: datetime) -> schedstate:
-        """Whether a time has come since `last_run_at`, and how many seconds are left until the next one."""
+        """Whether a run has become due since `last_run_at`, and the seconds until the next run."""
         left = self.remaining_estimate(last_run_at).total_seconds()
         if left > 0:
             return schedstate(False, left)
@@ -247,7 +247,7 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
     Args:
         schedule: a `crontab` or a `schedule`, of this module or of Celery; a timedelta; or seconds.
         timezone: the time zone of a crontab. Default: the TIME_ZONE setting.
-        options: as in `cron()`. Runs may overlap unless they say otherwise, as in beat.
+        options: as in `cron()`. By default, runs may overlap, as in Celery beat.
 
     Raises:
         ScheduleError: it has no translation; the message says why.
@@ -263,7 +263,8 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
         return every(interval, **options)
     if isinstance(interval, (int, float)):
         return every(seconds=interval, **options)
-    raise ScheduleError(f"{schedule!r} is no crontab, timedelta or number. {REMEDIES.get(kind.__name__, '')}".strip())
+    remedy = REMEDIES.get(kind.__name__, "")
+    raise ScheduleError(f"{schedule!r} is not a crontab, timedelta or number. {remedy}".strip())
 
 
 def differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
@@ -308,7 +309,7 @@ def _numbered_weekdays(times: Any) -> str:
     weeks = {(day + 6) // 7 for day in times.day_of_month}
     if {day for day in _FIELDS["day_of_month"] if (day + 6) // 7 in weeks} != set(times.day_of_month):
         raise ScheduleError(
-            f"{times!r} needs both day_of_month and day_of_week to fit, and cron runs when either does: "
+            f"{times!r} needs both day_of_month and day_of_week to match, but cron runs when either does: "
             "keep one of them, and test the other in the task."
         )
     return ",".join(f"{weekday}#{week}" for weekday in sorted(times.day_of_week) for week in sorted(weeks))

@@ -62,39 +62,39 @@ class Signal:
     def _answer(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:
             return receiver(signal=self, sender=sender, **named)
-        except Exception as error:  # noqa: BLE001 - the code of the project
+        except Exception as error:  # noqa: BLE001 - project code can raise anything
             from django_dhara.telemetry import log_lines
 
             log_lines.CELERY_RECEIVER_FAILED.log(receiver=repr(receiver), signal=self.name, exc_info=True)
             return error
 
 
-# Around an enqueue. The sender is the name of the task.
+# Sent before and after an enqueue. The sender is the name of the task.
 before_task_publish = Signal("before_task_publish")
 after_task_publish = Signal("after_task_publish")
 
-# Around a run, in its thread. The sender is the task.
+# Sent during a run, in the thread that runs the task. The sender is the task.
 task_prerun = Signal("task_prerun")
 task_success = Signal("task_success")
 task_retry = Signal("task_retry")
 task_failure = Signal("task_failure")
 task_postrun = Signal("task_postrun")
 
-# In the process that cancels a task.
+# Sent in the process that cancels a task.
 task_revoked = Signal("task_revoked")
 
-# When a worker starts, in this order. Each worker also does the work of beat.
+# Sent in this order when a worker starts. Each worker also does the work of beat.
 celeryd_init = Signal("celeryd_init")
 worker_init = Signal("worker_init")
 celeryd_after_setup = Signal("celeryd_after_setup")
 beat_init = Signal("beat_init")
 worker_ready = Signal("worker_ready")
 
-# When it stops.
+# Sent when a worker stops.
 worker_shutting_down = Signal("worker_shutting_down")
 worker_shutdown = Signal("worker_shutdown")
 
-# In each process that runs functions: the children, or else the worker itself.
+# Sent in each process that runs tasks: the child processes, or the worker itself if it has none.
 worker_process_init = Signal("worker_process_init")
 worker_process_shutdown = Signal("worker_process_shutdown")
 

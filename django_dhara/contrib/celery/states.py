@@ -27,7 +27,7 @@ def precedence(state: str | None) -> int:
 
 
 class state(str):  # noqa: N801 - Celery's name
-    """A state that is greater than those which come before it: `state(SUCCESS) > STARTED`."""
+    """A state that compares greater than earlier states: `state(SUCCESS) > STARTED`."""
 
     __slots__ = ()
 

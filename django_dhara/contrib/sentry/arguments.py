@@ -27,7 +27,7 @@ def may_send_arguments(options: Mapping[str, Any]) -> bool:
 
 
 def without_arguments(event: Event, hint: Hint) -> Event:
-    """Remove what may contain arguments from an event about a task: local variables and query values."""
+    """Remove local variables and query parameters from a task's event, because they may contain its arguments."""
     for frame in _frames(event):
         frame.pop("vars", None)
     for crumb in _breadcrumbs(event):

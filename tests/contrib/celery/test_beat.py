@@ -51,7 +51,7 @@ def test_the_runs_of_an_interval_may_overlap_as_in_beat(given):
         (lambda: crontab(hour=24), "hour=24.*from 0 to 23"),
         (lambda: crontab("*/0"), "minute="),
         (lambda: type("Holidays", (crontab,), {"is_due": lambda *_: True})(), "its own is_due"),
-        (lambda: "daily", "'daily' is no crontab"),
+        (lambda: "daily", "'daily' is not a crontab"),
     ],
 )
 def test_an_unsupported_schedule_raises_with_the_reason(make, reason):

@@ -104,7 +104,7 @@ def test_a_task_class_that_drops_options_cannot_break_the_order(app, echo):
         def apply_async(self, args=None, kwargs=None, **options):
             return super().apply_async(args, kwargs)
 
-    with pytest.raises(NotSupported, match="out of turn"):
+    with pytest.raises(NotSupported, match="out of order"):
         (echo.s() | app.task(base=Forgetful)(lambda: None).si()).delay()
 
 

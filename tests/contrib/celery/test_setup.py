@@ -50,7 +50,7 @@ def test_a_check_reports_tasks_that_still_belong_to_celery(app, monkeypatch):
     [message] = check_celery()
     assert (message.id, message.msg.split(": ")[1]) == ("dhara.W109", "library.send.")
     assert "adopt_shared_tasks()" in message.hint
-    with pytest.raises(ImproperlyConfigured, match="imported already"):
+    with pytest.raises(ImproperlyConfigured, match="already imported"):
         stand_in_for_celery()
 
 
@@ -103,7 +103,7 @@ def test_an_invalid_beat_entry_does_not_disable_the_others(app, add):
         (lambda app: app.task(max_retry=1)(lambda: 1), "W101", "Did you mean 'max_retries'"),
         (lambda app: app.task(rate_limit="1/d")(lambda: 1), "W102", "like '10/s', '10/m' or '10/h', not '1/d'"),
         (lambda app: app.task(rate_limit=5, dhara={"limits": Rate(1)})(lambda: 1), "W102", "has a Rate"),
-        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W130", "all workers together"),
+        (lambda app: app.task(rate_limit="1/s")(lambda: 1), "W130", "shared by all workers"),
         (lambda app: app.conf.update(task_default_rate_limit="9/m"), "W130", "echo (9/m)"),
         (lambda app: app.task(soft_time_limit=2, time_limit=1)(lambda: 1), "W131", "Lower soft_time_limit"),
         (lambda app: app.task(time_limit=1, on_failure=print)(lambda: 1), "W132", "link_error"),

@@ -39,7 +39,7 @@ class Celery:
 
     Args:
         task_cls: the class of its tasks, or the path of the class.
-        settings: such as `include`, the modules that have tasks.
+        settings: Celery settings, such as `include`, which lists the modules that define tasks.
     """
 
     AsyncResult = result.AsyncResult
@@ -97,7 +97,7 @@ class Celery:
     def autodiscover_tasks(
         self, packages: Packages = None, related_name: str | None = "tasks", force: bool = False
     ) -> None:
-        """Import this module of each package, by default of each installed app, when the tasks are needed."""
+        """Import `related_name` from each package (default: each installed app) once the tasks are needed."""
         self._searches.append((packages, related_name))
         _state.declared.changes += 1
         if force:
@@ -123,7 +123,7 @@ class Celery:
 
     @cached_property
     def Task(self) -> type[AnyTask]:  # noqa: N802 - Celery's name
-        """The class of tasks without `base=`."""
+        """The base class for tasks that do not pass `base=`."""
         found: type[AnyTask] = resolve_name(self.task_cls) if isinstance(self.task_cls, str) else self.task_cls
         return found
 
@@ -140,12 +140,12 @@ class Celery:
 
     @property
     def timezone(self) -> tzinfo:
-        """Django's TIME_ZONE counts only for an app that reads Django's settings."""
+        """The app's time zone. Django's TIME_ZONE applies only if the app reads Django's settings."""
         return zone(str(self.conf.timezone or self.conf.get("TIME_ZONE") or "UTC"))
 
     @property
     def oid(self) -> str:
-        """A name for this thread that no other has, on any machine."""
+        """An identifier for this thread that is unique across machines."""
         return f"{gethostname()}-{os.getpid()}-{get_ident()}"
 
     def now(self) -> datetime:
@@ -161,7 +161,7 @@ class Celery:
         return f"{module}.{name}"
 
     def register_task(self, task: AnyTask | type[AnyTask], **options: Any) -> AnyTask:
-        """Add a task that is a class with a method `run`."""
+        """Register a class-based task, which defines a `run` method."""
         made = task() if isinstance(task, type) else task
         vars(made).update(options)
         made.name = made.name or self.gen_task_name(made.__name__, made.__module__)

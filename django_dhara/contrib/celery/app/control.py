@@ -152,7 +152,7 @@ class _Stats(dict[str, Any]):
 class _Conf(dict[str, Any]):
     def __missing__(self, key: str) -> Never:
         raise KeyError(
-            f"conf() has no {key!r}. It lists the settings that the project has made, and with_defaults=True adds "
+            f"conf() has no {key!r}. It lists the settings that the project has set, and with_defaults=True adds "
             "those that have an effect here. Workers take their other options from TASKS and from their command line."
         )
 
@@ -246,7 +246,7 @@ def _redacted(row: Any) -> tuple[str, str]:
 
 
 class Control:
-    """Commands for tasks, and questions about workers."""
+    """Revokes tasks and inspects workers."""
 
     inspect = Inspect
     broadcast, purge, rate_limit = (

@@ -66,7 +66,7 @@ class Task:
     reject_on_worker_lost: bool | None = None
     #: Check the arguments against the signature of the function before the enqueue.
     typing: bool | None = None
-    #: Runs after the first one. None: no limit.
+    #: The maximum number of runs after the first one, or None for no limit.
     max_retries: int | None = 3
     default_retry_delay: float = 180
     autoretry_for: Sequence[type[BaseException]] = ()
@@ -82,7 +82,7 @@ class Task:
     ignore_result = False
     track_started = False
     throws: Sequence[type[BaseException]] = ()
-    #: Such as "10/m". It counts over all workers together.
+    #: For example, "10/m". All workers share this limit.
     rate_limit: str | float | None = None
     # Has no effect. A system check says what to use instead.
     serializer: str | None = None
@@ -119,7 +119,7 @@ class Task:
 
     @property
     def native(self) -> tasks.Task:
-        """The task of django_dhara that runs this one, for `@on`, `schedules.set()` and the assertions of tests."""
+        """The underlying django_dhara task, for use with `@on`, `schedules.set()` and test assertions."""
         return _native.task_of(self)
 
     def run_in_worker(self, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -177,7 +177,10 @@ class Task:
         transaction.on_commit(partial(self.apply_async, *args, **options))
 
     def apply(self, args: Args = None, kwargs: Kwargs = None, **options: Any) -> result.EagerResult:
-        """Run now, with hooks and signals, and retry without delay. Unless `throw`, exceptions go into the result."""
+        """Run the task now, with hooks, signals and immediate retries.
+
+        An exception is stored in the result, unless `throw` is true.
+        """
         return _running.eagerly(self, args or (), kwargs or {}, options)
 
     def signature(self, args: Args = None, *more: Any, **options: Any) -> Signature:
@@ -209,7 +212,7 @@ class Task:
 
     @property
     def request(self) -> Context:
-        """The request of this task's run in this thread. Outside a run, a persistent one that tests may modify."""
+        """The current request in this thread. Outside a run, this is a default request that tests may modify."""
         current = next((request for task, request in reversed(_state.calls.get()) if task is self), None)
         return current if current is not None else vars(self).setdefault("_default_request", Context())
 

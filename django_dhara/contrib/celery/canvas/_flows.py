@@ -121,7 +121,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
             each.set_immutable(immutable)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> Self:
-        """Give the members countdowns that grow by `step`, as long as they stay within `stop`."""
+        """Stagger the members with countdowns that increase by `step` but do not exceed `stop`."""
         countdown = start
         for each, later in zip(self.tasks, count(start, step), strict=False):
             countdown = later if not stop or later <= stop else countdown

@@ -118,7 +118,7 @@ class Signature(dict[str, Any]):
     # ---------------------------------------------------------------------------------------------------------- changes
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
-        """A copy with further options and, unless it is immutable, with further arguments before its own."""
+        """Return a copy with extra options. Extra arguments are prepended unless the signature is immutable."""
         made = copy(self)
         args, kwargs = ((), {}) if self.immutable else (args or (), kwargs or {})
         made.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
@@ -199,7 +199,7 @@ class Signature(dict[str, Any]):
                 return self.apply_async()
         result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
-            raise NotSupported(f"{self.task} would run out of turn: let its apply_async() pass on all **options.")
+            raise NotSupported(f"{self.task} would run out of order: its apply_async() must pass on all **options.")
         return result
 
 
