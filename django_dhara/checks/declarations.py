@@ -58,7 +58,7 @@ def _scheduled() -> list[Task]:
 
 
 def _database(task: DjangoTask | None) -> str | None:
-    """The alias of the database that stores this function's tasks, or None if its backend is not a DharaBackend."""
+    """Return the alias of the database that stores this function's tasks, or None for a non-Dhara backend."""
     backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
     # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
     return conf.usable(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
@@ -154,7 +154,7 @@ def _check_followers() -> Iterator[CheckMessage]:
             if home is not None and _database(follower) != home:
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
-                    f"does not have its tasks in the same database, {home!r}.",
+                    f"does not store its tasks in the same database, {home!r}.",
                     hint="Subscriber tasks are inserted by the statement that ends the task. Give both functions "
                     "backends with the same DATABASE, and have the subscriber enqueue any work that belongs in "
                     "another database.",

@@ -401,7 +401,7 @@ def _has_tasks_api() -> bool:
 
 
 def _belongs_to_backport(backend: DharaBackend) -> bool:
-    # The backport creates its own backends from the same TASKS and has them checked too, next to Django's.
+    # The backport creates its own backends from the same TASKS. They are checked in addition to Django's.
     backport: Any = sys.modules.get("django_tasks") if django.VERSION >= (6, 0) else None
     if backport is None:
         return False

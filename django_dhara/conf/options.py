@@ -29,7 +29,7 @@ def number(default: float, *, at_least: float, at_most: float) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The valid options of one queue backend. `read` builds them; `problems` lists the mistakes.
+    """The validated options of one queue backend. `read` builds them, and `problems` lists invalid settings.
 
     Durations are in seconds and sizes in bytes, as the names say. A duration may be given as a timedelta.
     """
@@ -136,8 +136,7 @@ class Options:
 
     @property
     def deadline_seconds(self) -> float:
-        """The time limit for a control loop statement: under a third of the lease, which leaves time for two
-        retries."""
+        """The time limit for a control loop statement. Being under a third of the lease, it allows two retries."""
         return min(self.lease_seconds * 0.3, 10.0)
 
 

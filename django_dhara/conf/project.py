@@ -1,6 +1,6 @@
 """The settings of the whole project, in the dict `DHARA`: for the admin, the API, the metrics and the integrations.
 
-The options of one queue backend are in its OPTIONS; see `conf`.
+The options of each queue backend are in its OPTIONS; see `options.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MIN_SECRET = 16
 
 
 def secret(text: str) -> str:
-    """Check a secret: empty, or long enough.
+    """Check that a secret is either empty or long enough.
 
     Raises:
         ValueError: says what the secret must be.
@@ -118,7 +118,7 @@ def problems() -> Iterator[Problem]:
 
 
 def usable() -> Project:
-    """Read the settings, using the default for each invalid value. For pages and logging, which must not fail."""
+    """Read the settings, using the default for each invalid value. Pages and logging use this: they must not fail."""
     values: dict[str, Any] = {}
     for key, raw in _given().items():
         if name := _name(key):

@@ -1,4 +1,4 @@
-"""The option `ROUTES`: the queue and the priority of functions, by patterns of their names."""
+"""The option `ROUTES`, which assigns a queue and a priority to functions whose names match a pattern."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Route(NamedTuple):
 
 
 def parse(given: Any) -> tuple[Route, ...]:
-    """Read the option: a dict, or its JSON from the environment.
+    """Parse the option, which is a dict, or a JSON string if it comes from the environment.
 
     Raises:
         ValueError: says what it must be.
@@ -39,7 +39,7 @@ def _route(pattern: object, given: object) -> Route:
     if options:
         raise ValueError(f"must have only queue_name and priority for {pattern!r}")
     if queue is not None and not (isinstance(queue, str) and queue):
-        raise ValueError(f"must have a name as the queue of {pattern!r}")
+        raise ValueError(f"must give a queue name for {pattern!r}")
     if priority is not None and not (type(priority) is int and -100 <= priority <= 100):
         raise ValueError(f"must have a whole number between -100 and 100 as the priority of {pattern!r}")
     return Route(pattern, queue, priority)

@@ -37,7 +37,7 @@ UNFINISHED = ProblemType(
     "If the same check fails each time, find out why: {examination}.",
 )  # fmt: skip
 
-#: Checks of each database. OF_TABLES are for databases that have the tables of django_dhara.
+#: Checks that run for each database. Those in `OF_TABLES` run only if it has the tables of django_dhara.
 OF_SERVER: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     server.role_sees_all, server.version, server.durability, server.autovacuum, server.isolation, server.timeouts,
     server.session_timeouts, server.idle_limit, server.connection_count, server.pooler, server.notification_queue,
@@ -47,7 +47,7 @@ OF_TABLES: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.foreign_columns, schema.storage, schema.tables, schema.attachments, vacuum.dead_rows, vacuum.ready_index,
     vacuum.transaction_ids, vacuum.locks,
 )  # fmt: skip
-#: Checks that compare the tables with the models. They need all migrations.
+#: Checks that compare the tables with the models. They run only if all migrations are applied.
 OF_MODELS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.columns,
     schema.indexes,
@@ -103,7 +103,7 @@ def _all(case: DatabaseContext) -> Iterator[Finding]:
 def _is_current(case: DatabaseContext) -> bool:
     try:
         return not case.unapplied
-    except psycopg.Error:  # the check of the migrations reports it
+    except psycopg.Error:  # the migration check reports this error
         return False
 
 

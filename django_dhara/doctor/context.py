@@ -54,7 +54,7 @@ class Limits:
     deploy_seconds: float = 3600.0
     #: Seconds by which the clock of this machine may differ from the server's.
     skew_seconds: float = 2.0
-    #: Dead rows, as a multiple of the number at which autovacuum should start.
+    #: How many dead rows a table may have, as a multiple of the number at which autovacuum should start.
     overdue_vacuums: float = 5.0
     #: The size in bytes below which the index of ready tasks is never reported as too large.
     small_index_bytes: float = 8e6
@@ -78,7 +78,7 @@ class Limits:
     dead_count: int = 10
     #: The factor by which that number must also exceed the hourly average of the 24 hours before.
     dead_factor: float = 3.0
-    #: Days before the end of support for the server's version.
+    #: How many days in advance to report the end of support for the server's version.
     end_of_life_days: int = 0
 
 
@@ -98,7 +98,7 @@ class DatabaseContext:
         return self.execute(statement, parameters, namedtuple_row)
 
     def execute(self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row) -> list[Any]:
-        """Like `rows`, for functions that take an `Execute`."""
+        """Run a query like `rows`, but with the signature of `Execute`, so that it can be passed as one."""
         raw = self.session.raw
         try:
             with raw.transaction():
@@ -159,7 +159,7 @@ class BackendContext:
 
     @cached_property
     def lanes(self) -> list[Any]:
-        """Each queue and priority with waiting tasks, except suspects, and the age of its first task in seconds."""
+        """One row per queue and priority with waiting tasks (not suspects), with its first task's age in seconds."""
         return self.rows(f"""WITH RECURSIVE {LANES}
             SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
             FROM lane LIMIT {MAX_ROWS}""")

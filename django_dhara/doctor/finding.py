@@ -40,7 +40,7 @@ class ProblemType:
 
         Args:
             what: what was found, with its value. It is printed after the title and a colon.
-            details: values for the remedy, and for programs.
+            details: values that fill in the remedy. They also appear in the machine-readable output.
         """
         return Finding(self.id, self.severity, self.title, what, self.why, self.remedy.format(**details), details)
 
@@ -92,6 +92,6 @@ def size(count: float) -> str:
 
 
 def listed(names: list[str], most: int = 5) -> str:
-    """The first names, and how many more there are."""
+    """Join the first `most` names with commas, and say how many more there are."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more

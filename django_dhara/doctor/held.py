@@ -1,4 +1,4 @@
-"""Checks of limits and flows. Their rules are those of the overview, in `stats/held_problems.py`."""
+"""Checks of limits and flows. They apply the same rules as the overview; see `stats/held_problems.py`."""
 
 from __future__ import annotations
 

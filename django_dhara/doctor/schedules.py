@@ -1,4 +1,4 @@
-"""Checks of schedules and topics. Their rules are those of the overview, in `stats/schedules.py`."""
+"""Checks of schedules and topics. They apply the same rules as the overview; see `stats/schedules.py`."""
 
 from __future__ import annotations
 

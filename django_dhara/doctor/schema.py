@@ -297,7 +297,7 @@ def tables(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def attachments(case: DatabaseContext) -> Iterator[Finding]:
-    """Foreign keys to the table of tasks, and triggers on it."""
+    """Report foreign keys that refer to the task table, and triggers on that table."""
     keys = "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
     for row in case.rows(f"{keys} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
         yield REFERENCED.seen(f"{row.name} of {row.table}", table=row.table, name=row.name)

@@ -62,7 +62,7 @@ LARGE_INDEX = ProblemType(
     "whole index.",
     "REINDEX INDEX CONCURRENTLY dhara_task_ready;",
 )  # fmt: skip
-#: Ready tasks are counted up to this number. With more of them, the index is not too large.
+#: Ready tasks are counted only up to this number. If there are more, the index is never reported as too large.
 _COUNTED = 100_000
 
 

@@ -25,8 +25,8 @@ def log_here(format_: str | None = None) -> None:
     Without a handler, Python shows only warnings, so drains, failed attempts and retries would not be visible.
 
     Args:
-        format_: "text" or "json", for every handler that prints to the terminal, including the project's. None: use the
-            environment variable, or else text for our own handler only.
+        format_: "text" or "json", for every handler that prints to the terminal, including the project's. If None, the
+            environment variable is used. If that is not set either, only our own handler is formatted, as text.
     """
     format_ = format_ or os.environ.get(VARIABLE)
     logger = logging.getLogger("django_dhara")

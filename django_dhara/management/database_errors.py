@@ -16,16 +16,17 @@ from django_dhara.telemetry.log_lines import one_line
 
 #: SQLSTATE for missing privileges.
 NOT_ALLOWED = "42501"
-#: SQLSTATE classes of a server that answers but cannot do the work: resources, locks, an operator, a system error.
+#: SQLSTATE prefixes which mean that the server is reachable but cannot do the work, because of a lack of resources, a
+#: lock, an operator's intervention or a system error.
 _BUSY = ("40", "53", "54", "55", "57014", "58")
 
 
 @contextmanager
 def in_one_line() -> Iterator[None]:
-    """Convert database errors.
+    """Turn database errors into one-line command errors.
 
     Raises:
-        CommandError: instead of the exception from Django's connection, which `--traceback` shows.
+        CommandError: replaces the exception from Django's connection. `--traceback` still shows the original.
     """
     try:
         yield
@@ -46,7 +47,7 @@ def _sentence(error: Error) -> str:
 
 
 def _reason(error: Error) -> str:
-    """The server's message without the statement, or libpq's message without its questions."""
+    """Return the server's message without the statement, or libpq's without the hints that it words as questions."""
     message = getattr(getattr(error.__cause__, "diag", None), "message_primary", None)
     lines = [line for line in str(message or error).splitlines() if not line.rstrip().endswith("?")]
     return one_line(" ".join(lines) or error).rstrip(".")

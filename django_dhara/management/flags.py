@@ -33,7 +33,8 @@ MAX_CHARACTERS = 800
 class Command(BaseCommand):
     """The base class of the management commands. It reports usage errors and database errors in one line."""
 
-    #: False for commands that run the project's code, whose own statements may fail.
+    #: Whether database errors are reported in one line. False for commands that run the project's code, whose own
+    #: statements may fail.
     tells_outages = True
 
     def execute(self, *args: Any, **given: Any) -> str | None:
@@ -181,7 +182,7 @@ choice = one_of
 
 
 def name(raw: str) -> str:
-    """Parse a name. It must fit into PostgreSQL, which accepts fewer characters than a command line."""
+    """Parse a name. It must be storable in PostgreSQL, which rejects some characters that a shell allows."""
     try:
         return check_text(raw, "the name", max_length=255) if raw else ""
     except ValueError as error:

@@ -50,7 +50,7 @@ _LOST = (
 
 @contextmanager
 def direct(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None]:
-    """Connect Django's connection to the address `dsn`. What the address does not contain is taken from DATABASES.
+    """Point Django's connection at the address `dsn`. Parameters that it lacks are taken from DATABASES.
 
     Raises:
         CommandError: the address is not valid, or the server cannot be reached.

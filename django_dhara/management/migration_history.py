@@ -85,7 +85,7 @@ class History:
 
     @property
     def missing(self) -> list[Name]:
-        """Applied migrations without a file, whose app is in the project and which no other migration replaces."""
+        """Applied migrations whose file is gone, unless another one replaces them or their app has been removed."""
         known = self.files | self._squashed | {name for name, row in self._kept.items() if row.file_may_go}
         return sorted(name for name in self.applied.keys() - known if _has_migrations(name.app))
 
@@ -105,7 +105,7 @@ class History:
         return next((name for name in news if kept and self._digest_of(name) == kept), None)
 
     def troubles(self, accepted: Collection[Name] = ()) -> list[str]:
-        """The reasons to refuse a migration, as text, except for migrations in `accepted`."""
+        """Return the reasons to refuse to migrate, as text. Migrations in `accepted` are ignored."""
         lines = [f"{name} was changed since it was applied" for name in self.changed if name not in accepted]
         for name in self.missing:
             if name not in accepted:

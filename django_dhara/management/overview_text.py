@@ -30,7 +30,7 @@ class Line(NamedTuple):
 
 
 def lines(overview: Overview, title: str, *, width: int, height: int | None = None) -> list[Line]:
-    """Format the overview, the most important first.
+    """Format the overview as lines, with the most important information first.
 
     Args:
         width: in terminal cells.
@@ -161,7 +161,7 @@ def _figures(tally: Tally, overview: Overview) -> Iterator[str]:
 
 
 def _limits(overview: Overview) -> list[str]:
-    """The table of limits that are in use or not open, those with the most held tasks first."""
+    """Format a table of the limits that are in use or are not open. Those with the most held tasks come first."""
     words = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
     for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):

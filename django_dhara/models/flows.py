@@ -8,8 +8,10 @@ from django_dhara.models.bounds import readable
 
 
 class Link(models.Model):
-    """A dependency: the owner waits for the upstream. Each is either a task or a set, which exists only as an id
-    here."""
+    """A dependency in which the owner waits for the upstream.
+
+    Either side may be a task or a set. A set exists only as an id in this table.
+    """
 
     class Kind(models.TextChoices):
         AFTER = "AFTER", "The owner starts after the upstream"

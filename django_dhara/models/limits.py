@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 
 from django_dhara.models.bounds import MAX_COUNT, readable
 
-#: `Override.objects.paused()`, for statements that the ORM cannot write.
+#: The SQL condition of `Override.objects.paused()`, for statements that the ORM cannot write.
 PAUSED = "paused_at IS NOT NULL AND coalesce(paused_until > statement_timestamp(), true)"
 
 

@@ -50,8 +50,10 @@ class Minute(Aggregate):
 
 
 class Quarter(Aggregate):
-    """The statistics of all workers for 15 minutes, summed from `Minute`. After a day, rows are merged into two
-    hours."""
+    """The statistics of all workers for 15 minutes, summed from `Minute`.
+
+    After a day, these rows are merged into rows that cover two hours each.
+    """
 
     start = models.DateTimeField()
 

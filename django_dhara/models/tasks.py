@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
     from uuid import UUID
 
-#: `pending().trusted()` and `pending().suspects()`, for statements that the ORM cannot write. Each has an index.
+#: The SQL conditions of `pending().trusted()` and `pending().suspects()`, for statements that the ORM cannot write.
+#: Each has its own index.
 WAITING, SUSPECTED = "state = 'PENDING' AND lost = 0", "state = 'PENDING' AND lost > 0"
 #: SQL for `awaiting()`, `in_line()` and `limited()`. `FIRST_KEY` is an expression in the index for `limited()`.
 AWAITING, IN_LINE = "state = 'HELD' AND awaits IS NOT NULL", "state = 'HELD' AND awaits IS NULL"

@@ -96,7 +96,7 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
         ({"one_off": True, "total_run_count": 1}, "its last run"),
         ({"expires": PAST}, "its last run"),
         ({"expires": LATER, "last_run_at": LATER}, "expires before"),
-        ({"solar_id": 1}, "follows the sun"),
+        ({"solar_id": 1}, "is a solar schedule"),
         ({"args": "['a']"}, "JSONDecodeError"),
         ({"name": "code"}, "1 not needed  Workers run this entry"),
         ({"name": "code", "enabled": False}, "It is disabled here"),

@@ -14,8 +14,8 @@ from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.undo import Undo
 from django_dhara.tasks import registry
 
-#: Workers hold a row lock only briefly. The wait is limited because, while the import waits, it keeps workers from the
-#: rows that it has already locked.
+#: How long the import waits for a row lock. Workers hold such locks only briefly. The limit is needed because a waiting
+#: import blocks workers from the rows that it has already locked.
 LOCK_TIMEOUT = "10s"
 
 
@@ -62,8 +62,8 @@ def _tables(source: str, database: str) -> list[Table]:
     tables = [table for table in SOURCES[source] if table.exists(database)]
     if not tables:
         raise CommandError(
-            f"DATABASES[{database!r}] has no table {SOURCES[source][0].name}. One transaction needs both queues in "
-            f"one database: if {source} uses another, let its workers drain it."
+            f"DATABASES[{database!r}] has no table {SOURCES[source][0].name}. The import is one transaction, so both "
+            f"queues must be in one database: if {source} uses another, let its workers drain it."
         )
     return tables
 

@@ -194,8 +194,8 @@ def _check_combination(given: dict[str, Any]) -> None:
 
 
 _NO_TABLE = (
-    "DATABASES[{alias!r}] has no table dhara_migration, so changes of migrations will not be noticed. The migrations "
-    "of the app dhara create it."
+    "DATABASES[{alias!r}] has no table dhara_migration, so changes to migration files will not be detected. The "
+    "migrations of the app dhara create that table."
 )
 _ADVICE = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
 

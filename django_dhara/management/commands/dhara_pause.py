@@ -139,4 +139,4 @@ def _check_function(backend: DharaBackend, path: str) -> None:
     except Exception:  # noqa: BLE001 - whatever the import of a module raises
         return
     if path not in registry.names_of(task):
-        raise CommandError(f"--function {path}: its tasks have the name {task.module_path}. Give that name.")
+        raise CommandError(f"--function {path}: its tasks are stored as {task.module_path}. Use that name.")

@@ -65,7 +65,7 @@ def _count(execute: sql.Execute, options: Options, backend: str, state: State, s
 
 
 def _delete(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
-    """Prune all states until nothing more is deleted, because deleting a task can free another task that it needed."""
+    """Prune all states until nothing more is deleted. Deleting a task can make a task that it needed deletable."""
     jobs = {
         state: maintenance.TaskPruning(options.database, backend, options, state, seconds)
         for state, seconds in maintenance.retention(options)

@@ -76,7 +76,7 @@ def _check_is_needed(row: Any) -> None:
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
         raise Needless("It has had its last run.")
     if row.solar_id:
-        raise Stays("It follows the sun. Let a daily task compute the time and enqueue it with run_after.")
+        raise Stays("It is a solar schedule. Let a daily task compute the time and enqueue it with run_after.")
 
 
 def _loaded(text: str) -> Any:

@@ -14,7 +14,7 @@ from django_dhara.management.importers.translation import Stays
 from django_dhara.schedules.options import cron
 
 NOT_COMPARED = "Its times could not be compared with those of django-q2. Install croniter for that."
-#: How many slots of each part of a line are compared, from a fixed day on. That covers more than a year of daily slots.
+#: How many slots are compared for each part of a line, and the day to start from. 400 daily slots cover over a year.
 SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
 
 

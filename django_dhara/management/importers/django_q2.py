@@ -53,7 +53,7 @@ def _task(row: Any) -> Translation:
 
 
 def _verified(payload: str) -> Any:
-    """Loading a pickle can run any code, so `signing` loads it only if it has the project's signature."""
+    """Unpickle a task, but only if it has the project's signature, because loading a pickle can run any code."""
     try:
         return signing.loads(payload, salt=_setting("name", "default"), serializer=_Pickles)  # type: ignore[arg-type]
     except signing.BadSignature:

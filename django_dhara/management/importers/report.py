@@ -13,7 +13,7 @@ MOVED: tuple[Kind, ...] = ("schedule", "task")
 
 #: The report is flushed when it holds this many entries, or this many ids in one entry, to limit its memory use.
 MAX_KEPT = 1000
-#: How many rows an entry names, unless all are asked for.
+#: The maximum number of row ids that an entry lists, unless `names_all` is set.
 MAX_NAMED = 10
 
 

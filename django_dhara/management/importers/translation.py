@@ -28,14 +28,15 @@ class Repeat:
 
     name: str
     when: Recurrence
-    #: The first slot that the other queue has not run; it may be in the past. None: the first slot from now.
+    #: The first slot that the other queue has not run; it may be in the past.
+    #: If None, the schedule starts with its next slot.
     first: datetime | None = None
     is_paused: bool = False
 
 
 @dataclass
 class Translation:
-    """A task, or with `repeat` a schedule."""
+    """A translated row. It describes a schedule if `repeat` is set, and otherwise a task."""
 
     task: Task
     args: Sequence[Any]
