@@ -26,7 +26,7 @@ from django_dhara.states import QUEUED, State
 #: The maximum number of workers that one name can match.
 MAX_WORKERS = 1000
 
-#: Failed and lost runs, plus the current or successful one, as the list of tasks counts them.
+#: Failed and lost runs, plus the current or successful one, as shown in the task list.
 ATTEMPTS = F("failures") + F("lost") + Case(When(state__in=("RUNNING", "COMPLETED"), then=1), default=0)
 
 _KINDS = {
@@ -101,7 +101,7 @@ def _exactly(column: str, value: language.Value) -> Q:
     return _named(column, value, plain=Q((column, value.text)))
 
 
-#: By field. Other fields compare the column of the same name.
+#: The condition builder for each field. Other fields are compared with the column of the same name.
 _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
     TEXT: _text,
     "state": lambda value: Q(state=value.text.upper()),
@@ -134,7 +134,7 @@ def _named(column: str, value: language.Value, plain: Q) -> Q:
 
 
 def _within(number: Any, text: str) -> Q:
-    """Compare a number as in 5, >=5 or 1..5."""
+    """Build the condition for a numeric value such as 5, >=5 or 1..5."""
     if ".." in text:
         low, high = map(int, text.split(".."))
         return Q(GreaterThanOrEqual(number, low)) & Q(LessThanOrEqual(number, high))

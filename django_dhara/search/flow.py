@@ -46,7 +46,7 @@ class Graph:
 
     members: dict[str, Member]
     edges: set[Edge]
-    #: There may be tasks that are neither read nor counted.
+    #: Whether the flow may have tasks that were neither read nor counted.
     is_partial: bool
     #: Maps each member that was only counted to a similar member of the sample, or to itself if there is none.
     counted: dict[str, str] = field(default_factory=dict)
@@ -101,7 +101,7 @@ def read(alias: str, task: UUID) -> Graph:
     found = {row[0]: Member(*row) for row in rows}
     edges = {_edge(*link[:4]) for link in links if link[1] in found}
     sets = {_edge(*link[:4]).upstream for link in links if link[4]}
-    sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # also those that nobody waits for any more
+    sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # and sets that no task waits for any more
     members = {id_: member for id_, member in found.items() if id_ not in sets}
     graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
     if hubs := _hubs(links, fan):

@@ -125,7 +125,7 @@ class Search:
 class Problem(NamedTuple):
     """A part of the text that is not valid."""
 
-    #: Its position in characters, from 0, and its text.
+    #: The zero-based offset of the invalid part, and its text.
     position: int
     word: str
     message: str

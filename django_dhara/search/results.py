@@ -69,7 +69,7 @@ class Found(NamedTuple):
     """The number of tasks that match."""
 
     number: int
-    #: The count stopped at `number`, and there may be more.
+    #: Whether counting stopped at `number`, so that there may be more.
     more: bool
     #: The planner's estimate of the total, if it is useful.
     estimate: int | None
@@ -112,7 +112,7 @@ _PRESORTED = {"enable_sort": "off"}
 
 
 def _within_time(alias: str, search: Search, ask: Callable[[int], _Answer]) -> _Answer:
-    """Answer with the largest window that is fast enough. Smaller windows are needed only for searches in payloads."""
+    """Call `ask` with the largest window that is fast enough. Only payload searches need the smaller windows."""
     windows = WINDOWS if any(term.field.startswith(PAYLOAD) for term in search.terms) else WINDOWS[:1]
     for window in windows[:-1]:
         try:
@@ -237,7 +237,7 @@ def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime 
     Successive calls return no task twice, even if tasks change in the meantime.
 
     Args:
-        until: the latest enqueue to include. Relative times in the search refer to it.
+        until: the latest enqueue time to include. Relative times in the search refer to it.
 
     Raises:
         TooSlow: the search takes too long even for a few rows.

@@ -42,7 +42,7 @@ class Source:
     #: The column by which the list is sorted, before `id`.
     key: Key = "id"
     gathered: bool = False
-    #: All rows have one of the states in the search.
+    #: Whether all rows are known to be in one of the requested states.
     of_states: bool = False
 
 
@@ -64,7 +64,7 @@ def source(search: Search, alias: str, now: datetime, *, by_id: bool = False) ->
 
 
 def uncovered(search: Search, where: Source) -> Search:
-    """The terms that the source does not already guarantee. Without the state, an index may be enough to answer."""
+    """Drop the terms that the source already guarantees. Dropping the state may allow an index-only scan."""
     if not where.of_states:
         return search
     return Search(tuple(term for term in search.terms if term.field != "state" or term.negated))
@@ -193,7 +193,7 @@ def _in_queues(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
 
 
 def _ended(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
-    """Use the index of finished tasks. `after` limits it, too, because no task ends before its enqueue."""
+    """Use the index of finished tasks. `after` also narrows it, because no task finishes before it is enqueued."""
     for term in (*search.of("after"), *search.of("finished_after")):
         tasks = tasks.filter(finished_at__gte=moment(term.texts[0], now))
     for term in search.of("finished_before"):

@@ -35,7 +35,7 @@ def duration(text: str) -> float:
         ValueError: the text is not a duration.
     """
     if not _AGO.fullmatch(text.strip()):
-        raise ValueError("no duration")
+        raise ValueError("not a duration")
     return float(sum(int(part[:-1]) * _UNITS[part[-1]] for part in re.findall(r"\d+\w", text)))
 
 

@@ -12,7 +12,7 @@
     problems.py       what needs attention, the worst first
     overview_data.py  all of these together
 
-The server does the adding up, in statements with a time limit of `LIMIT_SECONDS`.
+The database computes the sums, in statements with a time limit of `LIMIT_SECONDS`.
 """
 
 from django_dhara.database.sql import TooSlow

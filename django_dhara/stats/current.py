@@ -30,8 +30,8 @@ KNOWN_LANES = 10_000
 WORKERS, LOST_SECONDS = 10_000, 3600
 #: The maximum number of dead tasks to read, across all backends.
 MAX_DEAD_TASKS = 50_000
-#: The maximum number of tasks to read that wait for other tasks, the oldest first. It applies across all backends and
-#: queues, because their index has neither column.
+#: Of the tasks that wait for other tasks, at most this many are read, the oldest first. The cap applies across all
+#: backends and queues, because the index of these tasks has neither column.
 MAX_AWAITING = 20_000
 
 
@@ -78,7 +78,7 @@ def _capped(tasks: TaskQuerySet) -> int:
 
 
 class Waiting(NamedTuple):
-    """The waiting tasks of a queue. There is none for an empty queue, unless it is paused.
+    """The waiting tasks of a queue. Empty queues are left out, unless they are paused.
 
     Each count stops at `DEPTH_LIMIT` for each priority, and `is_capped` is then true.
     """

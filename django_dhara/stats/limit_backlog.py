@@ -64,7 +64,7 @@ class Backlog(NamedTuple):
     depth: Depth
     #: The names of the limits in its lines.
     names: frozenset[str]
-    #: The oldest first.
+    #: The lane's lines, the oldest first.
     lines: list[Line]
     has_more_lines: bool
 

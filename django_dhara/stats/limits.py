@@ -97,7 +97,8 @@ class KeyState(NamedTuple):
     def next_token_seconds(self) -> float | None:
         """The seconds until the next token; 0 if one is available now.
 
-        It is None for a limit that is not a rate, and for a rate with `per` as a whole, whose tokens are per key.
+        It is None if the limit is not a rate. It is also None for the total of a rate with `per`, because each key has
+        its own tokens.
         """
         if self.room.per_second is None or (self.room.rule.per and not self.value):
             return None
@@ -109,8 +110,8 @@ class LimitState(NamedTuple):
 
     backend: str
     name: str
-    #: The rule as declared in code: by the live workers, or else by this process, or else by the last worker that had
-    #: it.
+    #: The rule as declared in code. The live workers' version is preferred, then this process's, and then that of the
+    #: last worker that declared it.
     rule: Rule
     functions: list[str]
     #: Whether a live worker has declared the limit.

@@ -52,7 +52,7 @@ def events_of(run: Run, ending: Ending, state: State, backend: str) -> Iterator[
     if state is State.COMPLETED:
         what = "completed"  # also an atomic run whose commit succeeded although the connection was lost
     elif state is State.CANCELED:
-        what = "canceled"  # whatever the outcome of the function was
+        what = "canceled"  # regardless of the function's outcome
     if what:
         waited = None if ending.outcome.verb == "hand back" else claim.waited
         yield Event(backend, claim.queue, claim.function, what, ending.seconds, waited)

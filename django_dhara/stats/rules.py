@@ -10,7 +10,7 @@ from typing import Literal
 
 #: A queue is behind if a task has been ready for this long.
 BEHIND_SECONDS = 60
-#: After this time a queue without workers is reported. A deploy takes less.
+#: A queue without workers is reported after this many seconds, which is longer than a deployment takes.
 UNSERVED_SECONDS = 15
 #: A function is failing if at least `FAILED_RUNS` runs and `FAILED_SHARE` of all its runs failed. From `BROKEN_SHARE`
 #: on, the problem is critical.

@@ -154,8 +154,8 @@ def cause(late: ScheduleProblem, served: Collection[str]) -> Cause:
         served: the backends that have a worker.
 
     Returns:
-        no_worker: no worker serves the backend. failed: a worker could not start it. no_function: this code does not
-        have the function. workers: there are workers, and this code has the function; theirs may not.
+        "no_worker" if no worker serves the backend, "failed" if a worker could not start a slot, and "no_function" if
+        this process cannot import the function. Otherwise "workers": the workers' code may lack the function.
     """
     if late.backend not in served:
         return "no_worker"
@@ -163,7 +163,7 @@ def cause(late: ScheduleProblem, served: Collection[str]) -> Cause:
         return "failed"
     try:
         registry.resolve(late.function)
-    except Exception:  # noqa: BLE001 - whatever the import of a module raises
+    except Exception:  # noqa: BLE001 - an import can raise anything
         return "no_function"
     return "workers"
 
@@ -216,7 +216,7 @@ def unheard(execute: Execute, backend: str | None) -> list[Published]:
 def _subscribed() -> Collection[str]:
     try:
         return topics.names()
-    except Exception:  # noqa: BLE001 - whatever the import of a module raises; then only the events tell
+    except Exception:  # noqa: BLE001 - an import can raise anything; rely on the stored events instead
         return ()
 
 

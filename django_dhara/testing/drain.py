@@ -3,7 +3,7 @@
 It uses the statements of `lifecycle` and the functions of `run.execution`. It differs from a worker in these ways:
 
 - Tasks run one at a time, in the order of claiming, in this thread. Leases are not renewed, nothing is rescued, and
-  there are no rows of workers or statistics.
+  no worker rows or statistics are written.
 - In a TestCase, functions run inside the test's transaction. As in a worker, what a function wrote before it raised
   stays, and its `on_commit` callbacks are called when its outermost `atomic()` block ends (see `shield`). But after a
   failed query outside `atomic()`, in the function or in a receiver of `task_started`, its later queries fail too, and
@@ -181,7 +181,7 @@ class Drain:
         self._horizon, self._passed = horizon, timedelta(0)
         self.worker = uuid4()
         self._unknown: set[str] = set()
-        #: The number of runs of each task, in the order of their first runs, and the paths of their functions.
+        #: By task id: the number of runs and the function's path. Tasks are in the order in which they first ran.
         self.ran: dict[UUID, int] = {}
         self.paths: dict[UUID, str] = {}
         self._runs = 0

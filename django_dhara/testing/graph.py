@@ -54,7 +54,7 @@ def upstreams(entry: Entry) -> list[Entry]:
 
 
 def undone_part(step: Entry) -> Entry | None:
-    """A part that has failed, or else one that has not ended."""
+    """Return a part that is dead or canceled, or else one that is unfinished; None if all have completed."""
     undone = [part for part in _reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
     return min(undone, key=lambda part: part.state not in FINAL, default=None)
 
@@ -64,12 +64,12 @@ def _needed_parts(step: Entry) -> list[Entry]:
 
 
 def wait_for(parts: list[Entry], step: Entry) -> bool:
-    """Does one of the parts wait for the step, directly or through others?"""
+    """Whether any of the parts waits for the step, directly or indirectly."""
     return step in _reachable(parts, lambda each: [*each.after, *each.parts])
 
 
 def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
-    """The number of tasks in each state that occurs in a flow."""
+    """Count the tasks of a flow by state. States without tasks are left out."""
     owners = defaultdict(list)
     for entry in entries:
         for upstream in (*entry.after, *entry.parts):

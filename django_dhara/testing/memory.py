@@ -49,7 +49,8 @@ class Entry:
     awaits: str | None = None
     expires_at: datetime | None = None
     reason: str | None = None
-    #: The tasks that this one waits for, the ids of those whose results it gets, and those from its `context.add()`.
+    #: `after` holds the tasks that this one waits for, `inputs` the ids of those whose results it receives, and `parts`
+    #: the tasks that it added with `context.add()`.
     after: list[Entry] = field(default_factory=list, repr=False)
     inputs: tuple[str, ...] = ()
     parts: list[Entry] = field(default_factory=list, repr=False)

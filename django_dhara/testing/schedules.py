@@ -28,8 +28,8 @@ MAX_SLOTS = 10_000
 def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskResult:
     """Enqueue the task of a schedule's next slot, as a worker does when the slot is due.
 
-    The function finds this slot in `context.slot`, and the one that was taken before in `context.previous_slot`. The
-    next call takes the slot after it, even if the task has not ended.
+    The function finds this slot in `context.slot`, and the previously fired one in `context.previous_slot`. Calling
+    this again fires the following slot, even if the task has not finished.
 
     Args:
         schedule: a function that has one schedule, or the name of a schedule.

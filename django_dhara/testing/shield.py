@@ -69,7 +69,7 @@ class Shield:
         if gone:
             raise TransactionGone(
                 f"{self._function} ended the transaction of this test on {', '.join(gone)}: "
-                "the connection died, or was told to COMMIT or ROLLBACK."
+                "it ran COMMIT or ROLLBACK, or the connection was lost."
             ) from error
 
 

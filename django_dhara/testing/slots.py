@@ -1,4 +1,4 @@
-"""The schedules for `testing.schedules`: database rows, or for an in-memory backend those declared in code."""
+"""The schedules that `testing.schedules` fires. They come from the database or, for in-memory backends, from code."""
 
 from __future__ import annotations
 
