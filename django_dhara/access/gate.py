@@ -1,7 +1,7 @@
 """Authorization for `/readyz` and `/metrics`. They are closed until a setting or a permission opens them.
 
-Probes and scrapers have no session, and a probe must get an answer while the database is down. So a secret and a list
-of networks in the settings work as well, besides tokens of the API and permissions of users.
+Probes and scrapers have no session, and a probe must get an answer while the database is down. So besides API tokens
+and user permissions, a secret or a list of networks in the settings can grant access.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def refused(request: HttpRequest, *, whole: bool = False) -> HttpResponse | None
     """Return an error response if the request is not authorized, else None.
 
     Args:
-        whole: the page is about all queues, so a token for some of them is not enough.
+        whole: True if the page covers all queues, so that a token limited to some queues is not enough.
     """
     settings = project.usable()
     if _is_in_networks(request, settings.observe_networks):

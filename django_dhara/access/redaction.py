@@ -101,5 +101,5 @@ def _hook() -> Callable[[str, Any], Any]:
 
 
 def _is_misspelled() -> bool:
-    """Whether `DHARA` has an unknown key, or a `REDACT` that is not a path. Either may be meant to redact arguments."""
+    """Whether `REDACT` may have been mistyped: `DHARA` has an unknown key, or `REDACT` is not a dotted path."""
     return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.problems())

@@ -24,7 +24,8 @@ from django_dhara.models import Token
 from django_dhara.tasks import backends
 from django_dhara.tasks.options import check_queue
 
-#: read: see tasks, queues, workers and counts. enqueue: add tasks. operate: cancel, retry, pause and resume.
+#: "read" allows viewing tasks, queues, workers and counts. "enqueue" allows adding tasks. "operate" allows canceling,
+#: retrying, pausing and resuming.
 SCOPES = ("read", "enqueue", "operate")
 #: The prefix lets scanners for leaked secrets recognize a token.
 PREFIX = "dht_"

@@ -58,7 +58,7 @@ class Needs:
         return caller
 
 
-# As in the admin, an action also needs the permission to view its rows, which a `change` permission includes.
+# As in the admin, an action also requires the `view` permission. A `change` permission implies it.
 SEE = Needs("read", ("dhara.view_task",))
 SEE_WORKERS = Needs("read", ("dhara.view_worker",))
 SEE_QUEUES = Needs("read", ("dhara.view_queue",))
@@ -66,7 +66,7 @@ ENQUEUE = Needs("enqueue", ("dhara.add_task",))
 CANCEL = Needs("operate", ("dhara.view_task", "dhara.cancel_task"))
 RETRY = Needs("operate", ("dhara.view_task", "dhara.revive_task"))
 DELETE = Needs("operate", ("dhara.view_task", "dhara.delete_task"))
-#: For bulk changes. The change itself requires the permission of its verb, too.
+#: For continuing or stopping a bulk change. The endpoint also checks the permission to cancel or retry.
 CHANGE = Needs("operate", ("dhara.view_task",))
 PAUSE = Needs("operate", ("dhara.view_queue", "dhara.pause_queue"))
 SEE_SCHEDULES = Needs("read", ("dhara.view_schedule",))

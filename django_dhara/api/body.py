@@ -48,7 +48,7 @@ def _too_large(most: int) -> Problem:
 
 
 class StrictParser(Parser):
-    """UTF-8, and only what JSON allows. Python's parser accepts NaN and Infinity, too."""
+    """Parses strict JSON in UTF-8. Unlike Python's parser, it rejects NaN and Infinity."""
 
     def parse_body(self, request: HttpRequest) -> Any:
         try:

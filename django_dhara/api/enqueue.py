@@ -102,7 +102,7 @@ def _with(task: Task, field: str, option: str, value: Any) -> Task:
 
 
 def _arguments(given: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The arguments by name, or from `args` and `kwargs` if there are no other keys."""
+    """Split a payload into args and kwargs. It holds keyword arguments, unless it has only `args` or `kwargs`."""
     if not given or not given.keys() <= _EXPLICIT:
         return (), given
     args, kwargs = given.get("args", []), given.get("kwargs", {})

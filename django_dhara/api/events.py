@@ -137,7 +137,7 @@ def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> event_sch
     """Serialize an event.
 
     Args:
-        own: the functions whose tasks are shown; None: all.
+        own: the functions whose tasks are shown, or None to show all tasks.
         subscribers: the current subscribers, which may differ from those at the time of the event.
     """
     tasks = serializers.read(row.tasks_text)

@@ -39,14 +39,14 @@ _PLAIN_PAUSE = NewPause(reason=None, until=None)
 
 @endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGED)
 def set_limit(request: HttpRequest, name: str, item: NewNumber, query: Query[OfKey]) -> LimitChanged:
-    """Give a limit, or one of its keys, another number. Running tasks continue."""
+    """Override the number of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
     return _changed(request, _of_limit(request, name, query), "set", change)
 
 
 @endpoint("DELETE", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGED)
 def reset_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitChanged:
-    """Take back the number that was set for a limit, or for one of its keys."""
+    """Remove the override of a limit, or of one of its keys."""
     return _changed(request, _of_limit(request, name, query), "reset", overrides.reset)
 
 
@@ -68,7 +68,7 @@ def pause_function(
 ) -> LimitChanged:
     """Pause a function, by its dotted path. Running tasks continue.
 
-    `backend` is that of the function by default.
+    `backend` defaults to the function's backend.
     """
     return _changed(request, _of_function(request, name, query), "pause", partial(_pause, item))
 

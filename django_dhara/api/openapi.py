@@ -154,7 +154,7 @@ class Operation(NamedTuple):
     summary: str
     description: str
     parameters: list[Value]
-    #: Names of schemas.
+    #: The name of the request body's schema.
     body: str
     #: The rights that it needs.
     needs: str
@@ -207,7 +207,7 @@ def _answer(answer: dict[str, Any]) -> str:
 
 
 def _kind(schema: dict[str, Any]) -> str:
-    """A schema in a few words."""
+    """Describe the type of a schema in a few words."""
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     for one_of in ("anyOf", "allOf", "oneOf"):

@@ -19,7 +19,7 @@ from django_dhara.errors import IsolationError
 from django_dhara.telemetry import log_lines
 
 MEDIA_TYPE = "application/problem+json"
-#: The `type` of a document begins with this. It only names the kind; there is no page at it.
+#: The prefix of a problem document's `type`. The URI is only an identifier, not a link to a page.
 TYPE = "urn:django-dhara:problem:"
 #: Seconds after which to try again if the database is unreachable or busy.
 RETRY_SECONDS = 2
@@ -57,7 +57,7 @@ class Problem(Exception):
 
     Args:
         kind: a key of `KINDS`.
-        detail: what is wrong, for people.
+        detail: a human-readable explanation.
         field: the invalid value of the request, such as `tasks[2].priority`.
         errors: all invalid values, if there are several: (field, message).
         headers: headers of the response.
@@ -171,7 +171,7 @@ def _invalid(errors: Iterable[Mapping[str, Any]]) -> Problem:
 
 
 def _place(loc: Iterable[Any]) -> str:
-    """The path of a value, without its source and, in a body, without the name of our parameter."""
+    """Format pydantic's location as a field path. Omit its source and, for a body, the view's parameter name."""
     source, *rest = loc
     if source == "body":
         rest = rest[1:]

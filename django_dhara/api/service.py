@@ -35,7 +35,7 @@ def _text(value: object) -> str:
         return value.isoformat()
     if isinstance(value, UUID):
         return str(value)
-    raise TypeError(f"{type(value).__name__} in an answer")
+    raise TypeError(f"Cannot serialize a value of type {type(value).__name__} in a response")
 
 
 class Api(NinjaAPI):

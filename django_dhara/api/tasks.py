@@ -29,7 +29,7 @@ _HIDDEN: dict[str, Any] = {
     **dict.fromkeys(("result", "progress", "metadata", "error", "reason", "waits_for")),
     "errors": [],
 }
-#: A unique task may have the arguments of another caller's call, and the keys that were made from them.
+#: Also hidden for a unique task, whose arguments and limit keys may come from another caller's request.
 _HIDDEN_IF_UNIQUE: dict[str, Any] = {"payload": None, "parent_id": None, "limits": {}}
 
 

@@ -26,8 +26,8 @@ from django_dhara.lifecycle.wait_again import wait_for_revived
 from django_dhara.models import BulkChange, Task
 from django_dhara.operate import tasks
 
-#: The number of tasks to find per search, the number to change per statement, and the seconds after which a step starts
-#: no further statement.
+#: `AHEAD` is the number of tasks to find per search, and `BATCH` the number to change per statement. After `SECONDS`,
+#: a step starts no more statements.
 AHEAD, BATCH, SECONDS = 5000, 500, 0.5
 
 #: The keys in `counts` for tasks that were not changed. The other keys are the results of the operation.

@@ -93,8 +93,8 @@ def order(alias: str, verb: Command.Verb, ids: Iterable[UUID]) -> list[Worker]:
     """Send a command to workers: to drain, or to report their stacks. They wake up and answer within a second.
 
     Returns:
-        The workers that got the command. Left out are stopped and lost workers, those that have not answered the same
-        command yet, and for a drain those that are already draining.
+        The workers that were sent the command. A worker is skipped if it is stopped or lost, or has not yet answered
+        the same command. A drain also skips workers that are already draining.
     """
     able = [Status.ALIVE, Status.LATE] if verb == Command.Verb.DRAIN else PRESENT
     with transaction.atomic(using=alias):
@@ -202,10 +202,10 @@ def is_known(backend: DharaBackend, queue: str) -> bool:
 
 
 def is_in_tables(execute: sql.Execute, backend: str, queue: str, *, workers: bool = True) -> bool:
-    """Whether a row uses the queue. Finished tasks and the row with its pause do not count.
+    """Whether any row refers to the queue, apart from finished tasks and the row that stores the queue's pause.
 
     Args:
-        workers: count the options of workers.
+        workers: whether a worker's `queues` or `exclude_queues` counts as a reference.
     """
     given = {"backend": backend, "queue": queue, "workers": workers}
     [[known]] = execute(_KNOWN, given)

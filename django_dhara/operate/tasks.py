@@ -205,7 +205,7 @@ def _checked_queue(queue: object) -> str:
 
 
 def _without_queue(queue: str) -> list[str]:
-    """The backends whose QUEUES do not contain it. Empty QUEUES allow every name."""
+    """The backends whose QUEUES do not contain this queue. Empty QUEUES allow every name."""
     return [backend.alias for backend in our_backends() if backend.queues and queue not in backend.queues]
 
 

@@ -1,4 +1,4 @@
-"""The overview as a template tag, for the page that each admin site has for an app."""
+"""The overview as a template tag, for the admin's app index page."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def _run_now(row: Any) -> bool:
 
 
 def is_removable(row: Any) -> bool:
-    """Code and programs would recreate their schedules, so those can be deleted only if the function is gone."""
+    """Whether a schedule was added in the admin or its function is gone. Any other schedule would be recreated."""
     return bool(row.source == Schedule.Source.ADMIN or row.is_unknown)
 
 

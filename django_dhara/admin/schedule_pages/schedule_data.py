@@ -35,7 +35,7 @@ def key(alias: str, id_: int) -> str:
 
 
 def place_of(key: str, default: str) -> tuple[str, int] | None:
-    """The database and the id of a key; `default` is the database if the key names none."""
+    """Split a key into a database alias and an id. If the key has no alias, `default` is used."""
     id_, _, alias = key.partition("@")
     if not (id_.isascii() and id_.isdecimal() and len(id_) < 19) or (alias and alias not in aliases()):
         return None

@@ -186,7 +186,7 @@ class ScheduleForm(forms.Form):
                 self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
     def _functions(self) -> list[str]:
-        """A schedule cannot move to another backend, because the backend is part of its identity."""
+        """Return the functions to choose from. An existing schedule keeps its backend, which helps to identify it."""
         return schedule_data.functions(self.row.backend if self.row else "")
 
     @cached_property
@@ -210,7 +210,7 @@ class ScheduleForm(forms.Form):
         """The backend of the chosen function."""
         found = schedule_data.backend_of(schedule_data.resolved(self.cleaned_data["function"]).backend)
         if found is None:
-            raise ValueError("the choices have only functions of our backends")
+            raise ValueError("the chosen function does not belong to a Dhara backend")
         return found
 
     def clean(self) -> None:

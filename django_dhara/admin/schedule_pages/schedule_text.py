@@ -94,7 +94,7 @@ class Run(NamedTuple):
     """A time at which a schedule will run."""
 
     when: SafeString | str
-    #: In the schedule's time zone, and in the reader's if that differs.
+    #: `there` is the time in the schedule's time zone. `here` is the time in the user's, or empty if it is the same.
     there: str
     here: str
 

@@ -67,7 +67,7 @@ def standing(worker: Any) -> Iterator[SafeString | str]:
 
 
 def lifetime(worker: Any) -> SafeString:
-    """Its version, and how long it has been up, or was up until its last heartbeat."""
+    """Format a worker's version and uptime. If it is no longer alive, the uptime ends at its last heartbeat."""
     if worker.status in (Status.ALIVE, Status.DRAINING):
         return format_html(_("{}, up {}"), visible(worker.version), age(worker.started_at, worker.now))
     last = worker.stopped_at or worker.heartbeat_at

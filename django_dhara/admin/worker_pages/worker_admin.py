@@ -158,7 +158,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
     def _task(self, task: Any, *, is_short: bool) -> SafeString:
-        """The function of a task, linked if this site has pages of tasks."""
+        """The function of a task, as a link if this admin site has task pages."""
         shown = name(task.function.rpartition(".")[2] if is_short else task.function)
         address = self._reverse("change", task.pk, model="task")
         if not address:
@@ -337,7 +337,7 @@ def _summary(verb: Command.Verb, asked: int, refused: int) -> str:
 
 
 def _asked(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:
-    """The commands to a worker: what, when, and the answer."""
+    """Yield the label, the time and the answer status of each command sent to a worker."""
     for command in commands:
         if command.answered_at is not None:
             came: SafeString | str = format_html(_("answered {}"), moment(command.answered_at, worker.now))

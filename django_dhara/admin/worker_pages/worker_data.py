@@ -92,7 +92,7 @@ CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY threa
 
 
 def stacks(alias: str, command: Command) -> list[Stack]:
-    """The answer to a STACKS command, likely problems first.
+    """Return the stacks from the answer to a STACKS command. Those most likely to show a problem come first.
 
     Stacks in the project's code come first, since such a function may hang. Longer stacks come next, since idle threads
     have short ones. The main thread is last: it runs the control loop.
