@@ -164,5 +164,5 @@ def allowed(task: Any) -> int:
 
 
 def counted(task: Any) -> int:
-    """Failed and lost runs, and the current or successful one, as in `TaskResult.attempts`."""
+    """Count the failed and lost runs plus the current or successful one, as `TaskResult.attempts` does."""
     return int(task.failures + task.lost + (task.state in (State.RUNNING, State.COMPLETED)))

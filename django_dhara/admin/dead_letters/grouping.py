@@ -94,7 +94,7 @@ class Group:
     last: datetime
     #: The number of tasks that died in each of the last 24 hours, newest first.
     hours: list[int] = field(default_factory=list)
-    #: From its newest task: the id, the first line of the last error message, and where it was raised.
+    #: The id of the group's newest task, the first line of its last error message, and where that error was raised.
     task: UUID | None = None
     message: str = ""
     frame: str = ""
@@ -164,9 +164,9 @@ def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> Dea
     return found
 
 
-# The newest task of each group and its last attempt, each by one index entry, and the deaths in each hour of the last
-# day. NULL needs a condition of its own. With a condition on `finished_at` alone, PostgreSQL might use the index
-# `dhara_task_finished` and read all dead tasks for each group.
+# For each group, this reads the newest task and its last attempt (one index entry each), and counts the tasks that died
+# in each hour of the last day. NULL values need a separate condition. With a condition on `finished_at` alone,
+# PostgreSQL might use the index `dhara_task_finished` and read all dead tasks for each group.
 _SINCE = "now() - make_interval(hours => %(hours)s)"
 _SAMPLES = """/* dhara:dead_samples */
 SELECT wanted.nr, newest.id, last.message, last.traceback, coalesce(day.hours, '{{}}')
@@ -268,7 +268,7 @@ class Sample:
 
 
 def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
-    """The newest of these tasks."""
+    """Return the most recently finished of these tasks, with its last error and its arguments."""
     first = tasks.order_by("-finished_at").values_list("pk", flat=True).first()
     task = task_data.with_documents(Task.objects.using(alias)).filter(pk=first).first() if first else None
     if task is None:

@@ -192,7 +192,7 @@ class DeadLettersAdmin(ReadOnlyAdmin):
         }
 
     def _databases(self, request: HttpRequest, chosen: str) -> Iterator[tuple[str, str, bool]]:
-        """The databases, if there are several."""
+        """Yield the alias and URL of each database and whether it is selected. Yield nothing if there is only one."""
         aliases = databases.aliases()
         for alias in aliases if len(aliases) > 1 else ():
             yield alias, self._address("dead", {databases.PARAMETER: alias}), alias == chosen

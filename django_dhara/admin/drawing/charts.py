@@ -31,7 +31,7 @@ class Mark(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A chart, as its template needs it."""
+    """The data that the template needs to render a chart."""
 
     name: str
     title: str
@@ -62,7 +62,7 @@ class Bar(NamedTuple):
 
     lower: float
     upper: float
-    #: The step has not ended yet.
+    #: Whether the step's time interval is still in progress.
     is_open: bool = False
 
 

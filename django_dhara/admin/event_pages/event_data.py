@@ -35,7 +35,7 @@ class TopicRow:
     backend: str
     name: str
     last_at: datetime | None = None
-    #: The events of the last day, up to COUNTED.
+    #: The number of events in the last day, capped at `COUNTED`.
     day: int = 0
     subscribers: Sequence[str] = ()
 
@@ -137,7 +137,7 @@ def arguments(event: Any, subscribers: Iterable[str]) -> redaction.Shown:
 
 
 def by_name(text: str) -> str:
-    """Return the keyword arguments as JSON, since events have no others. Truncated or invalid text is unchanged."""
+    """Return just the kwargs as JSON, since events have no positional arguments. Leave unparsable text as it is."""
     try:
         return json.dumps(json.loads(text)["kwargs"], ensure_ascii=False)
     except (ValueError, LookupError, TypeError, RecursionError):

@@ -47,7 +47,7 @@ def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
 
 
 def badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
-    """The states that occur, each with its number."""
+    """Return a badge and a task count for each state that occurs."""
     return [(badge(state), grouped(counts[state]) + "+" * is_partial) for state in _PROGRESS if counts[state]]
 
 

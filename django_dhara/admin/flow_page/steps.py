@@ -31,7 +31,7 @@ def counts(members: Iterable[Member]) -> Counter[str]:
 
 
 def arrange(graph: Graph, task: str) -> list[Step]:
-    """The steps of at most `ROWS` rows around a task, from the top."""
+    """Return the steps around a task, from top to bottom, in at most `ROWS` rows."""
     depths = _depths(graph)
     rows: dict[int, list[Member]] = defaultdict(list)
     for id_, member in sorted(graph.members.items()):

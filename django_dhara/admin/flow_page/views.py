@@ -171,7 +171,7 @@ def _perform(action: Action, wish: RequestedChange, task: Any) -> int:
 
 
 def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
-    """The first dead tasks: id, function and error."""
+    """Return the id, function and error class of the flow's first few dead tasks."""
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:DEAD]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
     return ((id_, name(function), name(error or "")) for id_, function, error in rows)

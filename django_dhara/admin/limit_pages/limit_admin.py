@@ -247,7 +247,7 @@ def _backends(alias: str) -> list[str]:
 
 
 def _functions(alias: str) -> Iterator[Subject]:
-    """Yield the functions in this code, the functions that workers have limits for, and those that were paused."""
+    """Yield the functions that this process has imported, that workers have limits for, or that were paused."""
     for backend in _backends(alias):
         limited = [function for each in limits.known(sql.on(alias), backend).values() for function in each.functions]
         paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)

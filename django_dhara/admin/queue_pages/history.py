@@ -18,14 +18,14 @@ from django_dhara.stats import RANGES, History, Point, Tally
 
 
 def small(points: Sequence[Point]) -> SafeString:
-    """The runs of the last hour, for a row of a table."""
+    """Draw the runs of the last hour as a sparkline for a table row."""
     label = _("Runs per minute in the last hour; failed ones below the line.")
     values = [(point.tally.runs - point.tally.failed, point.tally.failed) for point in points]
     return sparkline.chart(values, label)
 
 
 def charts(points: Sequence[Point], now: datetime) -> list[Chart]:
-    """The charts of the overview for the last hour; none if there are no data."""
+    """Return the overview's charts for the last hour, or an empty list if there is no data."""
     if not points:
         return []
     total = Tally()

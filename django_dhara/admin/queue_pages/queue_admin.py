@@ -157,7 +157,7 @@ class QueueAdmin(ReadOnlyAdmin):
         )
 
     def _functions(self, request: HttpRequest, alias: str, row: QueueRow) -> list[dict[str, Any]]:
-        """The functions of the last hour, most runs first."""
+        """Return the functions that ran in the last hour, most frequent first."""
         try:
             found = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
         except stats.TooSlow:
@@ -287,7 +287,7 @@ class FormattedQueue:
 
     @property
     def servers(self) -> list[tuple[SafeString, str]]:
-        """The workers that serve it: name and busy slots."""
+        """The name and busy slots of each worker that serves the queue."""
         return [
             (
                 worker_name(worker, links.to(self._site, "worker_change", worker.id)),
@@ -336,7 +336,7 @@ class FormattedQueue:
         return self._link(shown, **which) if count else shown
 
     def _link(self, shown: str, **which: str) -> SafeString | str:
-        """A link to its tasks that match `which`."""
+        """Return a link to the queue's tasks, filtered by `which`."""
         if not self._tasks:
             return shown
         return format_html('<a href="{}?{}">{}</a>', self._tasks, urlencode({**which, **self._query}), shown)

@@ -1,4 +1,4 @@
-"""Data for the queue pages. A few queries, each with a timeout, read it for all queues in a database."""
+"""Data for the queue pages. All queues in a database are read with a few queries, each with a timeout."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
     # The list
 
     def posted(self, request: HttpRequest) -> HttpResponse:
-        """An action on selected tasks, or on all that match. `admin_view` checks the CSRF token."""
+        """Apply the posted action to the selected tasks, or to all matches. `admin_view` checks the CSRF token."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         ids, verb = _posted_ids(request), VERBS.get(request.POST.get("action", ""))

@@ -227,7 +227,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         }
 
     def _left(self, change: Any) -> tuple[int, str]:
-        """The number of remaining tasks, or 0 if it is unknown, and the same as text."""
+        """Return the number of remaining tasks, both as an integer (0 if unknown) and as text."""
         try:
             with databases.time_limit(change.database, TIMEOUT_SECONDS):
                 found = bulk.left(change.database, change, most=MAX_REMAINING)
@@ -297,7 +297,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
 
 def _is_script(request: HttpRequest) -> bool:
-    """Does the request come from the script of the page, not from a form?"""
+    """Whether the request was sent by the page's JavaScript rather than by a form."""
     return request.headers.get("accept") == "application/json"
 
 

@@ -96,7 +96,7 @@ class Group(NamedTuple):
     #: The search field that the filter's text input sets, and an example value. Empty if there is no input.
     entry: str = ""
     example: str = ""
-    #: The search without this field. The form adds to it.
+    #: The current search without this field. The filter's form appends its term to this text.
     rest: str = ""
 
     @property
@@ -105,7 +105,7 @@ class Group(NamedTuple):
 
 
 def groups(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
-    """All filters, for a search."""
+    """Yield the sidebar filters for the current search."""
     yield _group(asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State])
     yield _group(asked, address, _("Queue"), "queue", _named(names.queue), entry="email")
     yield _group(asked, address, _("Function"), "function", _exact(names.function), entry="send_receipt")
@@ -143,7 +143,7 @@ def _short(name: str) -> str:
 
 
 def _exact(names: Iterable[str]) -> _Offered:
-    """Names that must match exactly. Otherwise they would also match as the end of longer names."""
+    """Return choices that match these names exactly, so that they do not match the suffix of a longer name."""
     return [(_short(name), Value(name, exact=True)) for name in names]
 
 

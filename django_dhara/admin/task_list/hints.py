@@ -14,7 +14,7 @@ from django_dhara.search import FIELDS, TEXT, Search, SearchError, Term, Value, 
 
 #: How similar two names must be, from 0 to 1.
 ALIKE = 0.7
-#: Fields whose values are names in `FilterNames`. For those in _DOTTED, the part after the last dot is a name, too.
+#: `_NAMED` lists the fields in `FilterNames`. For fields in `_DOTTED`, the part after the last dot also matches.
 _DOTTED, _NAMED = ("function", "error"), ("function", "error", "queue", "worker")
 
 

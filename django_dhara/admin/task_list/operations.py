@@ -39,7 +39,7 @@ class TaskAction(NamedTuple):
     permission: str
     #: Its name in `operations.change`.
     change: operations.Verb
-    #: The summary text and log message for each result. If nothing changed, the summary uses the first, with 0.
+    #: The summary text and log message for each result. If nothing changed, the first text is shown with a count of 0.
     answers: Mapping[str, tuple[Any, str]]
     #: The text of the summary for tasks that are not in a suitable state.
     refused: Any

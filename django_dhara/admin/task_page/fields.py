@@ -35,7 +35,7 @@ class FormattedAttempt(NamedTuple):
     """A failed run, formatted for the template."""
 
     number: int
-    #: The first run after the task was retried.
+    #: Whether this is the first run after a manual retry.
     is_anew: bool
     ended: str
     error_class: SafeString
@@ -103,7 +103,7 @@ def _link(scene: TaskData, id_: Any, path: str) -> SafeString:
 
 
 def _facts(scene: TaskData) -> Iterator[tuple[str, Any]]:
-    """The facts about a task, without empty ones."""
+    """Yield the label and value of each of a task's details, skipping empty ones."""
     task, now = scene.task, scene.now
     yield _("Id"), format_html("<code>{}</code>", task.id)
     yield _("Queue"), _filtered(scene, queue=task.queue)

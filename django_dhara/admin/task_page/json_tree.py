@@ -39,7 +39,7 @@ def parse(text: str) -> Any:
 
 
 def tree(value: Any) -> SafeString:
-    """The HTML for a value of `parse`."""
+    """Render a value returned by `parse()` as HTML."""
     if _is_branch(value):
         return _inside(value, 0, MAX_VALUES)
     return format_html('<ul class="dhara-json"><li>{}</li></ul>', _leaf(value))

@@ -22,7 +22,7 @@ from django_dhara.tasks.backends import wake_at_commit
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: Seconds between refreshes for a task that is not due.
 SCHEDULED_SECONDS = 30.0
-#: The same for a held task, whose upstreams may take long to count.
+#: Seconds between refreshes for a held task. Counting its upstream tasks can be slow.
 HELD_SECONDS = 5.0
 #: Seconds after which the page says that the worker does not answer.
 STACK_TIMEOUT_SECONDS = 3.0
@@ -33,7 +33,7 @@ SAID = 2000
 class Gauge(NamedTuple):
     """The progress that a function has reported."""
 
-    #: 0 to 100. None: unknown.
+    #: From 0 to 100, or None if unknown.
     percent: float | None
     said: str
 
@@ -99,7 +99,7 @@ def mark(task: Any) -> str:
 
 
 def glance(queryset: Any) -> Any:
-    """The tasks with the beginning of their progress as text, for `gauge`."""
+    """Annotate tasks with the beginning of their progress as text, for `gauge()`."""
     text = Cast("progress", TextField())
     return queryset.annotate(progress_text=Left(text, SAID), progress_size=Length(text), now=Now())
 
@@ -112,9 +112,9 @@ class Stack(NamedTuple):
 
     command: int
     asked_at: datetime
-    #: There is no answer yet, but the worker may still answer.
+    #: Whether the request is still waiting for the worker's answer.
     waits: bool
-    #: Where the function runs, as the worker says, and its frames.
+    #: Where the worker reports that the function is running, and the frames of its stack.
     where: str = ""
     pieces: tuple[tracebacks.TracebackSection, ...] = ()
     #: Why there is no stack.

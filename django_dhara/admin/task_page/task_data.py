@@ -48,7 +48,7 @@ class Document(NamedTuple):
     #: Its beginning as text, and all of it as a tree. The tree is empty if the value is too large or too deep.
     body: str
     tree: str
-    #: The characters in the column, and whether `body` has only the beginning.
+    #: The length of the column in characters, and whether `body` is truncated.
     size: int
     cut: bool
     #: Whether DHARA["REDACT"] applies, and whether the value is hidden because redaction failed or it is too large.
@@ -94,12 +94,12 @@ class TaskData:
     #: What it waits for, if it is held.
     waits_for: str | None = None
     documents: Sequence[Document]
-    #: Is its backend in TASKS of this project?
+    #: Whether the task's backend is in this project's TASKS setting.
     backend_known: bool
 
 
 def with_documents(queryset: TaskQuerySet) -> Any:
-    """The tasks, with the beginning and the length of each large column as text."""
+    """Annotate tasks with the length of each large column, and with its beginning as text."""
     texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
     beginnings = {f"{name}_text": Left(text, WHOLE) for name, text in texts.items()}
     return queryset.defer(*HEAVY).annotate(
@@ -174,7 +174,7 @@ def _is_backend_known(task: Any) -> bool:
 
 
 def documents(task: Any) -> Iterable[Document]:
-    """The JSON columns of a row of `with_documents()`, redacted, without empty ones."""
+    """Yield the non-empty JSON columns of a row from `with_documents()`, with redaction applied."""
     for name in DOCUMENTS:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
         if text is None:

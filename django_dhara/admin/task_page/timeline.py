@@ -217,7 +217,7 @@ def ending(attempt: Attempt) -> str:
 
 
 def _present_run(scene: TaskData) -> Iterator[Event]:
-    """The last run, if it is running or has succeeded. Failed runs are attempts."""
+    """Yield the start of the last run, if it is running or has succeeded. `_attempted()` covers failed runs."""
     task = scene.task
     if task.state in (State.RUNNING, State.COMPLETED) and task.attempted_at:
         title = format_html(_("Attempt {} started"), task.failures + task.lost + 1)

@@ -38,7 +38,7 @@ class TracebackSection(NamedTuple):
 
 class _Frame(NamedTuple):
     lines: list[str]
-    #: The package of a library. None: the project's own code.
+    #: The name of the library's package, or None for the project's own code.
     package: str | None
 
 
@@ -74,7 +74,7 @@ def has_own_frame(text: str) -> bool:
 
 
 def _parts(lines: list[str], top: str) -> Iterator[_Frame | str]:
-    """Each frame with its lines, and each other line."""
+    """Group the lines of each frame into a `_Frame`, and yield all other lines as strings."""
     frame, indent = None, 0
     for line in lines:
         if found := _FRAME.match(line):

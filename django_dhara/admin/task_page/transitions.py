@@ -44,7 +44,7 @@ WORDS = {
     ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
-# A task with limits waits as HELD where others are PENDING.
+# A task with limits goes to HELD instead of PENDING, for the same causes.
 WORDS |= {(verb, target): WORDS[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in WORDS}
 _UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
 #: Verbs that lead to DEAD if no attempt is left.
@@ -63,7 +63,7 @@ def ways(task: Any) -> list[tuple[SafeString, list[Any]]]:
 
 
 def _fits_waiting(arrow: Arrow, task: Any) -> bool:
-    """Does a transition fit the limits, the upstreams and the expiry of this row?"""
+    """Whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
     match arrow.verb:
         case "expire":
             return bool(task.expires_at and not task.started_at)
