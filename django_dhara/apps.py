@@ -18,7 +18,7 @@ class DharaConfig(AppConfig):
 
     def __init__(self, app_name: str, app_module: Any) -> None:
         super().__init__(app_name, app_module)
-        _end_at_sigterm()
+        _exit_on_sigterm()
 
     def ready(self) -> None:
         from django_dhara import checks
@@ -27,14 +27,14 @@ class DharaConfig(AppConfig):
 
         checks.install()
         log_receivers.install()
-        counters.limit_series(project.usable().metrics_max_series)
+        counters.limit_series(project.read_with_fallbacks().metrics_max_series)
         if os.environ.get("PROMETHEUS_MULTIPROC_DIR") and find_spec("prometheus_client"):
             from django_dhara.metrics import shared
 
             shared.install()
 
 
-def _end_at_sigterm() -> None:
+def _exit_on_sigterm() -> None:
     """Make SIGTERM stop our management commands during Django's startup, even when they run as PID 1.
 
     The kernel ignores signals for PID 1 unless it has a handler, so a container without an init process would keep

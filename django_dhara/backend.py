@@ -22,11 +22,11 @@ from django_dhara.compat import BaseTaskBackend, DjangoTask, InvalidTask, TaskRe
 from django_dhara.conf import routes
 from django_dhara.database import sql
 from django_dhara.flows import Flow, inputs
-from django_dhara.flows.operations import count
+from django_dhara.flows.operations import count_by_state
 from django_dhara.flows.wait import Watch
 from django_dhara.results import read_results
 from django_dhara.tasks import Call, Task, registry
-from django_dhara.tasks.after import after_of
+from django_dhara.tasks.after import to_after
 from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class QueueBackend(BaseTaskBackend):
     @cached_property
     def settings(self) -> conf.Options:
         """The options. They are read at first use, so a mistake is reported by a system check and breaks no import."""
-        return conf.read(self.alias, self.options)
+        return conf.read_options(self.alias, self.options)
 
     def route(self, name: str) -> dict[str, Any]:
         """The options that `ROUTES` gives to the function with this name."""
@@ -74,7 +74,7 @@ class QueueBackend(BaseTaskBackend):
 
     @cached_property
     def _routes(self) -> tuple[routes.Route, ...]:
-        return conf.usable(self.alias, self.options).routes
+        return conf.read_with_fallbacks(self.alias, self.options).routes
 
     def validate_task(self, task: DjangoTask) -> None:
         """Check Django's rules, that a worker can import the function, and that PostgreSQL can store the queue's name.
@@ -99,7 +99,7 @@ class QueueBackend(BaseTaskBackend):
             self._valid.add(key)
 
     def _validate(self, task: DjangoTask) -> None:
-        self._check_known(task.queue_name)
+        self._check_queue_is_listed(task.queue_name)
         super().validate_task(task)
         if not getattr(task, "stored_name", None) and not registry.is_reachable(task.module_path):
             raise InvalidTask(
@@ -111,7 +111,7 @@ class QueueBackend(BaseTaskBackend):
         except ValueError as error:
             raise InvalidTask(str(error)) from None
 
-    def _check_known(self, queue: object) -> None:
+    def _check_queue_is_listed(self, queue: object) -> None:
         """Check that the queue is in `QUEUES`. Django checks it, too, but its message does not say what to do."""
         if self.queues and queue not in self.queues:
             names = ", ".join(repr(name) for name in sorted(self.queues))
@@ -226,7 +226,7 @@ class DharaBackend(QueueBackend):
 
         with self.atomic():
             results = self.enqueue_many(calls)
-            add_parts(self.settings.database, step, lease, list(after_of(results).ids()))
+            add_parts(self.settings.database, step, lease, list(to_after(results).ids()))
         return results
 
     def read_inputs(self, task: UUID) -> dict[str, TaskResult | None]:
@@ -239,7 +239,7 @@ class DharaBackend(QueueBackend):
         return keys.record_start(sql.on(self.settings.database), key, task, seconds=revivable)
 
     def count_flow(self, member: UUID) -> dict[str, int]:
-        return count(self.settings.database, member)
+        return count_by_state(self.settings.database, member)
 
     def waits_for(self, task: UUID) -> str | None:
         from django_dhara.flows.explain import waits_for

@@ -32,7 +32,7 @@ def to_timedelta(value: object) -> timedelta | None:
     return timedelta(seconds=seconds) if abs(seconds) < SMALLEST_TIMESTAMP else None
 
 
-def length_of(value: object, name: str) -> timedelta:
+def parse_duration(value: object, name: str) -> timedelta:
     """Return seconds or a timedelta as a timedelta.
 
     Raises:

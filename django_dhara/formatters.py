@@ -15,7 +15,7 @@ from typing import Any
 from django_dhara.encoding.payload import plain
 
 #: The standard attributes of a log record. All others come from `extra`.
-_OWN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
 class LineFormatter(logging.Formatter):
@@ -29,10 +29,10 @@ class LineFormatter(logging.Formatter):
         return plain(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
-        return _indented(super().formatException(ei))
+        return _indent_lines(super().formatException(ei))
 
     def formatStack(self, stack_info: str) -> str:  # noqa: N802
-        return _indented(super().formatStack(stack_info))
+        return _indent_lines(super().formatStack(stack_info))
 
     def format(self, record: logging.LogRecord) -> str:
         known, record.exc_text = record.exc_text, None  # another handler's formatter may have cached its text here
@@ -42,7 +42,7 @@ class LineFormatter(logging.Formatter):
             record.exc_text = known
 
 
-def _indented(text: str) -> str:
+def _indent_lines(text: str) -> str:
     return "\n".join(f"    {plain(line)}" for line in text.splitlines())
 
 
@@ -58,12 +58,12 @@ class JSONFormatter(logging.Formatter):
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
             "logger": record.name,
-            "message": _message(record),
+            "message": _safe_message(record),
         }
         for name, value in vars(record).items():
-            if name not in _OWN:
-                entry.setdefault(name.removeprefix("dhara_"), _value(value))
-        if "task_id" not in entry and (task := _current_task()):
+            if name not in _STANDARD_ATTRIBUTES:
+                entry.setdefault(name.removeprefix("dhara_"), _to_json_value(value))
+        if "task_id" not in entry and (task := _current_task_id()):
             entry["task_id"] = task
         if record.exc_info:
             entry["exception"] = self.formatException(record.exc_info)
@@ -72,14 +72,14 @@ class JSONFormatter(logging.Formatter):
         return json.dumps(entry)
 
 
-def _message(record: logging.LogRecord) -> str:
+def _safe_message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
     except Exception as error:  # noqa: BLE001 - arguments that do not fit the message must not lose the record
         return f"{record.msg} ({type(error).__name__} in its arguments)"
 
 
-def _value(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else str(value)
     if value is None or isinstance(value, (bool, str)):
@@ -87,17 +87,17 @@ def _value(value: Any) -> Any:
     try:
         return json.loads(json.dumps(value, allow_nan=False))
     except Exception:  # noqa: BLE001 - the value can be any object; logging its text is better than losing the record
-        return _text(value)
+        return _safe_str(value)
 
 
-def _text(value: Any) -> str:
+def _safe_str(value: Any) -> str:
     try:
         return str(value)
     except Exception:  # noqa: BLE001
         return f"<{type(value).__name__}>"
 
 
-def _current_task() -> str | None:
+def _current_task_id() -> str | None:
     from django_dhara.signals import current_task
 
     task = current_task.get()

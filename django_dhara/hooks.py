@@ -67,7 +67,7 @@ def load(path: str) -> Hook:
     return found()
 
 
-def metadata_of(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
+def collect_metadata(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
     """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
     found: dict[str, Any] = {}
     for path in paths:

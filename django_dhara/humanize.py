@@ -12,26 +12,26 @@ from django.utils.translation import gettext_noop
 #: Characters that are invisible or change how the rest is displayed: control characters, line separators, zero-width
 #: characters and marks of text direction.
 _INVISIBLE = re.compile("[\x00-\x1f\x7f-\x9f\xad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
-_INVISIBLE_BUT_LINES = re.compile(_INVISIBLE.pattern.replace("\x00-\x1f", "\x00-\x08\x0b-\x1f"))
+_INVISIBLE_MULTILINE = re.compile(_INVISIBLE.pattern.replace("\x00-\x1f", "\x00-\x08\x0b-\x1f"))
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86_400
 
 
-def visible(text: object) -> str:
+def escape_invisible(text: object) -> str:
     """Escape invisible characters: a line feed becomes the two characters \\n."""
-    return _INVISIBLE.sub(_escaped, str(text))
+    return _INVISIBLE.sub(_escape_match, str(text))
 
 
-def visible_lines(text: object) -> str:
-    """Like `visible`, but keep line feeds and tabs, for example in a traceback."""
-    return _INVISIBLE_BUT_LINES.sub(_escaped, str(text))
+def escape_invisible_multiline(text: object) -> str:
+    """Like `escape_invisible`, but keep line feeds and tabs, for example in a traceback."""
+    return _INVISIBLE_MULTILINE.sub(_escape_match, str(text))
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _escape_match(match: re.Match[str]) -> str:
     return match.group().encode("unicode_escape").decode()
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration: "0.4 s", "40 s", "5 min", "3 h 20 min", "2 d 4 h"."""
     if 0 < seconds < 1:
         return _("%s s") % localize_decimal(f"{max(seconds, 0.001):.3f}".rstrip("0"))
@@ -41,11 +41,11 @@ def span(seconds: float) -> str:
     if whole < _HOUR:
         return _("%s min") % (whole // _MINUTE)
     if whole < _DAY:
-        return _two(_("%s h") % (whole // _HOUR), _("%s min"), whole % _HOUR // _MINUTE)
-    return _two(_("%s d") % (whole // _DAY), _("%s h"), whole % _DAY // _HOUR)
+        return _join_units(_("%s h") % (whole // _HOUR), _("%s min"), whole % _HOUR // _MINUTE)
+    return _join_units(_("%s d") % (whole // _DAY), _("%s h"), whole % _DAY // _HOUR)
 
 
-def _two(large: str, unit: str, small: int) -> str:
+def _join_units(large: str, unit: str, small: int) -> str:
     return f"{large} {unit % small}" if small else large
 
 
@@ -53,14 +53,14 @@ def _two(large: str, unit: str, small: int) -> str:
 NAME_BEGINS, NAME_ENDS = "\u2068", "\u2069"
 
 
-def isolated(name: object) -> str:
+def isolate_name(name: object) -> str:
     """Format a name for use in a sentence: wrap it in directional isolates, and truncate it if it is very long."""
-    return f"{NAME_BEGINS}{clipped(name)}{NAME_ENDS}"
+    return f"{NAME_BEGINS}{truncate_name(name)}{NAME_ENDS}"
 
 
-def clipped(name: object, length: int = 100) -> str:
+def truncate_name(name: object, length: int = 100) -> str:
     """The first `length` characters of a name, with invisible ones escaped."""
-    text = visible(str(name)[: length + 1])
+    text = escape_invisible(str(name)[: length + 1])
     return text if len(text) <= length else f"{text[:length]}…"
 
 
@@ -68,12 +68,12 @@ def clipped(name: object, length: int = 100) -> str:
 NO_BREAK = "\u00a0"
 
 
-def plain(sentence: str) -> str:
+def strip_isolates(sentence: str) -> str:
     """Remove the directional isolates from a sentence, for output that would display them."""
     return sentence.replace(NAME_BEGINS, "").replace(NAME_ENDS, "")
 
 
-def grouped(number: float) -> str:
+def format_number(number: float) -> str:
     """Format a number in the active language: "1,234", "1.234", "1 234"."""
     return number_format(number, use_l10n=True, force_grouping=True)
 
@@ -83,9 +83,9 @@ def localize_decimal(text: str) -> str:
     return text.replace(".", get_format("DECIMAL_SEPARATOR"))
 
 
-def capped(count: int, limit: int) -> str:
+def format_capped_count(count: int, limit: int) -> str:
     """Format a count that stopped at `limit`: "1,234", "10,000+"."""
-    return f"{grouped(count)}+" if count >= limit else grouped(count)
+    return f"{format_number(count)}+" if count >= limit else format_number(count)
 
 
 #: For each unit: the value in seconds below which it is used, its length in seconds, and its untranslated name.
@@ -97,19 +97,21 @@ _UNITS = (
 )
 
 
-def short_time(seconds: float | None) -> str:
+def format_short_time(seconds: float | None) -> str:
     """Format a measured time with about two digits: "3.4 ms", "120 ms", "1.2 s", "2.5 min", "3.1 h"; None is a dash."""
     if seconds is None:
         return "–"
     size, unit = next((size, unit) for below, size, unit in _UNITS if seconds < below)
     value = seconds / size
-    return f"{localize_decimal(f'{value:.1f}')} {_(unit)}" if value < 9.95 else f"{grouped(round(value))} {_(unit)}"
+    return (
+        f"{localize_decimal(f'{value:.1f}')} {_(unit)}" if value < 9.95 else f"{format_number(round(value))} {_(unit)}"
+    )
 
 
-def rate(number: float) -> str:
+def format_rate(number: float) -> str:
     """Format a rate with about three significant digits. A positive rate below 0.01 becomes "<0.01"."""
     if 0 < number < 0.01:
         return f"<{localize_decimal('0.01')}"
     if number >= 99.5 or number == 0:
-        return grouped(round(number))
+        return format_number(round(number))
     return localize_decimal(f"{number:.2g}" if number < 1 else f"{number:.3g}")

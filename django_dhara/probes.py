@@ -23,12 +23,12 @@ from django_dhara.database import sql
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import PayloadError
 from django_dhara.worker import health
-from django_dhara.worker.health import Finding, Wanted
+from django_dhara.worker.health import CheckResult, WorkerFilter
 
 app_name = "dhara_probes"
 
 #: How long an answer is reused, and the time limit for each statement.
-FRESH_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
+CACHE_SECONDS, STATEMENT_SECONDS = 1.0, 2.0
 #: The maximum number of cached results. Callers choose the query parameters, so the cache would otherwise be unbounded.
 MAX_CACHED_RESULTS = 100
 #: Longest name or HOST:PID in a query.
@@ -41,14 +41,14 @@ class ProbeCache:
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
         self._guard = threading.Lock()
-        self._known: dict[Wanted | None, tuple[float, list[Finding]]] = {}
+        self._known: dict[WorkerFilter | None, tuple[float, list[CheckResult]]] = {}
 
-    def get(self, wanted: Wanted | None, look: Callable[[], list[Finding]]) -> list[Finding]:
+    def get(self, wanted: WorkerFilter | None, look: Callable[[], list[CheckResult]]) -> list[CheckResult]:
         if not self._guard.acquire(timeout=STATEMENT_SECONDS):
-            return [Finding("probe", False, "an earlier probe is still waiting for the database")]
+            return [CheckResult("probe", False, "an earlier probe is still waiting for the database")]
         try:
             asked, findings = self._known.get(wanted, (float("-inf"), []))
-            if self._clock() - asked > FRESH_SECONDS:
+            if self._clock() - asked > CACHE_SECONDS:
                 findings = look()
                 if len(self._known) >= MAX_CACHED_RESULTS:
                     self._known.clear()
@@ -66,7 +66,7 @@ _recent = ProbeCache()
 @transaction.non_atomic_requests
 def livez(request: HttpRequest) -> HttpResponse:
     """Answer if this process is running. It uses no database, no session and no permission."""
-    return gate.told("ok", [])
+    return gate.success_response("ok", [])
 
 
 @csrf_exempt
@@ -74,21 +74,23 @@ def livez(request: HttpRequest) -> HttpResponse:
 @transaction.non_atomic_requests
 def readyz(request: HttpRequest) -> HttpResponse:
     """Check whether the queue can be used from this process; if not, answer 503 with a problem document."""
-    if (refused := gate.refused(request)) is not None:
+    if (refused := gate.deny_unauthorized(request)) is not None:
         return refused
     try:
-        wanted = _wanted(request)
+        wanted = _parse_probe_target(request)
     except PayloadError as error:
         return gate.problem(400, "Invalid value", str(error))
-    findings = _recent.get(wanted, lambda: health.examine(_on_connection, health.backends(), wanted))
+    findings = _recent.get(
+        wanted, lambda: health.run_health_checks(_time_limited_execute, health.get_valid_backends(), wanted)
+    )
     bad = [finding.reason for finding in findings if not finding.is_good]
     if bad:
         checks = [finding.as_dict() for finding in findings]
         return gate.problem(503, "Not ready", "; ".join(bad), checks=checks)
-    return gate.told("ok", [finding.as_dict() for finding in findings])
+    return gate.success_response("ok", [finding.as_dict() for finding in findings])
 
 
-def _wanted(request: HttpRequest) -> Wanted | None:
+def _parse_probe_target(request: HttpRequest) -> WorkerFilter | None:
     """The worker or queue that the query names.
 
     Raises:
@@ -96,16 +98,16 @@ def _wanted(request: HttpRequest) -> Wanted | None:
     """
     if not {"worker", "queue"} & set(request.GET):
         return None
-    who, queue = (_name(request, parameter) for parameter in ("worker", "queue"))
-    return Wanted("" if who in ("1", "true", "any") else who, queue)
+    who, queue = (_get_name_parameter(request, parameter) for parameter in ("worker", "queue"))
+    return WorkerFilter("" if who in ("1", "true", "any") else who, queue)
 
 
-def _name(request: HttpRequest, parameter: str) -> str:
+def _get_name_parameter(request: HttpRequest, parameter: str) -> str:
     given = request.GET.get(parameter, "")
     return given and check_text(given, parameter, max_length=MAX_CHARACTERS)
 
 
-def _on_connection(alias: str) -> sql.Execute:
+def _time_limited_execute(alias: str) -> sql.Execute:
     """Run statements on the request's connection, with a time limit for each."""
     run = sql.on(alias)
 

@@ -17,11 +17,11 @@ from django.utils import timezone
 from django_dhara.compat import DjangoTask, TaskError, TaskResultStatus
 from django_dhara.compat import TaskResult as DjangoTaskResult
 from django_dhara.database import sql
-from django_dhara.database.schema import if_present
+from django_dhara.database.schema import optional_column
 from django_dhara.durations import to_seconds
 from django_dhara.encoding import payload
 from django_dhara.errors import IsolationError, ResultMissing, TaskFailed, UnknownFunction
-from django_dhara.humanize import plain
+from django_dhara.humanize import strip_isolates
 from django_dhara.states import State
 from django_dhara.tasks import Task, celery_hints, registry
 from django_dhara.tasks.backends import backend_of
@@ -43,7 +43,7 @@ STATUS = {
 }
 
 #: What `TaskResult.refresh()` updates.
-_REFRESHED = (
+_REFRESHED_FIELDS = (
     "errors",
     "_return_value",
     "finished_at",
@@ -114,7 +114,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     def waits_for(self) -> str | None:
         """Return what the task is waiting for, such as "pdf has 5 of 5 slots in use", or None if it is not HELD."""
         text = backend_of(self.task).waits_for(UUID(self.id))
-        return None if text is None else plain(text)
+        return None if text is None else strip_isolates(text)
 
     def wait(self, timeout: float | timedelta | None = None) -> Any:
         """Wait until the task and its parts have ended, refresh this result, and return the function's value.
@@ -130,28 +130,28 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
             ResultMissing: it has completed, but its value could not be stored.
             NotCommitted: it was enqueued in the transaction that is still open.
         """
-        watch, has_ended = self._watch(timeout)
+        watch, has_ended = self._start_watch(timeout)
         if not has_ended:
             watch.wait()
-        return self._outcome(watch)
+        return self._return_or_raise(watch)
 
     async def await_result(self, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
         """See `wait()`."""
-        watch, has_ended = await sync_to_async(self._watch)(timeout)
+        watch, has_ended = await sync_to_async(self._start_watch)(timeout)
         if not has_ended:
             await watch.await_()
-        return await sync_to_async(self._outcome)(watch)
+        return await sync_to_async(self._return_or_raise)(watch)
 
-    def _watch(self, timeout: object) -> tuple[Any, bool]:
+    def _start_watch(self, timeout: object) -> tuple[Any, bool]:
         """The backend's watch, and whether the task is known to have ended already."""
-        watch = backend_of(self.task).watch(self.id, _seconds(timeout))
+        watch = backend_of(self.task).watch(self.id, _timeout_to_seconds(timeout))
         if not watch.is_in_transaction:
             return watch, False
         self.refresh()  # in a TestCase, only this connection can see the changes made by `run_all()`
         part = watch.undone_part() if self.state == State.COMPLETED else None
         return watch, part.has_failed if part else self.is_finished
 
-    def _outcome(self, watch: Any) -> Any:
+    def _return_or_raise(self, watch: Any) -> Any:
         self._refresh_after_wait()
         part = watch.undone_part() if self.state == State.COMPLETED else None
         if self.state == State.COMPLETED and part is None:
@@ -163,8 +163,10 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
                 "COMMITTED: call wait() outside of it."
             )
         if part is None:
-            raise TaskFailed(f"Task {_failure(self)}")
-        failure = _failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
+            raise TaskFailed(f"Task {_describe_failure(self)}")
+        failure = (
+            _describe_failure(backend_of(self.task).get_result(part.id)) if part.state else f"{part.id} was deleted."
+        )
         raise TaskFailed(f"Task {self.id} of {self.task.module_path} has completed, but its part {failure}")
 
     def _refresh_after_wait(self) -> None:
@@ -184,7 +186,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
             TaskResultDoesNotExist: (Django's) the task was pruned, or its enqueue was rolled back.
         """
         fresh = self.task.get_backend().get_result(self.id)
-        for name in _REFRESHED:
+        for name in _REFRESHED_FIELDS:
             object.__setattr__(self, name, getattr(fresh, name))
 
     async def arefresh(self) -> None:
@@ -192,7 +194,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         await sync_to_async(self.refresh, thread_sensitive=True)()
 
 
-def _failure(result: TaskResult) -> str:
+def _describe_failure(result: TaskResult) -> str:
     """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
     last = result.errors[-1] if result.errors else None
     error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
@@ -200,7 +202,7 @@ def _failure(result: TaskResult) -> str:
     return f"{result.id} of {result.task.module_path} is {result.state}: {why}"
 
 
-def _seconds(timeout: object) -> float:
+def _timeout_to_seconds(timeout: object) -> float:
     """A timeout in seconds; infinite for None.
 
     Raises:
@@ -212,14 +214,14 @@ def _seconds(timeout: object) -> float:
     return seconds
 
 
-def make(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskResult:
+def build_result(task: DjangoTask, *, return_value: Any = None, **named: Any) -> TaskResult:
     """Build a TaskResult. The return value is set separately: Django's constructor does not take it."""
     result = TaskResult(task=task, status=STATUS[named["state"]], **named)
     object.__setattr__(result, "_return_value", return_value)
     return result
 
 
-def of_new_task(
+def new_task_result(
     task: DjangoTask, id_: str, now: datetime, encoded: payload.Encoded, backend: str, state: State = State.PENDING
 ) -> TaskResult:
     """Build the result of a task that has just been inserted, and is not committed yet."""
@@ -241,7 +243,7 @@ def of_new_task(
     )
 
 
-def from_row(
+def result_from_row(
     row: models.Task,
     attempts: Iterable[models.Attempt],
     args: list[Any],
@@ -264,8 +266,8 @@ def from_row(
         worker_ids.append(str(row.worker_id))
     if row.state == State.CANCELED:
         append_canceled_error(errors)
-    return make(
-        task_of(row, imports=imports),
+    return build_result(
+        task_from_row(row, imports=imports),
         id=str(row.id),
         state=State(row.state) if row.state in STATUS else State.HELD,  # a later version may have more states
         reason=getattr(row, "reason_if_present", None),
@@ -284,7 +286,7 @@ def from_row(
     )
 
 
-def in_django_time(value: datetime | None, alias: str) -> datetime | None:
+def to_django_datetime(value: datetime | None, alias: str) -> datetime | None:
     """Convert a datetime read by the worker's own session to the form that Django's connection would return."""
     if value is None or timezone.is_naive(value):
         return value
@@ -299,7 +301,7 @@ def append_canceled_error(errors: list[TaskError]) -> None:
         errors.append(TaskError(exception_class_path=path, traceback=""))
 
 
-def task_of(row: models.Task, *, imports: bool = True) -> DjangoTask:
+def task_from_row(row: models.Task, *, imports: bool = True) -> DjangoTask:
     """Build the Task of a row. Unlike `using()` it does not validate: the row may come from other code or settings."""
     options = {
         "priority": row.priority,
@@ -315,10 +317,10 @@ def task_of(row: models.Task, *, imports: bool = True) -> DjangoTask:
     if isinstance(task, Task):
         options |= {"metadata": tracing.without_carrier(row.metadata), "idempotency_key": row.idempotency_key}
         options |= {"delay": NoDelay()}  # `run_after` includes it
-    return changed(task, **options)
+    return copy_task(task, **options)
 
 
-def changed(task: DjangoTask, **changes: Any) -> DjangoTask:
+def copy_task(task: DjangoTask, **changes: Any) -> DjangoTask:
     """Copy a task with other options. They are not validated: they may come from other code or settings."""
     kind: Any = type(task)
     copy: DjangoTask = object.__new__(kind)
@@ -359,11 +361,11 @@ def missing_task(path: str) -> DjangoTask:
 def enqueued_task(task: DjangoTask, **changes: Any) -> DjangoTask:
     """Return `task` as it was stored, with a relative `run_after` replaced by the absolute time."""
     is_relative = isinstance(task, Task) and not isinstance(task.delay, NoDelay)
-    return changed(task, delay=NoDelay(), **changes) if is_relative else task
+    return copy_task(task, delay=NoDelay(), **changes) if is_relative else task
 
 
 def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator[tuple[models.Task, TaskResult]]:
-    """Read tasks and their results in one statement; `imports` as in `from_row`."""
+    """Read tasks and their results in one statement; `imports` as in `result_from_row`."""
     from django.contrib.postgres.expressions import ArraySubquery
     from django.db.models import OuterRef, TextField
     from django.db.models.functions import Cast, JSONObject
@@ -375,8 +377,8 @@ def read_results(rows: models.TaskQuerySet, *, imports: bool = True) -> Iterator
     # The payload is read as text and decoded by `payload.decode`. Django would use Python's json module, which fails on
     # some values that a row from another program may contain.
     annotated: Any = rows.annotate(text=Cast("payload", TextField()), history=ArraySubquery(history)).defer("payload")
-    with sql.explained(rows.db):
-        found = list(annotated.annotate(reason_if_present=sql.text(if_present("dhara_task", "reason"))))
+    with sql.explain_setup_errors(rows.db):
+        found = list(annotated.annotate(reason_if_present=sql.text(optional_column("dhara_task", "reason"))))
     for row in found:
         runs = [Attempt(**run) for run in row.history]
-        yield row, from_row(row, runs, *payload.decode(row.text), imports=imports)
+        yield row, result_from_row(row, runs, *payload.decode(row.text), imports=imports)

@@ -26,7 +26,7 @@ Backoff: TypeAlias = Callable[[BaseException, "TaskResult[..., Any]"], float | t
 MAX_DELAY = 31 * 24 * 3600.0
 
 #: The delay, in seconds, if both the task's policy and the default one fail.
-LAST_RESORT = 60.0
+FALLBACK_DELAY = 60.0
 
 
 def full_jitter(
@@ -148,17 +148,17 @@ def by_exception(
         TypeError: a key is not an exception class, or a value is none of the above.
         ValueError: a number of seconds is out of range.
     """
-    policies = tuple((_exception_class(kind), _policy(value)) for kind, value in mapping.items())
-    return ByException(policies) if default is None else ByException(policies, _policy(default))
+    policies = tuple((_check_exception_class(kind), _to_policy(value)) for kind, value in mapping.items())
+    return ByException(policies) if default is None else ByException(policies, _to_policy(default))
 
 
-def _exception_class(kind: object) -> type[BaseException]:
+def _check_exception_class(kind: object) -> type[BaseException]:
     if isinstance(kind, type) and issubclass(kind, BaseException):
         return kind
     raise TypeError(f"by_exception maps exception classes to policies; {kind!r} is not an exception class")
 
 
-def _policy(value: Backoff | float | timedelta | None) -> Backoff:
+def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
     if value is None:
         return NEVER
     if callable(value):
@@ -174,7 +174,7 @@ def delay_from(
     """Ask a policy for the delay before the next attempt. It always returns a usable answer.
 
     If the policy raises an exception or returns an invalid delay, `default` is used for this attempt, and if that fails
-    too, `LAST_RESORT`. KeyboardInterrupt and SystemExit are caught as well, because the failed run must be settled.
+    too, `FALLBACK_DELAY`. KeyboardInterrupt and SystemExit are caught as well, because the failed run must be settled.
     NaN, infinity, negative numbers, booleans, other types and anything above `MAX_DELAY` are invalid delays.
 
     Args:
@@ -186,24 +186,24 @@ def delay_from(
     Returns:
         The seconds to wait, or None for no retry; and the exception from `backoff` for the log, or None.
     """
-    delay, problem = _ask(backoff, exception, task_result)
+    delay, problem = _call_backoff_policy(backoff, exception, task_result)
     if problem is None:
         return delay, None
-    delay, also = _ask(default, exception, task_result)
-    return delay if also is None else LAST_RESORT, problem
+    delay, also = _call_backoff_policy(default, exception, task_result)
+    return delay if also is None else FALLBACK_DELAY, problem
 
 
-def _ask(
+def _call_backoff_policy(
     policy: Backoff, exception: BaseException, task_result: "TaskResult[..., Any]"
 ) -> tuple[float | None, BaseException | None]:
     try:
         answer: object = policy(exception, task_result)
-        return (None if answer is None else _checked(answer)), None
+        return (None if answer is None else _validate_delay(answer)), None
     except BaseException as problem:  # noqa: BLE001 - user code; the failed run must be settled in any case
         return None, problem
 
 
-def _checked(answer: object) -> float:
+def _validate_delay(answer: object) -> float:
     seconds = to_seconds(answer)
     if math.isnan(seconds) and type(answer) not in (int, float):
         raise TypeError(f"a backoff policy must return seconds, a timedelta or None, not a {type(answer).__qualname__}")

@@ -61,7 +61,7 @@ _LOGGERS = {
 }
 
 
-def is_heard(signal: Signal, level: int) -> bool:
+def has_active_receivers(signal: Signal, level: int) -> bool:
     """Whether sending the signal would have any effect.
 
     If not, callers skip building the TaskResult, which can cost more than the run itself.
@@ -70,13 +70,13 @@ def is_heard(signal: Signal, level: int) -> bool:
         level: the level at which the signal is logged. A receiver that only logs counts if a handler accepts this
             level.
     """
-    for target in _loggers_of(signal):  # noqa: SIM110 - runs for every task: a generator would double the cost
-        if target is None or _writes(target, level):
+    for target in _get_receiver_loggers(signal):  # noqa: SIM110 - runs for every task: a generator would double the cost
+        if target is None or _would_log(target, level):
             return True
     return False
 
 
-def _writes(logger: logging.Logger, level: int) -> bool:
+def _would_log(logger: logging.Logger, level: int) -> bool:
     """Whether any handler would write a record at this level.
 
     `isEnabledFor` is not enough: Django's logger is enabled for INFO, but its only handler for that level is the
@@ -89,27 +89,28 @@ def _writes(logger: logging.Logger, level: int) -> bool:
     while at is not None:
         for handler in at.handlers:
             is_handled = True
-            if handler.level <= level and not (handler.filters and _is_off(handler)):
+            if handler.level <= level and not (handler.filters and _is_handler_disabled(handler)):
                 return True
         at = at.parent if at.propagate else None
     return not is_handled and level >= logging.WARNING  # Python's `logging.lastResort`
 
 
-def _is_off(handler: logging.Handler) -> bool:
+def _is_handler_disabled(handler: logging.Handler) -> bool:
     kind = RequireDebugFalse if settings.DEBUG else RequireDebugTrue
     return any(isinstance(each, kind) for each in handler.filters)
 
 
 def calls_user_code(signal: Signal) -> bool:
     """Whether any receiver does more than write to the log. Such a receiver may use the database."""
-    return None in _loggers_of(signal)
+    return None in _get_receiver_loggers(signal)
 
 
-#: A cache for `_loggers_of`: each signal's receivers when it was last checked, and the logger of each receiver.
+#: A cache for `_get_receiver_loggers`: each signal's receivers when it was last checked, and the logger of each
+#: receiver.
 _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
 
 
-def _loggers_of(signal: Signal) -> list[logging.Logger | None]:
+def _get_receiver_loggers(signal: Signal) -> list[logging.Logger | None]:
     """The logger that each receiver writes to, or None for user code."""
     known = _loggers.get(signal)
     if known is None or known[0] != signal.receivers:
@@ -131,11 +132,11 @@ current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default
 #: The run of that task.
 current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
 #: Set in a worker, where repeated records are replaced by a summary each minute. Other processes log every record.
-sums_up = threading.Event()
+summaries_enabled = threading.Event()
 #: While a signal is being sent: the log fields of the run that the signal is about.
-facts: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
+current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", default=MappingProxyType({}))
 
 
-def announce(signal: Signal, sender: type | None, **named: Any) -> None:
+def send_signal(signal: Signal, sender: type | None, **named: Any) -> None:
     """Send a signal. Django logs what receivers raise (logger `django.dispatch`)."""
     signal.send_robust(sender, **named)

@@ -58,7 +58,7 @@ def options_table() -> str:
 def project_table() -> str:
     """Every setting of `DHARA`, from the `#:` comments in project.py."""
     rows = ["| setting | default | limits | why |", "|---|---|---|---|"]
-    for name, reason in reasons(project.Project).items():
+    for name, reason in reasons(project.ProjectSettings).items():
         option = project.KEYS[name]
         limits = " to ".join(_number(option.metadata[end]) for end in ("at_least", "at_most") if end in option.metadata)
         default = _number(option.default) if limits else f"`{option.default!r}`"

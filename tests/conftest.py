@@ -100,7 +100,7 @@ def _tasks_are_known():
 def _nothing_is_throttled(monkeypatch):
     """A test hears what it causes, whatever was said a moment ago."""
     monkeypatch.setattr(
-        log_lines, "_throttle", log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.LONGEST_SECONDS)
+        log_lines, "_throttle", log_lines.LogThrottle(log_lines.PAUSE_SECONDS, log_lines.MAX_PAUSE_SECONDS)
     )
 
 
@@ -143,7 +143,7 @@ WHERE oid = ANY (ARRAY(SELECT to_regclass(unnest(%s::text[])))) AND (pg_relation
 @pytest.fixture(scope="session", autouse=True)
 def _only_used_tables_are_emptied():
     """After a test that commits, Django would truncate all tables and make all permissions anew."""
-    names = {model._meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
+    names = {model._build_meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
 
     def empty():
         with connection.cursor() as cursor:

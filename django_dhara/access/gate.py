@@ -21,27 +21,27 @@ from django_dhara.models import Token
 PERMISSION = "dhara.view_worker"
 
 
-def refused(request: HttpRequest, *, whole: bool = False) -> HttpResponse | None:
+def deny_unauthorized(request: HttpRequest, *, whole: bool = False) -> HttpResponse | None:
     """Return an error response if the request is not authorized, else None.
 
     Args:
         whole: True if the page covers all queues, so that a token limited to some queues is not enough.
     """
-    settings = project.usable()
+    settings = project.read_with_fallbacks()
     if _is_in_networks(request, settings.observe_networks):
         return None
-    secret = tokens.shown(request)
+    secret = tokens.get_bearer_secret(request)
     if secret is None:
-        return None if _has_permission(request) else closed()
+        return None if _has_permission(request) else unauthenticated_response()
     if secret.equals(settings.observe_token):
         return None
-    token = _reading_token(secret)
+    token = _find_read_token(secret)
     if token is None:
-        return closed()
-    return _limited() if whole and token.queues != [] else None
+        return unauthenticated_response()
+    return _limited_token_response() if whole and token.queues != [] else None
 
 
-def _reading_token(secret: tokens.Secret) -> Token | None:
+def _find_read_token(secret: tokens.Secret) -> Token | None:
     """The API token for this secret, if it has the scope `read`."""
     try:
         token = tokens.find(secret)
@@ -61,7 +61,7 @@ def _is_in_networks(request: HttpRequest, networks: str) -> bool:
         return False
     # On a socket for IPv4 and IPv6, the address 10.0.0.5 appears as ::ffff:10.0.0.5.
     names = {address, getattr(address, "ipv4_mapped", None) or address}
-    return any(name in ip_network(network) for network in project.networks(networks) for name in names)
+    return any(name in ip_network(network) for network in project.parse_networks(networks) for name in names)
 
 
 def _has_permission(request: HttpRequest) -> bool:
@@ -72,7 +72,7 @@ def _has_permission(request: HttpRequest) -> bool:
         return False
 
 
-def closed() -> HttpResponse:
+def unauthenticated_response() -> HttpResponse:
     """The response to a request without valid credentials."""
     detail = (
         "Send DHARA['OBSERVE_TOKEN'], or an API token with the scope `read`, as `Authorization: Bearer …`. Or log in "
@@ -83,7 +83,7 @@ def closed() -> HttpResponse:
     return response
 
 
-def _limited() -> HttpResponse:
+def _limited_token_response() -> HttpResponse:
     """The response to a token that is limited to some queues."""
     detail = (
         "This token is limited to some queues, but this page covers all queues. Send a token for all queues, or "
@@ -96,15 +96,15 @@ def problem(status: int, title: str, detail: str, **more: Any) -> HttpResponse:
     """A problem document (RFC 9457)."""
     document = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
     response = JsonResponse(document, status=status, content_type="application/problem+json")
-    return uncached(response)
+    return disable_caching(response)
 
 
-def uncached(response: HttpResponse) -> HttpResponse:
+def disable_caching(response: HttpResponse) -> HttpResponse:
     """Tell caches not to store the response."""
     response["Cache-Control"] = "no-store"
     return response
 
 
-def told(status: str, findings: Sequence[dict[str, Any]]) -> HttpResponse:
+def success_response(status: str, findings: Sequence[dict[str, Any]]) -> HttpResponse:
     """The response to a successful check."""
-    return uncached(JsonResponse({"status": status, "checks": list(findings)}))
+    return disable_caching(JsonResponse({"status": status, "checks": list(findings)}))

@@ -9,10 +9,10 @@ from typing import Any
 
 from django_dhara.access import redaction
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows import explain
-from django_dhara.humanize import isolated
-from django_dhara.limits.keys import keys_of, split
+from django_dhara.humanize import isolate_name
+from django_dhara.limits.keys import split_key, split_line
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.models.tasks import NEW_COLUMNS
 from django_dhara.states import EXPIRED, REPLACED, State
@@ -23,9 +23,9 @@ HIDDEN = "…"
 TIMEOUT_SECONDS = 1.5
 
 
-def read(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
+def fetch_tasks(tasks: TaskQuerySet, *deferred: str) -> list[Any]:
     """Read tasks with all columns except `deferred`. Columns that an older schema lacks are set to None."""
-    if can_hold(sql.on(tasks.db)):
+    if supports_held_tasks(sql.on(tasks.db)):
         return list(tasks.defer(None).defer(*deferred))
     rows = list(tasks.defer(*deferred))
     for row in rows:
@@ -45,18 +45,18 @@ def waits_for(alias: str, task: Task) -> str | None:
     if text and redaction.is_redacting():
         # A worker may have added keys since the task was read.
         line = Task.objects.using(alias).filter(id=task.id).values_list("line", flat=True).first()
-        for _, value in map(split, keys_of((task.line or "") + (line or ""))):
-            text = text.replace(isolated(value), HIDDEN)
+        for _, value in map(split_key, split_line((task.line or "") + (line or ""))):
+            text = text.replace(isolate_name(value), HIDDEN)
     return text
 
 
-def keys(task: Task) -> list[tuple[str, str]]:
+def limit_keys(task: Task) -> list[tuple[str, str]]:
     """The names of a task's limits, each with its key, which is empty without `per`."""
-    found = map(split, keys_of(task.line or ""))
+    found = map(split_key, split_line(task.line or ""))
     return [(name, HIDDEN if value and redaction.is_redacting() else value) for name, value in found]
 
 
-def reason(task: Task) -> str | None:
+def visible_reason(task: Task) -> str | None:
     """Return the task's `reason`. If the task's function canceled it and redaction is on, return `HIDDEN`."""
     is_from_function = task.state == State.CANCELED and task.reason not in (None, EXPIRED, REPLACED) and not task.awaits
     return HIDDEN if is_from_function and redaction.is_redacting() else task.reason

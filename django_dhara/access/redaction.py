@@ -18,7 +18,7 @@ from django_dhara.tasks import celery_hints, registry
 from django_dhara.telemetry import log_lines
 
 
-class Shown(NamedTuple):
+class DisplayedArguments(NamedTuple):
     """Arguments to display."""
 
     #: JSON text; empty if they are hidden.
@@ -34,10 +34,10 @@ def is_redacting() -> bool:
 
     Searches by argument must then be refused, because their results would reveal redacted values.
     """
-    return bool(project.usable().redact) or _is_misspelled()
+    return bool(project.read_with_fallbacks().redact) or _is_misspelled()
 
 
-def shown(function: str, text: str) -> Shown:
+def redact_arguments(function: str, text: str) -> DisplayedArguments:
     """Redact the arguments of a task for display.
 
     Args:
@@ -45,42 +45,42 @@ def shown(function: str, text: str) -> Shown:
         text: the payload as JSON text. It may be truncated only if redaction is off.
     """
     if not is_redacting():
-        return Shown(text)
+        return DisplayedArguments(text)
     try:
-        return Shown(json.dumps(_redacted(function, text), ensure_ascii=False), is_redacted=True)
+        return DisplayedArguments(json.dumps(_apply_redaction(function, text), ensure_ascii=False), is_redacted=True)
     except Exception:  # noqa: BLE001 - the project's code
         log_lines.ARGUMENTS_HIDDEN.log_throttled(function, function=function, exc_info=True)
-        return Shown("", is_redacted=True, is_hidden=True)
+        return DisplayedArguments("", is_redacted=True, is_hidden=True)
 
 
-def shown_event(subscribers: Iterable[str], text: str) -> Shown:
+def redact_event_arguments(subscribers: Iterable[str], text: str) -> DisplayedArguments:
     """Redact the arguments of an event, which each of its subscribers gets.
 
     If there are no subscribers, the arguments are hidden, because `REDACT` needs a function path to decide.
     """
     if not is_redacting():
-        return Shown(text)
-    found = Shown("", is_redacted=True, is_hidden=True)
+        return DisplayedArguments(text)
+    found = DisplayedArguments("", is_redacted=True, is_hidden=True)
     for function in subscribers:
-        found = shown(function, text)
+        found = redact_arguments(function, text)
         if found.is_hidden:
             break
         text = found.text
     return found
 
 
-def _redacted(function: str, text: str) -> Any:
+def _apply_redaction(function: str, text: str) -> Any:
     if function in celery_hints.BUILT_IN_TASKS:  # REDACT would not recognize the calls nested in them
         return {"args": ["…"], "kwargs": {}}
     answer = json.loads(text)
-    for name in _names(function):
-        answer = _hook()(name, answer)
+    for name in _function_names(function):
+        answer = _load_hook()(name, answer)
         if not isinstance(answer, dict):
             raise TypeError(f"redact() must return a dict, not {type(answer).__name__}")
     return answer
 
 
-def _names(function: str) -> list[str]:
+def _function_names(function: str) -> list[str]:
     """Return all names of a function. After a rename, the row may use one name and `REDACT` another.
 
     Raises:
@@ -92,8 +92,8 @@ def _names(function: str) -> list[str]:
     return list(dict.fromkeys([function, *(registry.names_of(task) if task else ())]))
 
 
-def _hook() -> Callable[[str, Any], Any]:
-    path = project.usable().redact
+def _load_hook() -> Callable[[str, Any], Any]:
+    path = project.read_with_fallbacks().redact
     if not path or _is_misspelled():
         raise ValueError("DHARA has invalid settings; `manage.py check` lists them")
     hook: Callable[[str, Any], Any] = import_string(path)
@@ -102,4 +102,4 @@ def _hook() -> Callable[[str, Any], Any]:
 
 def _is_misspelled() -> bool:
     """Whether `REDACT` may have been mistyped: `DHARA` has an unknown key, or `REDACT` is not a dotted path."""
-    return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.problems())
+    return any(problem.kind != "value" or problem.option == "REDACT" for problem in project.find_problems())

@@ -29,9 +29,9 @@ from django_dhara.tasks.options import check_queue
 SCOPES = ("read", "enqueue", "operate")
 #: The prefix lets scanners for leaked secrets recognize a token.
 PREFIX = "dht_"
-_FORM = re.compile(r"dht_[A-Za-z0-9_-]{43}")
+_TOKEN_PATTERN = re.compile(r"dht_[A-Za-z0-9_-]{43}")
 #: Number of characters that are stored and shown to identify a token. The other 238 bits remain secret.
-_HINT = len(PREFIX) + 3
+_HINT_LENGTH = len(PREFIX) + 3
 #: The shortest time between two updates of `used_at`.
 _USED_AT_INTERVAL = timedelta(minutes=1)
 MAX_NAME_LENGTH = 100
@@ -39,7 +39,7 @@ MAX_NAME_LENGTH = 100
 
 def alias() -> str:
     """The alias of the database that holds the tokens: the first one with a queue."""
-    return backends.aliases()[0]
+    return backends.database_aliases()[0]
 
 
 @sensitive_variables("secret")
@@ -71,7 +71,7 @@ def create(
     secret = PREFIX + token_urlsafe(32)
     row = Token.objects.using(alias()).create(
         name=name,
-        hint=secret[:_HINT],
+        hint=secret[:_HINT_LENGTH],
         digest=Secret(secret).digest(),
         scopes=[scope for scope in SCOPES if scope in scopes],
         queues=sorted(set(queues)),
@@ -98,7 +98,7 @@ class Secret:
     @property
     def is_token(self) -> bool:
         """Whether the text has the form of a token."""
-        return _FORM.fullmatch(self._text) is not None
+        return _TOKEN_PATTERN.fullmatch(self._text) is not None
 
     def digest(self) -> bytes:
         return sha256(self._text.encode()).digest()
@@ -108,7 +108,7 @@ class Secret:
         return bool(other) and compare_digest(self._text.encode(), other.encode())
 
 
-def shown(request: HttpRequest) -> Secret | None:
+def get_bearer_secret(request: HttpRequest) -> Secret | None:
     """The secret in the header `Authorization: Bearer …`; None if there is no such header."""
     kind, _, text = request.headers.get("Authorization", "").partition(" ")
     return Secret(text.strip()) if kind.lower() == "bearer" else None

@@ -16,18 +16,18 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.databases import time_limit
-from django_dhara.admin.text import age, name, visible
+from django_dhara.admin.text import age_html, format_name, visible
 
 #: The maximum number of entries to read for an object, and the timeout for reading them.
-ENTRIES, TIMEOUT_SECONDS = 20, 0.5
+MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
-def write(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
+def log_change(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
     """Log that `user` has changed something.
 
     Args:
         key: the object's key, as it appears in the URL of its page.
-        when: the time of the change, by the database's clock. `authors()` uses it to find the entry.
+        when: the time of the change, by the database's clock. `find_authors()` uses it to find the entry.
     """
     LogEntry.objects.create(
         user_id=user.pk,
@@ -40,7 +40,7 @@ def write(user: Any, model: type[Model], key: str, shown: str, message: str, whe
     )
 
 
-def entries(model: type[Model], key: str, most: int = ENTRIES) -> Sequence[LogEntry]:
+def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:
     """Return the log entries for an object, newest first.
 
     Raises:
@@ -48,21 +48,21 @@ def entries(model: type[Model], key: str, most: int = ENTRIES) -> Sequence[LogEn
     """
     content_type = ContentType.objects.get_for_model(model)
     found = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
-    with _limited(found.db):
+    with _query_timeout(found.db):
         return list(found.order_by("-action_time", "-pk")[:most])
 
 
-def _limited(alias: str) -> AbstractContextManager[None]:
+def _query_timeout(alias: str) -> AbstractContextManager[None]:
     """Apply a timeout if the log is in PostgreSQL. The log may be in a different database than the queue."""
     return time_limit(alias, TIMEOUT_SECONDS) if connections[alias].vendor == "postgresql" else nullcontext()
 
 
-def pause(since: datetime, now: datetime, author: str) -> SafeString:
+def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
     """How long a queue has been paused, and by whom if that is known."""
-    return format_html(_("{} by {}"), age(since, now), name(author)) if author else age(since, now)
+    return format_html(_("{} by {}"), age_html(since, now), format_name(author)) if author else age_html(since, now)
 
 
-def authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
+def find_authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
     """Return the users who made these changes, by key. Changes made outside the admin are left out."""
     times = dict(changes)
     content_type = ContentType.objects.get_for_model(model)

@@ -8,24 +8,24 @@ from django.http import HttpRequest
 
 from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow, time_limit
-from django_dhara.tasks.backends import aliases
+from django_dhara.tasks.backends import database_aliases
 
-__all__ = ["PARAMETER", "TooSlow", "aliases", "chosen", "named", "now", "time_limit"]
+__all__ = ["PARAMETER", "TooSlow", "database_aliases", "now", "query_params", "selected_alias", "time_limit"]
 
 #: The query parameter for the database.
 PARAMETER = "database"
 
 
-def chosen(request: HttpRequest) -> str:
+def selected_alias(request: HttpRequest) -> str:
     """Return the database that the request asks for, or the first one by default."""
-    known = aliases()
+    known = database_aliases()
     asked = request.GET.get(PARAMETER, "")
     return asked if asked in known else known[0]
 
 
-def named(alias: str) -> dict[str, str]:
+def query_params(alias: str) -> dict[str, str]:
     """The query parameter for a database; empty if there is only one."""
-    return {PARAMETER: alias} if len(aliases()) > 1 else {}
+    return {PARAMETER: alias} if len(database_aliases()) > 1 else {}
 
 
 def now(alias: str) -> datetime:

@@ -61,7 +61,7 @@ class OverviewAdmin(EntryAdmin):
 _ADMINS: dict[Any, type[EntryAdmin]] = {Overview: OverviewAdmin, DeadLetter: EntryAdmin}
 
 
-def add(site: admin.AdminSite) -> None:
+def register_entries(site: admin.AdminSite) -> None:
     """Add the entries to a site that shows tasks."""
     for entry, its_admin in _ADMINS.items():
         if not site.is_registered(entry):

@@ -12,10 +12,10 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_dhara.admin import databases
-from django_dhara.stats import Item
+from django_dhara.stats import AttentionItem
 
 
-def to(site: str | None, view: str, *arguments: Any) -> str:
+def admin_url(site: str | None, view: str, *arguments: Any) -> str:
     """Return the URL of a page on the named admin site, or "" if the site does not have that page."""
     try:
         return reverse(f"admin:dhara_{view}", args=arguments, current_app=site)
@@ -23,7 +23,7 @@ def to(site: str | None, view: str, *arguments: Any) -> str:
         return ""
 
 
-def linked(address: str, shown: SafeString | str) -> SafeString | str:
+def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
     """Return a link, or plain text if there is no URL."""
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
@@ -33,35 +33,35 @@ class Links:
 
     def __init__(self, request: HttpRequest) -> None:
         self._site = getattr(request, "current_app", None)
-        self._more = databases.named(databases.chosen(request))
+        self._more = databases.query_params(databases.selected_alias(request))
 
     def tasks(self, **filters: str) -> str:
-        return self._to("task_changelist", filters)
+        return self._build_url("task_changelist", filters)
 
     def ready(self, **filters: str) -> str:
         """The list of ready tasks."""
         return self.tasks(**{"is": "ready"}, **filters)
 
     def dead(self, **filters: str) -> str:
-        return self._to("task_dead", filters)
+        return self._build_url("task_dead", filters)
 
     def queues(self) -> str:
-        return self._to("queue_changelist", {})
+        return self._build_url("queue_changelist", {})
 
     def workers(self, **filters: str) -> str:
-        return self._to("worker_changelist", filters)
+        return self._build_url("worker_changelist", filters)
 
     def worker(self, id_: Any) -> str:
-        return self._to("worker_change", {}, id_)
+        return self._build_url("worker_change", {}, id_)
 
     def range(self, key: str) -> str:
         return f"?{urlencode({'range': key, **self._more})}"
 
-    def _to(self, view: str, filters: dict[str, str], *arguments: Any) -> str:
-        address, query = to(self._site, view, *arguments), urlencode({**filters, **self._more})
+    def _build_url(self, view: str, filters: dict[str, str], *arguments: Any) -> str:
+        address, query = admin_url(self._site, view, *arguments), urlencode({**filters, **self._more})
         return f"{address}?{query}" if address and query else address
 
-    def of(self, item: Item) -> tuple[str, str]:
+    def of(self, item: AttentionItem) -> tuple[str, str]:
         """Return the URL and name of the page where the user can act on an overview item."""
         queue = {"queue": item.queue} if item.queue else {}
         function = {"function": item.function} if item.function else {}
@@ -77,15 +77,15 @@ class Links:
             "lost": (self.workers(status="lost_lately"), _("Lost workers")),
             "schedule_dead": (self.dead(function=item.function), _("Dead tasks")),
             **dict.fromkeys(
-                ("schedule_late", "schedule_skipping"), (self._to("schedule_changelist", {}), _("Schedules"))
+                ("schedule_late", "schedule_skipping"), (self._build_url("schedule_changelist", {}), _("Schedules"))
             ),
-            "unheard": (self._to("event_changelist", {}), _("Events")),
+            "unheard": (self._build_url("event_changelist", {}), _("Events")),
             **dict.fromkeys(
                 ("no_workers", "unserved", "held_unserved", "limit_unknown"), (self.workers(), _("Workers"))
             ),
             **dict.fromkeys(
                 ("line_behind", "pause_forgotten", "limit_paused", "keys_paused"),
-                (self._to("limit_changelist", {}), _("Limits")),
+                (self._build_url("limit_changelist", {}), _("Limits")),
             ),
         }
         return pages[item.kind]

@@ -49,13 +49,13 @@ class DatabaseFilter(Filter):
     parameter_name = databases.PARAMETER
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        aliases = databases.aliases()
+        aliases = databases.database_aliases()
         return [(alias, alias) for alias in aliases] if len(aliases) > 1 else []
 
     def choices(self, changelist: ChangeList) -> Any:
         for alias, display in self.lookup_choices:
             yield {
-                "selected": alias == databases.chosen(self.request),
+                "selected": alias == databases.selected_alias(self.request),
                 "query_string": changelist.get_query_string({self.parameter_name: alias}),
                 "display": display,
             }

@@ -23,11 +23,11 @@ def needs_tables(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespons
     """Decorate a view so that it asks the user to run `migrate` if the chosen database lacks the tables."""
 
     @wraps(view)
-    def checked(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:
-        alias = databases.chosen(request)
+    def wrapper(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:
+        alias = databases.selected_alias(request)
         if has_tables(alias) or not self.has_view_permission(request):
             return view(self, request, *args, **options)
         context = {"title": self.opts.verbose_name_plural, "alias": alias}
         return self.render_page(request, "admin/dhara/no_tables.html", context)
 
-    return checked
+    return wrapper

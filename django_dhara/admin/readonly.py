@@ -62,7 +62,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return BoundedChangeList
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        return super().get_queryset(request).using(databases.chosen(request))
+        return super().get_queryset(request).using(databases.selected_alias(request))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> Any:
         """Look up a row by id in all databases. Ids are unique across them."""
@@ -70,7 +70,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             key = self.opts.pk.to_python(object_id)
         except ValidationError:
             return None
-        for alias in databases.aliases():
+        for alias in databases.database_aliases():
             if found := self.get_queryset(request).using(alias).filter(pk=key).first():
                 found.database = alias
                 return self.shown(found)
@@ -134,7 +134,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             self._check_selection(request)
             return super().changelist_view(request, extra_context)
         try:
-            with databases.time_limit(databases.chosen(request), TIMEOUT_SECONDS):
+            with databases.time_limit(databases.selected_alias(request), TIMEOUT_SECONDS):
                 return super().changelist_view(request, extra_context)
         except databases.TooSlow:
             if not request.GET:

@@ -27,7 +27,12 @@ SIGNS = {
 #: The maximum length of a name in a list.
 NAME_LENGTH = 60
 
-visible, visible_lines, span, grouped = humanize.visible, humanize.visible_lines, humanize.span, humanize.grouped
+visible, visible_lines, span, grouped = (
+    humanize.escape_invisible,
+    humanize.escape_invisible_multiline,
+    humanize.format_duration,
+    humanize.format_number,
+)
 
 
 def first_line(text: str, length: int = 200) -> str:
@@ -36,7 +41,7 @@ def first_line(text: str, length: int = 200) -> str:
     return visible(line if len(line) <= length else line[:length] + "…")
 
 
-def relative(when: datetime, now: datetime) -> str:
+def relative_time(when: datetime, now: datetime) -> str:
     """A time relative to `now`: "in 40 s", "now", "5 min ago"."""
     seconds = (when - now).total_seconds()
     if abs(seconds) < 1:
@@ -44,39 +49,41 @@ def relative(when: datetime, now: datetime) -> str:
     return (_("in %s") if seconds > 0 else _("%s ago")) % span(abs(seconds))
 
 
-def exact(when: datetime) -> str:
+def exact_time(when: datetime) -> str:
     """A time in the current time zone, to the second."""
     if timezone.is_aware(when):
         when = timezone.localtime(when)
     return f"{when:%Y-%m-%d %H:%M:%S %Z}".strip()
 
 
-def moment(when: datetime | None, now: datetime) -> SafeString | str:
+def relative_time_html(when: datetime | None, now: datetime) -> SafeString | str:
     """A time relative to `now`, with the exact time as title."""
-    return _time(when, relative(when, now), "future" if when > now else "past") if when else "–"
+    return _time_element(when, relative_time(when, now), "future" if when > now else "past") if when else "–"
 
 
-def age(when: datetime, now: datetime) -> SafeString:
+def age_html(when: datetime, now: datetime) -> SafeString:
     """The time since `when`, without "ago"."""
-    return _time(when, span(max(round((now - when).total_seconds()), 0)), "past")
+    return _time_element(when, span(max(round((now - when).total_seconds()), 0)), "past")
 
 
-def _time(when: datetime, shown: str, tense: str) -> SafeString:
+def _time_element(when: datetime, shown: str, tense: str) -> SafeString:
     markup = '<time class="dhara-time dhara-{}" datetime="{}" title="{}">{}</time>'
-    return format_html(markup, tense, when.isoformat(), exact(when), shown)
+    return format_html(markup, tense, when.isoformat(), exact_time(when), shown)
 
 
-def badge(state: str) -> SafeString:
+def state_badge(state: str) -> SafeString:
     """A state as a colored label with its sign."""
     known = state in State.values
-    return tag(state.lower() if known else "unknown", SIGNS[State(state)] if known else "?", _label(state))
+    return colored_label(
+        state.lower() if known else "unknown", SIGNS[State(state)] if known else "?", _state_label(state)
+    )
 
 
-def _label(state: str) -> str:
+def _state_label(state: str) -> str:
     return str(State(state).label) if state in State.values else visible(state)
 
 
-def tag(kind: str, sign: str, label: str) -> SafeString:
+def colored_label(kind: str, sign: str, label: str) -> SafeString:
     """A colored label; `kind` names its colors in dhara/admin.css."""
     return format_html(
         '<span class="dhara-tag dhara-{}"><span class="dhara-sign" aria-hidden="true">{}</span>{}</span>',
@@ -86,14 +93,14 @@ def tag(kind: str, sign: str, label: str) -> SafeString:
     )
 
 
-def name(text: object, length: int | None = None) -> SafeString:
+def format_name(text: object, length: int | None = None) -> SafeString:
     """Format an arbitrary name. `bdi` keeps right-to-left text from reordering the text around it.
 
     Args:
         length: the maximum number of characters to show. A longer name appears in full in the tooltip.
     """
     whole = visible(text)
-    shown = whole if length is None else humanize.clipped(whole, length)
+    shown = whole if length is None else humanize.truncate_name(whole, length)
     # A long path may wrap after its dots and underscores, but not before a comma that follows it.
     parts = format_html_join(_BREAK, "{}", ((part,) for part in _PART.findall(shown)))
     if shown == whole:
@@ -103,14 +110,14 @@ def name(text: object, length: int | None = None) -> SafeString:
 
 def worker_name(worker: Any, address: str = "") -> SafeString:
     """The name of a worker, linked to its page. Host and pid follow, unless the name contains them."""
-    shown = name(worker.name, NAME_LENGTH)
+    shown = format_name(worker.name, NAME_LENGTH)
     shown = format_html('<a href="{}">{}</a>', address, shown) if address else shown
     if worker.host in worker.name and str(worker.pid) in worker.name:
         return shown
-    return format_html('{} <span class="dhara-quiet">{}</span>', shown, process(worker))
+    return format_html('{} <span class="dhara-quiet">{}</span>', shown, host_and_pid(worker))
 
 
-def process(worker: Any) -> SafeString:
+def host_and_pid(worker: Any) -> SafeString:
     """The host and pid of a worker, as host:pid."""
     return format_html("<bdi>{}:{}</bdi>", visible(worker.host), worker.pid)
 
@@ -121,11 +128,11 @@ _PART = re.compile(r"[^._]*[._]|[^._]+")
 
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
 #: Matches a list or object with a single simple value, which is put on one line.
-_SMALL = re.compile(r"([\[{])\n +([^\[\]{}\n]{1,80})\n *([\]}])")
-_DEEPEST = 20
+_SINGLE_VALUE = re.compile(r"([\[{])\n +([^\[\]{}\n]{1,80})\n *([\]}])")
+_MAX_INDENT = 20
 
 
-def pretty(json: str, limit: int) -> str:
+def indent_json(json: str, limit: int) -> str:
     """JSON text on several lines, cut after about `limit` characters.
 
     The text is indented by its brackets and not parsed. So it may be incomplete, deeply nested, or contain numbers that
@@ -139,30 +146,31 @@ def pretty(json: str, limit: int) -> str:
         closes = token in ("]", "}")
         depth -= closes
         # A new line after an opening and before a closing bracket, but none inside an empty pair.
-        part = _line(depth) + token if (opened or closes) and opened != closes else token
+        part = _newline(depth) + token if (opened or closes) and opened != closes else token
         opened = token in ("[", "{")
         depth += opened
-        parts.append(part + (_line(depth) if token == "," else " " if token == ":" else ""))
+        parts.append(part + (_newline(depth) if token == "," else " " if token == ":" else ""))
         size += len(parts[-1])
         if size > limit:
             parts.append("…")
             break
-    return visible_lines(_SMALL.sub(r"\1\2\3", "".join(parts)))
+    return visible_lines(_SINGLE_VALUE.sub(r"\1\2\3", "".join(parts)))
 
 
-def _line(depth: int) -> str:
-    return "\n" + "  " * min(max(depth, 0), _DEEPEST)
+def _newline(depth: int) -> str:
+    return "\n" + "  " * min(max(depth, 0), _MAX_INDENT)
 
 
-def no_task(id_: object) -> str:
+def missing_task_message(id_: object) -> str:
     return _("Task %s does not exist. It may have been deleted.") % visible(id_)
 
 
-def allowed(task: Any) -> int:
-    """Return the maximum that `counted()` can reach. A lost run uses up an attempt only if `max_attempts` is 1."""
+def attempts_allowed(task: Any) -> int:
+    """Return the maximum that `attempts_used()` can reach. A lost run uses up an attempt only if `max_attempts` is
+    1."""
     return int(task.max_attempts + (task.lost if task.max_attempts > 1 else 0))
 
 
-def counted(task: Any) -> int:
+def attempts_used(task: Any) -> int:
     """Count the failed and lost runs plus the current or successful one, as `TaskResult.attempts` does."""
     return int(task.failures + task.lost + (task.state in (State.RUNNING, State.COMPLETED)))

@@ -21,11 +21,11 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_dhara.access import tokens
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.text import moment, name, tag, visible
+from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
 from django_dhara.models import Token
 
 #: The permissions that a user needs to give a scope to a token.
-_OF_SCOPE = {
+_SCOPE_PERMISSIONS = {
     "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event", "view_limit"),
     "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
     "operate": (
@@ -107,15 +107,15 @@ class TokenAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("name"))
     def name_(self, token: Any) -> SafeString:
-        return name(token.name)
+        return format_name(token.name)
 
     @admin.display(description=gettext_lazy("status"))
     def standing_(self, token: Any) -> SafeString:
         if token.revoked_at:
-            return tag("canceled", "■", _("Revoked"))
+            return colored_label("canceled", "■", _("Revoked"))
         if token.expires_at and token.expires_at <= token.now:
-            return tag("canceled", "■", _("Expired"))
-        return tag("completed", "✓", _("Valid"))
+            return colored_label("canceled", "■", _("Expired"))
+        return colored_label("completed", "✓", _("Valid"))
 
     @admin.display(description=gettext_lazy("scopes"))
     def scopes_(self, token: Any) -> str:
@@ -123,26 +123,28 @@ class TokenAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_(self, token: Any) -> SafeString | str:
-        return format_html_join(", ", "{}", ((name(queue),) for queue in token.queues)) or _("all")
+        return format_html_join(", ", "{}", ((format_name(queue),) for queue in token.queues)) or _("all")
 
     @admin.display(description=gettext_lazy("created"))
     def created_(self, token: Any) -> SafeString:
-        return _captioned(_("created"), moment(token.created_at, token.now))
+        return _with_caption(_("created"), relative_time_html(token.created_at, token.now))
 
     @admin.display(description=gettext_lazy("expires"))
     def expires_(self, token: Any) -> SafeString:
-        when = moment(token.expires_at, token.now) if token.expires_at else _("never")
-        return _captioned(_("expires"), when)
+        when = relative_time_html(token.expires_at, token.now) if token.expires_at else _("never")
+        return _with_caption(_("expires"), when)
 
     @admin.display(description=gettext_lazy("last used"))
     def used_(self, token: Any) -> SafeString:
-        return _captioned(_("last used"), moment(token.used_at, token.now) if token.used_at else _("never"))
+        return _with_caption(
+            _("last used"), relative_time_html(token.used_at, token.now) if token.used_at else _("never")
+        )
 
     @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
     def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
         """Revoke tokens, after a confirmation, since this cannot be undone."""
         if "confirmed" not in request.POST:
-            return self._question(request, list(queryset))
+            return self._confirm_revocation(request, list(queryset))
         revoked = [token for token in queryset if tokens.revoke(token.pk)]
         user: Any = request.user
         LogEntry.objects.log_actions(user.pk, revoked, CHANGE, "Revoked.")
@@ -151,24 +153,24 @@ class TokenAdmin(ReadOnlyAdmin):
         self.message_user(request, message, messages.SUCCESS if count else messages.WARNING)
         return None
 
-    def _question(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
+    def _confirm_revocation(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
         title = ngettext("Revoke %s token?", "Revoke %s tokens?", len(rows)) % len(rows)
         shown = [(self.standing_(row), self.name_(row), self.used_(row)) for row in rows]
-        return self._answer(request, "confirm", title, tokens=shown, ids=[row.pk for row in rows])
+        return self._render_token_page(request, "confirm", title, tokens=shown, ids=[row.pk for row in rows])
 
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
         """Show the form, or the new token once the form is submitted. No other page ever shows the token."""
         if not self.has_add_permission(request):
             raise PermissionDenied
-        scopes = _scopes_of(request)
+        scopes = _grantable_scopes(request)
         form = TokenForm(scopes, request.POST) if request.method == "POST" else TokenForm(scopes)
-        made = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
-        if made is None:
-            return self._answer(request, "add", _("Add a token"), form=form, scopes=scopes)
-        self.log_addition(request, made[0], "Added.")
-        return self._answer(request, "made", _("New token"), token=made[0], secret=made[1])
+        created = form.save(request.user.get_username()) if form.is_bound and form.is_valid() else None
+        if created is None:
+            return self._render_token_page(request, "add", _("Add a token"), form=form, scopes=scopes)
+        self.log_addition(request, created[0], "Added.")
+        return self._render_token_page(request, "made", _("New token"), token=created[0], secret=created[1])
 
-    def _answer(self, request: HttpRequest, template: str, title: str, **more: Any) -> HttpResponse:
+    def _render_token_page(self, request: HttpRequest, template: str, title: str, **more: Any) -> HttpResponse:
         context = {
             "title": title,
             "media": self.media + (more["form"].media if "form" in more else forms.Media()),
@@ -182,12 +184,12 @@ class TokenAdmin(ReadOnlyAdmin):
         return response
 
 
-def _captioned(caption: str, value: SafeString | str) -> SafeString:
+def _with_caption(caption: str, value: SafeString | str) -> SafeString:
     """Prefix a value with its column title, for narrow windows where the table has no header."""
     return format_html('<span class="dhara-caption">{}</span> {}', caption, value)
 
 
-def _scopes_of(request: HttpRequest) -> list[str]:
+def _grantable_scopes(request: HttpRequest) -> list[str]:
     """The scopes for which this user has all permissions."""
     may = request.user.has_perm
-    return [scope for scope, needed in _OF_SCOPE.items() if all(may(f"dhara.{each}") for each in needed)]
+    return [scope for scope, needed in _SCOPE_PERMISSIONS.items() if all(may(f"dhara.{each}") for each in needed)]

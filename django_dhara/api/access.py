@@ -16,10 +16,10 @@ from django_dhara.api.problems import Problem
 from django_dhara.conf import project
 from django_dhara.telemetry import log_lines
 
-_SAFE = ("GET", "HEAD", "OPTIONS", "TRACE")
-_FORMS = ("application/x-www-form-urlencoded", "multipart/form-data")
+_SAFE_METHODS = ("GET", "HEAD", "OPTIONS", "TRACE")
+_FORM_CONTENT_TYPES = ("application/x-www-form-urlencoded", "multipart/form-data")
 #: The length in seconds of the window in which invalid tokens are counted.
-_WINDOW = 60
+_WINDOW_SECONDS = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,11 @@ class Caller:
 
     #: For the log: `user NAME` or `token NAME (ID)`.
     name: str
-    _may: Callable[[Needs], bool]
+    _may: Callable[[Requirement], bool]
     #: The queues that the caller is restricted to. Empty means all queues.
     queues: tuple[str, ...] = ()
 
-    def may(self, needs: Needs) -> bool:
+    def may(self, needs: Requirement) -> bool:
         return self._may(needs)
 
     def has(self, queue: str) -> bool:
@@ -41,7 +41,7 @@ class Caller:
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class Requirement:
     """What a call requires: a scope of a token, or permissions of a user."""
 
     scope: str
@@ -49,7 +49,7 @@ class Needs:
 
     def __call__(self, request: HttpRequest) -> Caller:
         """Return the caller if it has these rights. django-ninja calls this before it parses the request."""
-        caller = caller_of(request)
+        caller = get_caller(request)
         if not caller.may(self):
             raise Problem(
                 "forbidden",
@@ -59,71 +59,71 @@ class Needs:
 
 
 # As in the admin, an action also requires the `view` permission. A `change` permission implies it.
-SEE = Needs("read", ("dhara.view_task",))
-SEE_WORKERS = Needs("read", ("dhara.view_worker",))
-SEE_QUEUES = Needs("read", ("dhara.view_queue",))
-ENQUEUE = Needs("enqueue", ("dhara.add_task",))
-CANCEL = Needs("operate", ("dhara.view_task", "dhara.cancel_task"))
-RETRY = Needs("operate", ("dhara.view_task", "dhara.revive_task"))
-DELETE = Needs("operate", ("dhara.view_task", "dhara.delete_task"))
+VIEW_TASKS = Requirement("read", ("dhara.view_task",))
+VIEW_WORKERS = Requirement("read", ("dhara.view_worker",))
+VIEW_QUEUES = Requirement("read", ("dhara.view_queue",))
+ENQUEUE = Requirement("enqueue", ("dhara.add_task",))
+CANCEL = Requirement("operate", ("dhara.view_task", "dhara.cancel_task"))
+RETRY = Requirement("operate", ("dhara.view_task", "dhara.revive_task"))
+DELETE = Requirement("operate", ("dhara.view_task", "dhara.delete_task"))
 #: For continuing or stopping a bulk change. The endpoint also checks the permission to cancel or retry.
-CHANGE = Needs("operate", ("dhara.view_task",))
-PAUSE = Needs("operate", ("dhara.view_queue", "dhara.pause_queue"))
-SEE_SCHEDULES = Needs("read", ("dhara.view_schedule",))
-SET_SCHEDULE = Needs("enqueue", ("dhara.add_schedule", "dhara.change_schedule"))
-PAUSE_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.pause_schedule"))
-RUN_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.run_schedule"))
-REMOVE_SCHEDULE = Needs("operate", ("dhara.view_schedule", "dhara.delete_schedule"))
-SEE_LIMITS = Needs("read", ("dhara.view_limit",))
-SET_LIMIT = Needs("operate", ("dhara.change_limit",))
-PAUSE_LIMIT = Needs("operate", ("dhara.view_limit", "dhara.pause_limit"))
-SEE_EVENTS = Needs("read", ("dhara.view_event",))
-PUBLISH = Needs("enqueue", ("dhara.add_event",))
+CHANGE = Requirement("operate", ("dhara.view_task",))
+PAUSE = Requirement("operate", ("dhara.view_queue", "dhara.pause_queue"))
+VIEW_SCHEDULES = Requirement("read", ("dhara.view_schedule",))
+SET_SCHEDULE = Requirement("enqueue", ("dhara.add_schedule", "dhara.change_schedule"))
+PAUSE_SCHEDULE = Requirement("operate", ("dhara.view_schedule", "dhara.pause_schedule"))
+RUN_SCHEDULE = Requirement("operate", ("dhara.view_schedule", "dhara.run_schedule"))
+REMOVE_SCHEDULE = Requirement("operate", ("dhara.view_schedule", "dhara.delete_schedule"))
+VIEW_LIMITS = Requirement("read", ("dhara.view_limit",))
+SET_LIMIT = Requirement("operate", ("dhara.change_limit",))
+PAUSE_LIMIT = Requirement("operate", ("dhara.view_limit", "dhara.pause_limit"))
+VIEW_EVENTS = Requirement("read", ("dhara.view_event",))
+PUBLISH = Requirement("enqueue", ("dhara.add_event",))
 
 
-def caller_of(request: HttpRequest) -> Caller:
-    """The caller that `identify` found."""
+def get_caller(request: HttpRequest) -> Caller:
+    """The caller that `authenticate` found."""
     caller: Caller = request.dhara_caller  # type: ignore[attr-defined]
     return caller
 
 
-def identify(request: HttpRequest) -> Caller:
+def authenticate(request: HttpRequest) -> Caller:
     """Authenticate a request. If it has a token, only the token counts, whatever cookies it has.
 
     Raises:
         Problem: 401, 403 for a session whose CSRF token is wrong, 429 after too many wrong tokens.
     """
-    secret = tokens.shown(request)
+    secret = tokens.get_bearer_secret(request)
     if secret is not None:
-        return _by_token(request, secret)
+        return _authenticate_token(request, secret)
     user: Any = getattr(request, "user", None)
     if user is None or not user.is_authenticated or not user.is_active:
-        raise _unknown("Send a token as `Authorization: Bearer dht_...`, or log in.")
+        raise _unauthenticated_error("Send a token as `Authorization: Bearer dht_...`, or log in.")
     _check_csrf(request)
     return Caller(f"user {user.get_username()}", lambda needs: user.has_perms(needs.permissions))
 
 
-def _by_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
-    failures = Failures(request)
+def _authenticate_token(request: HttpRequest, secret: tokens.Secret) -> Caller:
+    failures = InvalidTokenThrottle(request)
     failures.check()
     row = tokens.find(secret)
     if row is None:
         failures.count()
-        raise _unknown("This token does not exist, has expired, or was revoked.")
-    scopes, queues = _names(row.scopes), _names(row.queues)
+        raise _unauthenticated_error("This token does not exist, has expired, or was revoked.")
+    scopes, queues = _parse_names(row.scopes), _parse_names(row.queues)
     return Caller(f"token {row.name} ({row.pk})", lambda needs: needs.scope in scopes, queues)
 
 
-def _names(column: Any) -> tuple[str, ...]:
+def _parse_names(column: Any) -> tuple[str, ...]:
     """Return the names in a JSON column. If it is not a list, return an invalid name, so that nothing is allowed."""
     return tuple(map(str, column)) if isinstance(column, list) else (",",)
 
 
-def _unknown(detail: str) -> Problem:
+def _unauthenticated_error(detail: str) -> Problem:
     return Problem("unauthenticated", detail, headers={"WWW-Authenticate": 'Bearer realm="django_dhara"'})
 
 
-class _Csrf(CsrfViewMiddleware):
+class _CsrfCheck(CsrfViewMiddleware):
     """Django's own check. It returns the reason instead of an HTML page."""
 
     def _reject(self, request: HttpRequest, reason: str) -> Any:
@@ -131,36 +131,38 @@ class _Csrf(CsrfViewMiddleware):
 
 
 def _check_csrf(request: HttpRequest) -> None:
-    if request.method in _SAFE:
+    if request.method in _SAFE_METHODS:
         return
-    if request.content_type in _FORMS:  # Django would read the whole body, however large, to find a CSRF token
+    if (
+        request.content_type in _FORM_CONTENT_TYPES
+    ):  # Django would read the whole body, however large, to find a CSRF token
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
-    check = _Csrf(lambda request: None)  # type: ignore[arg-type]
+    check = _CsrfCheck(lambda request: None)  # type: ignore[arg-type]
     check.process_request(request)
     reason: Any = check.process_view(request, lambda request: None, (), {})  # type: ignore[arg-type,return-value]
     if reason:
         raise Problem("forbidden", f"A change made with a session needs a CSRF token: {reason}")
 
 
-class Failures:
+class InvalidTokenThrottle:
     """Wrong tokens from one address, counted in Django's cache. If the cache fails, there is no limit."""
 
     def __init__(self, request: HttpRequest) -> None:
         address = request.META.get("REMOTE_ADDR", "")
         self._key = f"django_dhara.api.failures.{sha256(address.encode()).hexdigest()[:32]}"
-        self._most = project.usable().api_failures_per_minute
+        self._most = project.read_with_fallbacks().api_failures_per_minute
 
     def check(self) -> None:
         """Raise `Problem` if the address has sent too many invalid tokens, without checking the new token."""
-        if self._most and (self._ask(lambda: cache.get(self._key)) or 0) >= self._most:
+        if self._most and (self._call_cache(lambda: cache.get(self._key)) or 0) >= self._most:
             detail = "Too many invalid tokens came from this address. Wait a minute."
-            raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW)})
+            raise Problem("throttled", detail, headers={"Retry-After": str(_WINDOW_SECONDS)})
 
     def count(self) -> None:
-        if self._most and not self._ask(lambda: cache.add(self._key, 1, _WINDOW)):
-            self._ask(lambda: cache.incr(self._key))
+        if self._most and not self._call_cache(lambda: cache.add(self._key, 1, _WINDOW_SECONDS)):
+            self._call_cache(lambda: cache.incr(self._key))
 
-    def _ask(self, question: Callable[[], Any]) -> Any:
+    def _call_cache(self, question: Callable[[], Any]) -> Any:
         try:
             return question()
         except Exception as error:  # noqa: BLE001 - any cache may raise anything; `incr` does if the key has expired

@@ -19,31 +19,31 @@ from django_dhara.conf import project
 MAX_AFTER = 10_000
 
 
-def receive(request: HttpRequest) -> None:
+def read_body(request: HttpRequest) -> None:
     """Read the body, up to one byte more than is allowed.
 
     Raises:
         Problem: it is too large, or its content type is not JSON.
     """
-    most = project.usable().api_max_body_bytes
-    if _announced(request) > most:
-        raise _too_large(most)
-    data = request.read(most + 1)
-    if len(data) > most:
-        raise _too_large(most)
+    max_bytes = project.read_with_fallbacks().api_max_body_bytes
+    if _content_length(request) > max_bytes:
+        raise _too_large_error(max_bytes)
+    data = request.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise _too_large_error(max_bytes)
     if data and request.content_type != "application/json":
         raise Problem("unsupported-media-type", "Send `Content-Type: application/json`.")
     request._body = data  # noqa: SLF001 - where Django keeps what `request.body` has read
 
 
-def _announced(request: HttpRequest) -> int:
+def _content_length(request: HttpRequest) -> int:
     try:
         return int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:
         return 0
 
 
-def _too_large(most: int) -> Problem:
+def _too_large_error(most: int) -> Problem:
     return Problem("too-large", f"The body must not be larger than {most:,} bytes.")
 
 
@@ -52,7 +52,7 @@ class StrictParser(Parser):
 
     def parse_body(self, request: HttpRequest) -> Any:
         try:
-            return json.loads(request.body.decode(), parse_constant=_refuse)
+            return json.loads(request.body.decode(), parse_constant=_reject_constant)
         except RecursionError:
             raise Problem("malformed", "The JSON is nested too deeply.") from None
         except UnicodeDecodeError:
@@ -64,16 +64,16 @@ class StrictParser(Parser):
             raise Problem("malformed", f"A whole number in the body has more than {most:,} digits.") from None
 
 
-def _refuse(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise Problem("malformed", f"The body is not JSON: {name} is not a JSON value.")
 
 
 # These run before pydantic's validation, which would take minutes to describe every invalid value of a large body.
 
 
-def bounded_bulk(tasks: object) -> object:
+def check_bulk_size(tasks: object) -> object:
     """Reject a bulk request with too many tasks."""
-    most = project.usable().api_max_bulk
+    most = project.read_with_fallbacks().api_max_bulk
     if isinstance(tasks, list) and len(tasks) > most:
         raise Problem(
             "too-large", f"A bulk request may have at most {most:,} tasks, not {len(tasks):,}.", field="tasks"
@@ -81,7 +81,7 @@ def bounded_bulk(tasks: object) -> object:
     return tasks
 
 
-def bounded_ids(values: object) -> object:
+def limit_id_list(values: object) -> object:
     """Refuse a list with too many ids, and cut it after the first invalid one."""
     if not isinstance(values, list):
         return values
@@ -94,7 +94,7 @@ def is_id(value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(UUIDConverter.regex, value.lower()) is not None
 
 
-def few_unknown_fields(given: object, known: Container[str]) -> object:
+def trim_unknown_fields(given: object, known: Container[str]) -> object:
     """Keep only as many unknown fields of an object as a problem document lists."""
     if not isinstance(given, dict):
         return given

@@ -10,33 +10,33 @@ from uuid import UUID
 
 from django_dhara import enqueue_many
 from django_dhara.api import decision, scope, serializers
-from django_dhara.api.access import SEE, Caller
+from django_dhara.api.access import VIEW_TASKS, Caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist
 from django_dhara.database.sql import chunks
 from django_dhara.encoding import payload
-from django_dhara.enqueue.rows import check
+from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import ArgumentsError, IdempotencyConflict, PayloadError, PayloadTooLarge
 from django_dhara.models import Task as Row
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.backends import backend_of
 
-_GONE = "A task listed in `after` has just been deleted."
-_EXPLICIT = {"args", "kwargs"}
+_UPSTREAM_DELETED = "A task listed in `after` has just been deleted."
+_EXPLICIT_KEYS = {"args", "kwargs"}
 #: Matches the path of the invalid value at the start of an error message from `payload.encode`.
 _PATH = re.compile(r"(args|kwargs)(\S*): (.*)", re.DOTALL)
 
 
-def call_of(item: NewTask, caller: Caller) -> Call:
+def build_call(item: NewTask, caller: Caller) -> Call:
     """The call that a request describes.
 
     Raises:
         Problem: a field is invalid, or the caller may not do this.
     """
-    task = _function(item.type)
+    task = _get_registered_task(item.type)
     # One option at a time, so that an error can name its field.
     for field, option, value in (
         ("queue", "queue_name", item.queue),
@@ -49,9 +49,9 @@ def call_of(item: NewTask, caller: Caller) -> Call:
         ("expires", "expires", item.expires),
     ):
         if value is not None:
-            task = _with(task, field, option, value)
+            task = _apply_option(task, field, option, value)
     _check_queues(task, caller)
-    args, kwargs = _arguments(item.payload)
+    args, kwargs = _split_payload(item.payload)
     call = Call(task, args, kwargs)
     if item.after is not None or item.when or computes_keys(task):
         check_call(call, item.payload)
@@ -71,7 +71,7 @@ def check_keys(task: Task, caller: Caller, field: str) -> None:
         f"This token is not valid for the queue of {task.module_path}, and {what} would affect the calls in that "
         "queue. Use a token that is valid for it."
     )
-    decision.require(caller, decision.KeysOf(task), Problem("forbidden", detail, field=field))
+    decision.require(caller, decision.CallKeys(task), Problem("forbidden", detail, field=field))
 
 
 def computes_keys(task: Task) -> bool:
@@ -79,7 +79,7 @@ def computes_keys(task: Task) -> bool:
     return any(callable(limit.per) for limit in task.limits)
 
 
-def _function(path: str) -> Task:
+def _get_registered_task(path: str) -> Task:
     """The registered task at a path. A path from a request is never imported."""
     registry.discover()
     task = registry.known(path)
@@ -91,7 +91,7 @@ def _function(path: str) -> Task:
     return task
 
 
-def _with(task: Task, field: str, option: str, value: Any) -> Task:
+def _apply_option(task: Task, field: str, option: str, value: Any) -> Task:
     queues = task.get_backend().queues
     if option == "queue_name" and queues and value not in queues:  # the backend's error lists queues that may be hidden
         raise Problem("invalid", f"Queue {value!r} is not valid for backend.", field=field)
@@ -101,9 +101,9 @@ def _with(task: Task, field: str, option: str, value: Any) -> Task:
         raise Problem("invalid", str(error), field=field) from None
 
 
-def _arguments(given: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _split_payload(given: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Split a payload into args and kwargs. It holds keyword arguments, unless it has only `args` or `kwargs`."""
-    if not given or not given.keys() <= _EXPLICIT:
+    if not given or not given.keys() <= _EXPLICIT_KEYS:
         return (), given
     args, kwargs = given.get("args", []), given.get("kwargs", {})
     if not isinstance(args, list):
@@ -119,18 +119,18 @@ def enqueue(item: NewTask, caller: Caller) -> TaskResult:
     Raises:
         Problem: the request is invalid or not allowed, or its key is taken.
     """
-    call = call_of(item, caller)
+    call = build_call(item, caller)
     check_call(call, item.payload)
     try:
-        with scope.limited(backend_of(call.task).settings.database):
-            _check_after(item, _upstreams([item], call, caller))
+        with scope.time_limited_transaction(backend_of(call.task).settings.database):
+            _check_after(item, _visible_upstreams([item], call, caller))
             [result] = enqueue_many([call])
             check_duplicate(result, caller, "idempotency_key" if item.idempotency_key else "type")
             return result
     except TaskResultDoesNotExist:
-        raise Problem("invalid", _GONE, field="after") from None
+        raise Problem("invalid", _UPSTREAM_DELETED, field="after") from None
     except IdempotencyConflict as error:
-        raise _conflict(error, call, caller) from None
+        raise _idempotency_error(error, call, caller) from None
 
 
 def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult]:
@@ -139,7 +139,7 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
     Raises:
         Problem: it names the element of `tasks` that is wrong.
     """
-    calls = [_at(position, call_of, item, caller) for position, item in enumerate(items)]
+    calls = [_call_at_position(position, build_call, item, caller) for position, item in enumerate(items)]
     for position, call in enumerate(calls):
         if call.task.backend != calls[0].task.backend:
             detail = f"All tasks in a bulk request must have the same backend: the first has {calls[0].task.backend!r}."
@@ -148,23 +148,25 @@ def enqueue_all(items: Sequence[NewTask], caller: Caller) -> Sequence[TaskResult
         return _write_all(items, calls, caller)
     except (ArgumentsError, PayloadError):
         for position, (call, item) in enumerate(zip(calls, items, strict=True)):
-            _at(position, check_call, call, item.payload)
+            _call_at_position(position, check_call, call, item.payload)
         raise
     except TaskResultDoesNotExist:
-        raise Problem("invalid", _GONE, field="tasks") from None
+        raise Problem("invalid", _UPSTREAM_DELETED, field="tasks") from None
     except IdempotencyConflict as error:
         position = _conflicting_position(error, calls)
-        raise _conflict(error, calls[position], caller).under(f"tasks[{position}]") from None
+        raise _idempotency_error(error, calls[position], caller).under(f"tasks[{position}]") from None
 
 
 def _write_all(items: Sequence[NewTask], calls: Sequence[Call], caller: Caller) -> Sequence[TaskResult]:
-    with scope.limited(backend_of(calls[0].task).settings.database):
-        upstreams = _upstreams(items, calls[0], caller)
+    with scope.time_limited_transaction(backend_of(calls[0].task).settings.database):
+        upstreams = _visible_upstreams(items, calls[0], caller)
         for position, item in enumerate(items):
-            _at(position, _check_after, item, upstreams)
+            _call_at_position(position, _check_after, item, upstreams)
         results = enqueue_many(calls)
         for position, (item, result) in enumerate(zip(items, results, strict=True)):
-            _at(position, check_duplicate, result, caller, "idempotency_key" if item.idempotency_key else "type")
+            _call_at_position(
+                position, check_duplicate, result, caller, "idempotency_key" if item.idempotency_key else "type"
+            )
     return results
 
 
@@ -172,16 +174,16 @@ def check_duplicate(result: TaskResult, caller: Caller, field: str) -> None:
     """Reject a call that duplicates a task in a queue the caller may not use. Call it in the enqueue's transaction."""
     if result.duplicate:
         database = scope.backend(result.backend).settings.database
-        decision.require_tasks(caller, database, [UUID(result.id)], taken(field))
+        decision.require_tasks(caller, database, [UUID(result.id)], key_conflict_error(field))
 
 
-def taken(field: str) -> Problem:
+def key_conflict_error(field: str) -> Problem:
     """Return the error for a call whose key belongs to a task that the caller may not use."""
     detail = "The task with this key is in a queue that this token is not valid for, or has just been deleted."
     return Problem("idempotency-conflict", detail, field=field)
 
 
-def _at(position: int, function: Any, *arguments: Any) -> Any:
+def _call_at_position(position: int, function: Any, *arguments: Any) -> Any:
     try:
         return function(*arguments)
     except Problem as problem:
@@ -191,7 +193,7 @@ def _at(position: int, function: Any, *arguments: Any) -> Any:
 def check_call(call: Call, given: dict[str, Any]) -> None:
     """Raise a Problem if the call cannot be enqueued with the payload `given`. It runs no SQL."""
     try:
-        check(backend_of(call.task), call)
+        build_row(backend_of(call.task), call)
     except (ArgumentsError, PayloadError) as error:
         raise payload_problem(error, given) from None
     except InvalidTask as error:
@@ -205,7 +207,7 @@ def check_call(call: Call, given: dict[str, Any]) -> None:
         raise Problem("invalid", detail, field="payload") from None
 
 
-def _upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
+def _visible_upstreams(items: Sequence[NewTask], call: Call, caller: Caller) -> set[UUID]:
     """Return the ids in `after` whose tasks are in the database of `call` and in the caller's queues."""
     if not (ids := {id_ for item in items for id_ in item.after or ()}):
         return set()
@@ -230,7 +232,7 @@ def payload_problem(error: ArgumentsError | PayloadError, given: dict[str, Any])
     found = _PATH.fullmatch(str(error))
     if found is None:
         return Problem(kind, str(error), field="payload")
-    is_explicit = bool(given) and given.keys() <= _EXPLICIT
+    is_explicit = bool(given) and given.keys() <= _EXPLICIT_KEYS
     path = f".{found[1]}{found[2]}" if is_explicit else found[2]
     return Problem(kind, found[3], field=f"payload{path}")
 
@@ -243,7 +245,7 @@ def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> 
         if (call.task.module_path, getattr(call.task, "idempotency_key", None)) == (error.function, error.key)
     ]
     backend = backend_of(calls[0].task)
-    hashes = {position: check(backend, calls[position]).hash for position in positions}
+    hashes = {position: build_row(backend, calls[position]).hash for position in positions}
     stored = _stored_hash(error, backend.settings.database)
     reference = stored or hashes[positions[0]]
     return next((position for position in positions if hashes[position] != reference), positions[-1])
@@ -251,30 +253,30 @@ def _conflicting_position(error: IdempotencyConflict, calls: Sequence[Call]) -> 
 
 def _stored_hash(error: IdempotencyConflict, alias: str) -> bytes | None:
     rows = Row.objects.using(alias).filter(id=error.task_id)
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         found = rows.values_list("payload_hash", flat=True).first()
     return bytes(found) if found else None
 
 
 #: Part of the message for a key that appears twice in a bulk request.
-_SAME = "is the same as that of tasks[{}],"
+_REPEATED_KEY = "is the same as that of tasks[{}],"
 
 
-def _conflict(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
+def _idempotency_error(error: IdempotencyConflict, call: Call, caller: Caller) -> Problem:
     """Return the error for an idempotency conflict. It includes both payloads only if the caller may see the task."""
-    whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_SAME} with"
+    whose = f"belongs to task {error.task_id}, which has" if error.position is None else f"{_REPEATED_KEY} with"
     detail = (
         f"idempotency_key {error.key!r} of {error.function} {whose.format(error.position)} different arguments from "
         "this call. Use another key, or the same payload in the same form: positional and named arguments differ."
     )
     alias = backend_of(call.task).settings.database
-    with scope.limited(alias):
-        row = serializers.row_of(alias, error.task_id)
+    with scope.time_limited_transaction(alias):
+        row = serializers.fetch_task_row(alias, error.task_id)
     if row is not None and not decision.allows(caller, row):
-        return taken("idempotency_key")
+        return key_conflict_error("idempotency_key")
     both: dict[str, Any] = {}
-    if row is not None and caller.may(SEE):
+    if row is not None and caller.may(VIEW_TASKS):
         given = json.dumps({"args": call.args, "kwargs": call.kwargs})
-        both["existing"] = {"id": str(row.id), "payload": serializers.payload(row.function, row.payload_text)}
-        both["given"] = {"payload": serializers.payload(row.function, given)}
+        both["existing"] = {"id": str(row.id), "payload": serializers.redacted_payload(row.function, row.payload_text)}
+        both["given"] = {"payload": serializers.redacted_payload(row.function, given)}
     return Problem("idempotency-conflict", detail, field="idempotency_key", **both)

@@ -8,7 +8,7 @@ from uuid import UUID
 from pydantic import BaseModel, Field
 
 from django_dhara.api.schedule_schemas import Duration
-from django_dhara.api.schemas import MAX_PAGE, PAGE, OfBackend, Payload, Sent, Text, Timestamp
+from django_dhara.api.schemas import MAX_PAGE_SIZE, PAGE_SIZE, OfBackend, Payload, Sent, Text, Timestamp
 
 
 class NewEvent(Sent):
@@ -57,7 +57,7 @@ class OfTopic(OfBackend):
     """The parameters of the list of events."""
 
     topic: Text
-    limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
+    limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
         None, max_length=2000, description="The `next` value of the previous page, with the same topic."
     )

@@ -17,7 +17,7 @@ from ninja.responses import Status
 from django_dhara import models, search
 from django_dhara.access import redaction
 from django_dhara.api import decision, enqueue, event_schemas, filters, scope, serializers
-from django_dhara.api.access import PUBLISH, SEE_EVENTS, caller_of
+from django_dhara.api.access import PUBLISH, VIEW_EVENTS, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
 from django_dhara.api.service import endpoint
@@ -25,8 +25,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.errors import ArgumentsError, PayloadError
 from django_dhara.events import topics
-from django_dhara.search.times import readable
-from django_dhara.stats.schedules import published
+from django_dhara.search.times import parse_iso_time
+from django_dhara.stats.schedules import read_topic_activity
 from django_dhara.tasks import Task
 
 _TAG = "events"
@@ -38,8 +38,8 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
 
     A repeated call publishes another event.
     """
-    caller, declared = caller_of(request), topics.declared(item.topic)
-    backend, keep = _backend(item, declared), _keep(item, declared)
+    caller, declared = get_caller(request), topics.get_declared_topic(item.topic)
+    backend, keep = _event_backend(item, declared), _retention(item, declared)
     subscribers = topics.subscribers(item.topic)
     refusal = Problem("forbidden", "This token is not valid for the queues of all subscribers.", field="topic")
     for subscriber in subscribers:
@@ -47,7 +47,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     for subscriber in filter(enqueue.computes_keys, subscribers):
         enqueue.check_call(subscriber.bind(**item.payload), {})
     try:
-        with _transactions(backend, subscribers):
+        with _open_transactions(backend, subscribers):
             results = topics.write_event(item.topic, subscribers, item.payload, alias=backend.alias, keep=keep)
             for result in results:
                 enqueue.check_duplicate(result, caller, "topic")
@@ -57,7 +57,7 @@ def publish_event(request: HttpRequest, item: event_schemas.NewEvent) -> Status[
     return Status(201, event_schemas.Published(topic=item.topic, backend=backend.alias, tasks=tasks))
 
 
-def _backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
+def _event_backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> DharaBackend:
     """Return the backend that stores an event. A declared topic uses its own, because replays read only there."""
     if declared and item.backend not in (None, declared.backend):
         detail = f"The events of {item.topic!r} are kept in the backend {declared.backend!r}. Leave `backend` out."
@@ -65,31 +65,31 @@ def _backend(item: event_schemas.NewEvent, declared: topics.Topic | None) -> Dha
     return scope.backend(declared.backend if declared else item.backend)
 
 
-def _keep(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
+def _retention(item: event_schemas.NewEvent, declared: topics.Topic | None) -> timedelta:
     if not 0 <= (item.keep or 0) <= topics.MAX_RETENTION.total_seconds():
         raise Problem("invalid", "keep must be between 0 seconds and ten years.", field="keep")
     return max(timedelta(seconds=item.keep or 0), declared.keep if declared else timedelta())
 
 
 @contextmanager
-def _transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
+def _open_transactions(backend: DharaBackend, subscribers: Sequence[Task]) -> Iterator[None]:
     """Open a transaction on each database that an event writes to. The event's own database commits last."""
     used = {subscriber.backend for subscriber in subscribers}
     backends = [backend, *(each for each in scope.backends() if each.alias in used)]
     with ExitStack() as stack:
         for alias in dict.fromkeys(each.settings.database for each in backends):
-            stack.enter_context(scope.limited(alias))
+            stack.enter_context(scope.time_limited_transaction(alias))
         yield
 
 
-@endpoint("GET", "/topics", tag=_TAG, needs=SEE_EVENTS, answers={200: event_schemas.Topics})
+@endpoint("GET", "/topics", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Topics})
 def list_topics(request: HttpRequest, query: Query[OfBackend]) -> event_schemas.Topics:
     """List topics, with their subscribers and last events."""
-    scope.refuse_unknown(request, OfBackend)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    scope.reject_unknown_parameters(request, OfBackend)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    with scope.limited(alias):
-        last = {each.topic: each.published_at for each in published(sql.on(alias), backend.alias)}
+    with scope.time_limited_transaction(alias):
+        last = {each.topic: each.published_at for each in read_topic_activity(sql.on(alias), backend.alias)}
     found = []
     for name in sorted({*topics.names(), *last}):
         subscribers = [
@@ -100,51 +100,55 @@ def list_topics(request: HttpRequest, query: Query[OfBackend]) -> event_schemas.
     return event_schemas.Topics(topics=found)
 
 
-@endpoint("GET", "/events", tag=_TAG, needs=SEE_EVENTS, answers={200: event_schemas.Events})
+@endpoint("GET", "/events", tag=_TAG, needs=VIEW_EVENTS, answers={200: event_schemas.Events})
 def list_events(request: HttpRequest, query: Query[event_schemas.OfTopic]) -> event_schemas.Events:
     """List the events of a topic. They are stored for a day, or for as long as the topic keeps them."""
-    scope.refuse_unknown(request, event_schemas.OfTopic)
-    caller, declared = caller_of(request), topics.declared(query.topic)
+    scope.reject_unknown_parameters(request, event_schemas.OfTopic)
+    caller, declared = get_caller(request), topics.get_declared_topic(query.topic)
     backend = scope.backend(query.backend or (declared.backend if declared else None))
     alias = backend.settings.database
     rows: Any = models.Event.objects.using(alias).filter(backend=backend.alias, topic=query.topic)
-    own = None if decision.allows(caller, decision.AllQueues()) else scope.function_names(caller)
+    own = None if decision.allows(caller, decision.AllQueues()) else scope.allowed_function_names(caller)
     if own is not None:
         rows = rows.filter(tasks__has_any_keys=own)
     if query.cursor is not None:
-        at, id_ = _position(query.cursor)
+        at, id_ = _parse_cursor(query.cursor)
         rows = rows.filter(published_at__lte=at).exclude(published_at=at, id__gte=id_)
     rows = rows.defer("payload", "tasks").annotate(
         payload_text=Cast("payload", TextField()), tasks_text=Cast("tasks", TextField())
     )
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         found = list(rows.order_by("-published_at", "-id")[: query.limit + 1])
     page = found[: query.limit]
-    more = filters.encoded(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
+    more = (
+        filters.encode_cursor(f"{page[-1].published_at.isoformat()} {page[-1].id}") if len(found) > len(page) else None
+    )
     subscribers = [each.module_path for each in topics.subscribers(query.topic)]
-    return event_schemas.Events(events=[_shown(row, own, subscribers) for row in page], next=more)
+    return event_schemas.Events(events=[_serialize_event(row, own, subscribers) for row in page], next=more)
 
 
-def _position(cursor: str) -> tuple[datetime, UUID]:
+def _parse_cursor(cursor: str) -> tuple[datetime, UUID]:
     try:
-        at, _, id_ = filters.decoded(cursor).partition(" ")
-        return readable(at), UUID(id_)
+        at, _, id_ = filters.decode_cursor(cursor).partition(" ")
+        return parse_iso_time(at), UUID(id_)
     except (ValueError, search.CursorError):
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
 
 
-def _shown(row: Any, own: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
+def _serialize_event(row: Any, own: list[str] | None, subscribers: list[str]) -> event_schemas.Event:
     """Serialize an event.
 
     Args:
         own: the functions whose tasks are shown, or None to show all tasks.
         subscribers: the current subscribers, which may differ from those at the time of the event.
     """
-    tasks = serializers.read(row.tasks_text)
+    tasks = serializers.parse_json_column(row.tasks_text)
     tasks = tasks if isinstance(tasks, dict) else {}
     payload = None
     if row.payload_text is not None:
-        payload = serializers.arguments(redaction.shown_event(sorted({*tasks, *subscribers}), row.payload_text))
+        payload = serializers.parse_arguments(
+            redaction.redact_event_arguments(sorted({*tasks, *subscribers}), row.payload_text)
+        )
     return event_schemas.Event(
         id=row.id,
         topic=row.topic,

@@ -22,7 +22,7 @@ class Page(NamedTuple):
     next: str | None
 
 
-def wanted(query: Listing | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
+def build_search(query: Listing | Selection, status: str | None, backend: str, caller: Caller) -> Search | None:
     """Build the search for a request's filters, within the caller's queues. Returns None if nothing can match.
 
     Raises:
@@ -33,30 +33,32 @@ def wanted(query: Listing | Selection, status: str | None, backend: str, caller:
         if not decision.allows(caller, query.queue):
             return None
         queues = (query.queue,)
-    asked = Search(tuple(_terms(query, status, backend, queues)))
+    asked = Search(tuple(_search_terms(query, status, backend, queues)))
     try:
         return search.parse(str(asked))
     except search.SearchError as error:
         raise Problem("invalid", f"These filters are too long for a search: {error}") from None
 
 
-def _terms(query: Listing | Selection, status: str | None, backend: str, queues: tuple[str, ...]) -> Iterator[Term]:
-    yield _term("backend", backend)
+def _search_terms(
+    query: Listing | Selection, status: str | None, backend: str, queues: tuple[str, ...]
+) -> Iterator[Term]:
+    yield _exact_term("backend", backend)
     if queues:
-        yield _term("queue", *queues)
+        yield _exact_term("queue", *queues)
     if query.type is not None:
-        yield _term("function", query.type)
+        yield _exact_term("function", query.type)
     if query.retrying is not None:
         yield Term("is", (Value("retrying"),), negated=not query.retrying)
     if status is not None:
         yield Term("state", (Value(status.lower()),))
     if query.created_after is not None:
-        yield _term("after", query.created_after.isoformat())
+        yield _exact_term("after", query.created_after.isoformat())
     if query.created_before is not None:
-        yield _term("before", query.created_before.isoformat())
+        yield _exact_term("before", query.created_before.isoformat())
 
 
-def _term(field: str, *texts: str) -> Term:
+def _exact_term(field: str, *texts: str) -> Term:
     """A term that matches exactly these texts."""
     return Term(field, tuple(Value(text, exact=True) for text in texts))
 
@@ -71,25 +73,25 @@ def page(alias: str, asked: Search | None, *, limit: int, cursor: str | None, of
     if asked is None:
         return Page([], None)
     try:
-        with scope.limited(alias):
-            found = search.page(alias, asked, cursor=decoded(cursor), size=offset + limit)
+        with scope.time_limited_transaction(alias):
+            found = search.page(alias, asked, cursor=decode_cursor(cursor), size=offset + limit)
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
     if found.older and len(found.ids) < offset:
         raise Problem("invalid", "The offset is too large for one request. Follow `next` instead.", field="offset")
-    return Page(found.ids[offset:], encoded(found.older) if found.older else None)
+    return Page(found.ids[offset:], encode_cursor(found.older) if found.older else None)
 
 
-def encoded(cursor: str) -> str:
+def encode_cursor(cursor: str) -> str:
     """Encode a cursor so that it needs no escaping in a URL."""
     return urlsafe_b64encode(cursor.encode()).decode().rstrip("=")
 
 
-def decoded(cursor: str | None) -> str:
+def decode_cursor(cursor: str | None) -> str:
     """The text of a cursor; empty for the first page.
 
     Raises:
-        CursorError: the cursor did not come from `encoded`.
+        CursorError: the cursor did not come from `encode_cursor`.
     """
     if cursor is None:
         return ""

@@ -11,7 +11,7 @@ from ninja import Query
 
 from django_dhara import stats
 from django_dhara.api import decision, schemas, scope
-from django_dhara.api.access import PAUSE, SEE, SEE_QUEUES, SEE_WORKERS, Caller, caller_of
+from django_dhara.api.access import PAUSE, VIEW_QUEUES, VIEW_TASKS, VIEW_WORKERS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.encoding.payload import plain
@@ -23,21 +23,23 @@ from django_dhara.telemetry import log_lines
 _MAX_ROWS = 500
 
 
-@endpoint("GET", "/queues", tag="queues", needs=SEE_QUEUES, answers={200: schemas.Queues})
+@endpoint("GET", "/queues", tag="queues", needs=VIEW_QUEUES, answers={200: schemas.Queues})
 def list_queues(request: HttpRequest, query: Query[schemas.OfBackend]) -> schemas.Queues:
     """List the queues of a backend: those in TASKS, with unfinished tasks, or paused; at most 500."""
-    scope.refuse_unknown(request, schemas.OfBackend)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    scope.reject_unknown_parameters(request, schemas.OfBackend)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         waiting = {each.queue: each for each in stats.waiting(alias, backend.alias)}
-        held = {queue: each for (of, queue), each in fleet.held(alias).items() if of == backend.alias}
-    names = sorted(_allowed({*waiting, *held, *backend.queues, *caller.queues}, caller))
-    queues = [_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names]
+        held = {queue: each for (of, queue), each in fleet.count_active_tasks(alias).items() if of == backend.alias}
+    names = sorted(_allowed_queues({*waiting, *held, *backend.queues, *caller.queues}, caller))
+    queues = [_serialize_queue(name, backend.alias, waiting.get(name), held.get(name)) for name in names]
     return schemas.Queues(queues=queues[:_MAX_ROWS])
 
 
-def _queue(name: str, backend: str, waiting: stats.Waiting | None, held: fleet.Held | None) -> schemas.Queue:
+def _serialize_queue(
+    name: str, backend: str, waiting: stats.QueueBacklog | None, held: fleet.ActiveCounts | None
+) -> schemas.Queue:
     return schemas.Queue(
         name=name,
         backend=backend,
@@ -58,63 +60,65 @@ def _queue(name: str, backend: str, waiting: stats.Waiting | None, held: fleet.H
 @endpoint("POST", "/queues/{path:name}/pause", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
 def pause_queue(request: HttpRequest, name: str, query: Query[schemas.OfBackend]) -> schemas.Paused:
     """Pause a queue. From their next claim on, workers start none of its tasks; running ones continue."""
-    return _set(request, name, query, paused=True)
+    return _set_paused(request, name, query, paused=True)
 
 
 @endpoint("POST", "/queues/{path:name}/resume", tag="queues", needs=PAUSE, answers={200: schemas.Paused})
 def resume_queue(request: HttpRequest, name: str, query: Query[schemas.OfBackend]) -> schemas.Paused:
     """Resume a queue."""
-    return _set(request, name, query, paused=False)
+    return _set_paused(request, name, query, paused=False)
 
 
-def _set(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: bool) -> schemas.Paused:
-    scope.refuse_unknown(request, schemas.OfBackend)
-    backend, caller = scope.backend(query.backend), caller_of(request)
-    _check(name, caller)
+def _set_paused(request: HttpRequest, name: str, query: schemas.OfBackend, *, paused: bool) -> schemas.Paused:
+    scope.reject_unknown_parameters(request, schemas.OfBackend)
+    backend, caller = scope.backend(query.backend), get_caller(request)
+    _check_queue_access(name, caller)
     try:
-        with scope.limited(backend.settings.database):
+        with scope.time_limited_transaction(backend.settings.database):
             verb = tasks.pause if paused else tasks.resume
             changed = verb(name, backend=backend.alias)
     except ValueError as error:
         # The error lists the queues of the backend, which may include some that this caller may not use.
-        raise _unknown(name) if caller.queues else Problem("not-found", str(error)) from None
+        raise _queue_not_found(name) if caller.queues else Problem("not-found", str(error)) from None
     if changed:
         verb_name = "pause" if paused else "resume"
         log_lines.API_QUEUE_CHANGED.log(caller=caller.name, verb=verb_name, queue=name, backend=backend.alias)
-    with scope.limited(backend.settings.database):
+    with scope.time_limited_transaction(backend.settings.database):
         known = fleet.is_known(backend, name)
     return schemas.Paused(name=name, backend=backend.alias, paused=paused, changed=changed, known=known)
 
 
-def _check(name: str, caller: Caller) -> None:
+def _check_queue_access(name: str, caller: Caller) -> None:
     try:
         check_queue(name, "queue")
     except ValueError as error:
         raise Problem("not-found", str(error)) from None
-    decision.require(caller, name, _unknown(name))
+    decision.require(caller, name, _queue_not_found(name))
 
 
-def _unknown(name: str) -> Problem:
+def _queue_not_found(name: str) -> Problem:
     return Problem("not-found", f"There is no queue {plain(name)!r}, or you do not have permission to change it.")
 
 
-def _allowed(queues: Iterable[str], caller: Caller) -> list[str]:
+def _allowed_queues(queues: Iterable[str], caller: Caller) -> list[str]:
     return [queue for queue in queues if decision.allows(caller, queue)]
 
 
-@endpoint("GET", "/workers", tag="workers", needs=SEE_WORKERS, answers={200: schemas.Workers})
+@endpoint("GET", "/workers", tag="workers", needs=VIEW_WORKERS, answers={200: schemas.Workers})
 def list_workers(request: HttpRequest, query: Query[schemas.OfBackend]) -> schemas.Workers:
     """List the workers of a backend."""
-    scope.refuse_unknown(request, schemas.OfBackend)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    scope.reject_unknown_parameters(request, schemas.OfBackend)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         rows = fleet.workers(alias).filter(backend=backend.alias)
         newest = list(rows.order_by(F("stopped_at").desc(nulls_first=True), "-heartbeat_at", "pk")[: fleet.MAX_ROWS])
-    return schemas.Workers(workers=[_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MAX_ROWS])
+    return schemas.Workers(
+        workers=[_serialize_worker(row, caller) for row in newest if decision.allows(caller, row)][:_MAX_ROWS]
+    )
 
 
-def _worker(row: Any, caller: Caller) -> schemas.Worker:
+def _serialize_worker(row: Any, caller: Caller) -> schemas.Worker:
     return schemas.Worker(
         id=row.id,
         name=row.name,
@@ -123,8 +127,8 @@ def _worker(row: Any, caller: Caller) -> schemas.Worker:
         pid=row.pid,
         version=row.version,
         status=row.status,
-        queues=_allowed(decision.queue_names(row.queues), caller),
-        exclude_queues=_allowed(decision.queue_names(row.exclude_queues), caller),
+        queues=_allowed_queues(decision.queue_names(row.queues), caller),
+        exclude_queues=_allowed_queues(decision.queue_names(row.exclude_queues), caller),
         concurrency=row.concurrency,
         started_at=row.started_at,
         heartbeat_at=row.heartbeat_at,
@@ -133,24 +137,28 @@ def _worker(row: Any, caller: Caller) -> schemas.Worker:
     )
 
 
-@endpoint("GET", "/stats", tag="stats", needs=SEE, answers={200: schemas.Stats})
+@endpoint("GET", "/stats", tag="stats", needs=VIEW_TASKS, answers={200: schemas.Stats})
 def get_stats(request: HttpRequest, query: Query[schemas.OfRange]) -> schemas.Stats:
     """Count current tasks, and what happened in a period, by queue and function.
 
     For a token that is limited to some queues, the counts of other queues are left out, and `now` is null.
     """
-    scope.refuse_unknown(request, schemas.OfRange)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    scope.reject_unknown_parameters(request, schemas.OfRange)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
     sees_all = decision.allows(caller, decision.AllQueues())
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         history = stats.history(alias, backend.alias, stats.RANGES[query.range])
         now = schemas.Now(**stats.standing(alias, backend.alias)._asdict()) if sees_all else None
-    pairs = [_pair(pair, tally) for pair, tally in history.pairs.items() if decision.allows(caller, pair[0])]
+    pairs = [
+        _serialize_function_stats(pair, tally)
+        for pair, tally in history.pairs.items()
+        if decision.allows(caller, pair[0])
+    ]
     return schemas.Stats(backend=backend.alias, range=query.range, now=now, functions=pairs)
 
 
-def _pair(pair: tuple[str, str], tally: stats.Tally) -> schemas.FunctionStats:
+def _serialize_function_stats(pair: tuple[str, str], tally: stats.Tally) -> schemas.FunctionStats:
     times: dict[str, Any] = {
         f"{name}_p{percent}": ask(percent / 100)
         for name, ask in (("latency", tally.latency), ("run", tally.run_time))

@@ -9,7 +9,7 @@ from uuid import UUID
 from django.http import HttpRequest
 
 from django_dhara.api import decision, schemas, scope, tasks
-from django_dhara.api.access import CANCEL, DELETE, RETRY, SEE, Caller, caller_of
+from django_dhara.api.access import CANCEL, DELETE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.compat import TaskResultDoesNotExist
@@ -19,13 +19,13 @@ from django_dhara.telemetry import log_lines
 _TAG, _PATH = "flows", "/tasks/{uuid:task_id}/flow"
 
 
-@endpoint("GET", _PATH, tag=_TAG, needs=SEE, answers={200: schemas.Flow})
+@endpoint("GET", _PATH, tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Flow})
 def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
     """Count the tasks of a flow by status.
 
     A flow is a group of tasks that are connected by dependencies. A token must be valid for all their queues.
     """
-    with _flow(task_id, caller_of(request)) as flow:
+    with _open_flow(task_id, get_caller(request)) as flow:
         counts = flow.counts()
     return schemas.Flow(id=task_id, total=sum(counts.values()), counts=counts)
 
@@ -33,27 +33,27 @@ def get_flow(request: HttpRequest, task_id: UUID) -> schemas.Flow:
 @endpoint("POST", f"{_PATH}/cancel", tag=_TAG, needs=CANCEL, answers={200: schemas.FlowChanged})
 def cancel_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Cancel all tasks of a flow that have not ended."""
-    return _changed(request, task_id, Flow.cancel)
+    return _change_flow(request, task_id, Flow.cancel)
 
 
 @endpoint("POST", f"{_PATH}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.FlowChanged})
 def retry_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Retry the DEAD and CANCELED tasks of a flow."""
-    return _changed(request, task_id, Flow.revive)
+    return _change_flow(request, task_id, Flow.revive)
 
 
 @endpoint("DELETE", _PATH, tag=_TAG, needs=DELETE, answers={200: schemas.FlowChanged}, problems=(409,))
 def delete_flow(request: HttpRequest, task_id: UUID) -> schemas.FlowChanged:
     """Delete all tasks of a flow that has ended."""
     try:
-        return _changed(request, task_id, Flow.delete)
+        return _change_flow(request, task_id, Flow.delete)
     except ValueError as error:
         raise Problem("wrong-status", str(error)) from None
 
 
-def _changed(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -> schemas.FlowChanged:
-    caller = caller_of(request)
-    with _flow(task_id, caller) as flow:
+def _change_flow(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -> schemas.FlowChanged:
+    caller = get_caller(request)
+    with _open_flow(task_id, caller) as flow:
         count = verb(flow)
     if count:
         what, answer = f"the flow of {task_id}", f"{count} changed"
@@ -64,22 +64,22 @@ def _changed(request: HttpRequest, task_id: UUID, verb: Callable[[Flow], int]) -
 
 
 @contextmanager
-def _flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
+def _open_flow(task_id: UUID, caller: Caller) -> Iterator[Flow]:
     """Yield a flow inside a transaction. Roll back if the flow has meanwhile grown beyond the caller's queues."""
-    alias = tasks.alias_of(task_id, caller)
+    alias = tasks.find_task_database(task_id, caller)
     # A flow needs its backend only to find the database.
     backend = next((each.alias for each in scope.backends() if each.settings.database == alias), None)
     if backend is None:
-        raise tasks.unknown(task_id)
-    with scope.limited(alias, jit="off"):
+        raise tasks.task_not_found(task_id)
+    with scope.time_limited_transaction(alias, jit="off"):
         _check_queues(alias, task_id, caller)
         try:
             yield Flow(task_id, backend=backend)
         except TaskResultDoesNotExist:
-            raise tasks.unknown(task_id) from None
+            raise tasks.task_not_found(task_id) from None
         _check_queues(alias, task_id, caller)
 
 
 def _check_queues(alias: str, task_id: UUID, caller: Caller) -> None:
     refusal = Problem("forbidden", "This flow has tasks in queues that this token is not valid for.")
-    decision.require(caller, decision.FlowOf(alias, task_id), refusal)
+    decision.require(caller, decision.TaskFlow(alias, task_id), refusal)

@@ -6,11 +6,21 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field
 
-from django_dhara.api.schemas import MAX_OFFSET, MAX_PAGE, PAGE, Deadline, OfBackend, Sent, Text, Timestamp, Type
+from django_dhara.api.schemas import (
+    MAX_OFFSET,
+    MAX_PAGE_SIZE,
+    PAGE_SIZE,
+    Deadline,
+    OfBackend,
+    Sent,
+    Text,
+    Timestamp,
+    Type,
+)
 from django_dhara.limits.options import MAX_NUMBER
 from django_dhara.stats.limits import Status
 
-_KEY = 'The value of `per`; empty if the limit has no `per`. Null while DHARA["REDACT"] is set.'
+_KEY_DESCRIPTION = 'The value of `per`; empty if the limit has no `per`. Null while DHARA["REDACT"] is set.'
 
 
 class OfKey(OfBackend):
@@ -22,7 +32,7 @@ class OfKey(OfBackend):
 class OfKeys(OfKey):
     """The parameters of one limit with its keys."""
 
-    limit: int = Field(PAGE, ge=1, le=MAX_PAGE, description="The maximum number of keys to return.")
+    limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE, description="The maximum number of keys to return.")
     offset: int = Field(0, ge=0, le=2 * MAX_OFFSET, description="The number of keys to skip.")
 
 
@@ -71,14 +81,14 @@ class Limit(Usage):
 
 
 class LimitKey(Usage):
-    key: str | None = Field(description=_KEY)
+    key: str | None = Field(description=_KEY_DESCRIPTION)
 
 
 class LimitedTask(BaseModel):
     id: UUID
     type: str
     queue: str
-    key: str | None = Field(description=_KEY)
+    key: str | None = Field(description=_KEY_DESCRIPTION)
     since: Timestamp = Field(description="When the task's run started or, for a waiting task, its due time.")
     worker_id: UUID | None
 

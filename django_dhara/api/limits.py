@@ -12,7 +12,7 @@ from ninja import Query
 
 from django_dhara.access import redaction
 from django_dhara.api import decision, limit_schemas, scope
-from django_dhara.api.access import PAUSE_LIMIT, SEE, SEE_LIMITS, SET_LIMIT, caller_of
+from django_dhara.api.access import PAUSE_LIMIT, SET_LIMIT, VIEW_LIMITS, VIEW_TASKS, get_caller
 from django_dhara.api.limit_schemas import LimitChanged, NewNumber, NewPause, OfKey, OfKeys
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import OfBackend
@@ -22,7 +22,7 @@ from django_dhara.conf import project
 from django_dhara.database.sql import Execute
 from django_dhara.encoding.payload import plain
 from django_dhara.limits import overrides
-from django_dhara.limits.keys import value_of
+from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Override
 from django_dhara.stats import limits as seen
@@ -30,63 +30,63 @@ from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
 
 _TAG = "limits"
-_CHANGED = {200: LimitChanged}
+_CHANGE_RESPONSES = {200: LimitChanged}
 #: For a request without a body.
-_PLAIN_PAUSE = NewPause(reason=None, until=None)
+_DEFAULT_PAUSE = NewPause(reason=None, until=None)
 
 # A name can contain slashes, so the longer URL patterns come first.
 
 
-@endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGED)
+@endpoint("PUT", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
 def set_limit(request: HttpRequest, name: str, item: NewNumber, query: Query[OfKey]) -> LimitChanged:
     """Override the number of a limit, or of one of its keys. Running tasks continue."""
     change = partial(overrides.set_number, number=item.number)
-    return _changed(request, _of_limit(request, name, query), "set", change)
+    return _apply_change(request, _limit_subject(request, name, query), "set", change)
 
 
-@endpoint("DELETE", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGED)
+@endpoint("DELETE", "/limits/{path:name}/number", tag=_TAG, needs=SET_LIMIT, answers=_CHANGE_RESPONSES)
 def reset_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitChanged:
     """Remove the override of a limit, or of one of its keys."""
-    return _changed(request, _of_limit(request, name, query), "reset", overrides.reset)
+    return _apply_change(request, _limit_subject(request, name, query), "reset", overrides.reset)
 
 
-@endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
-def pause_limit(request: HttpRequest, name: str, query: Query[OfKey], item: NewPause = _PLAIN_PAUSE) -> LimitChanged:
+@endpoint("POST", "/limits/{path:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
+def pause_limit(request: HttpRequest, name: str, query: Query[OfKey], item: NewPause = _DEFAULT_PAUSE) -> LimitChanged:
     """Pause a limit, or one of its keys. Running tasks continue."""
-    return _changed(request, _of_limit(request, name, query), "pause", partial(_pause, item))
+    return _apply_change(request, _limit_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
+@endpoint("POST", "/limits/{path:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
 def resume_limit(request: HttpRequest, name: str, query: Query[OfKey]) -> LimitChanged:
     """Resume a limit, or one of its keys."""
-    return _changed(request, _of_limit(request, name, query), "resume", overrides.resume)
+    return _apply_change(request, _limit_subject(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
+@endpoint("POST", "/functions/{str:name}/pause", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
 def pause_function(
-    request: HttpRequest, name: str, query: Query[OfBackend], item: NewPause = _PLAIN_PAUSE
+    request: HttpRequest, name: str, query: Query[OfBackend], item: NewPause = _DEFAULT_PAUSE
 ) -> LimitChanged:
     """Pause a function, by its dotted path. Running tasks continue.
 
     `backend` defaults to the function's backend.
     """
-    return _changed(request, _of_function(request, name, query), "pause", partial(_pause, item))
+    return _apply_change(request, _function_subject(request, name, query), "pause", partial(_pause, item))
 
 
-@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGED)
+@endpoint("POST", "/functions/{str:name}/resume", tag=_TAG, needs=PAUSE_LIMIT, answers=_CHANGE_RESPONSES)
 def resume_function(request: HttpRequest, name: str, query: Query[OfBackend]) -> LimitChanged:
     """Resume a function."""
-    return _changed(request, _of_function(request, name, query), "resume", overrides.resume)
+    return _apply_change(request, _function_subject(request, name, query), "resume", overrides.resume)
 
 
-@endpoint("GET", "/limits", tag=_TAG, needs=SEE_LIMITS, answers={200: limit_schemas.Limits})
+@endpoint("GET", "/limits", tag=_TAG, needs=VIEW_LIMITS, answers={200: limit_schemas.Limits})
 def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limit_schemas.Limits:
     """List the limits and the paused functions of a backend."""
-    backend = _backend(request, query)
-    with _reading(backend.settings.database) as execute:
-        found = seen.survey(execute, backend.alias)
+    backend = _authorize_backend(request, query)
+    with _read_transaction(backend.settings.database) as execute:
+        found = seen.summarize_limits(execute, backend.alias)
     return limit_schemas.Limits(
-        limits=[limit_schemas.Limit(**_limit(each)) for each in found.limits],
+        limits=[limit_schemas.Limit(**_limit_fields(each)) for each in found.limits],
         paused_functions=[
             limit_schemas.PausedFunction(type=each.function, pause=limit_schemas.Pause(**each.pause._asdict()))
             for each in found.paused_functions
@@ -94,62 +94,62 @@ def list_limits(request: HttpRequest, query: Query[OfBackend]) -> limit_schemas.
     )
 
 
-@endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=SEE_LIMITS, answers={200: limit_schemas.LimitDetail})
+@endpoint("GET", "/limits/{path:name}", tag=_TAG, needs=VIEW_LIMITS, answers={200: limit_schemas.LimitDetail})
 def get_limit(request: HttpRequest, name: str, query: Query[OfKeys]) -> limit_schemas.LimitDetail:
     """Show a limit, with its keys, the tasks that hold its slots, and the waiting tasks."""
-    subject = _of_limit(request, name, query)
+    subject = _limit_subject(request, name, query)
     if subject.value and redaction.is_redacting():
         raise Problem("invalid", "Arguments are redacted, so keys cannot be looked up. Leave `key` out.", field="key")
-    tasks = seen.TASKS if caller_of(request).may(SEE) else 0
-    with _reading(subject.database) as execute:
-        found = seen.detail(
+    tasks = seen.TASKS if get_caller(request).may(VIEW_TASKS) else 0
+    with _read_transaction(subject.database) as execute:
+        found = seen.read_limit_detail(
             execute, subject.backend, name, value=subject.value, offset=query.offset, keys=query.limit, tasks=tasks
         )
     if found is None:
-        raise _unknown(name)
+        raise _limit_not_found(name)
     return limit_schemas.LimitDetail(
-        **_limit(found.limit),
-        keys=[limit_schemas.LimitKey(key=seen.shown_value(key.value), **_usage(key)) for key in found.keys],
+        **_limit_fields(found.limit),
+        keys=[limit_schemas.LimitKey(key=seen.redact_key_value(key.value), **_usage_fields(key)) for key in found.keys],
         key_count=found.key_count,
         more_keys=found.has_more_keys,
-        holders=[*map(_task, found.holders)],
-        waiters=[*map(_task, found.waiters)],
+        holders=[*map(_serialize_task, found.holders)],
+        waiters=[*map(_serialize_task, found.waiters)],
     )
 
 
-def _backend(request: HttpRequest, query: OfBackend, default: str | None = None) -> DharaBackend:
-    scope.refuse_unknown(request, type(query))
+def _authorize_backend(request: HttpRequest, query: OfBackend, default: str | None = None) -> DharaBackend:
+    scope.reject_unknown_parameters(request, type(query))
     refusal = Problem("forbidden", "Limits and pauses of functions span all queues. Use a token for all queues.")
-    decision.require(caller_of(request), decision.AllQueues(), refusal)
+    decision.require(get_caller(request), decision.AllQueues(), refusal)
     return scope.backend(query.backend or default)
 
 
-def _reading(alias: str) -> AbstractContextManager[Execute]:
-    return seen.reading(alias, project.usable().api_statement_seconds)
+def _read_transaction(alias: str) -> AbstractContextManager[Execute]:
+    return seen.time_limited_executor(alias, project.read_with_fallbacks().api_statement_seconds)
 
 
-def _of_limit(request: HttpRequest, name: str, query: OfKey) -> Subject:
-    backend = _backend(request, query)
-    with _reading(backend.settings.database) as execute:
-        declared = seen.known(execute, backend.alias).get(name)
+def _limit_subject(request: HttpRequest, name: str, query: OfKey) -> Subject:
+    backend = _authorize_backend(request, query)
+    with _read_transaction(backend.settings.database) as execute:
+        declared = seen.declared_limits(execute, backend.alias).get(name)
     if declared is None:
-        raise _unknown(name)
+        raise _limit_not_found(name)
     if query.key and not declared.rule.per:
         raise Problem("invalid", f"The limit {name!r} has no `per`, so it has no keys. Leave `key` out.", field="key")
-    return Subject(backend.settings.database, backend.alias, name, value_of(query.key) if query.key else "")
+    return Subject(backend.settings.database, backend.alias, name, format_key_value(query.key) if query.key else "")
 
 
-def _unknown(name: str) -> Problem:
+def _limit_not_found(name: str) -> Problem:
     return Problem("not-found", f"There is no limit {plain(name)!r}. GET /limits lists them.")
 
 
-def _of_function(request: HttpRequest, path: str, query: OfBackend) -> Subject:
+def _function_subject(request: HttpRequest, path: str, query: OfBackend) -> Subject:
     """Return the `Subject` for a function. It must exist on this site or be paused (its code may be gone)."""
-    task = registry.known(path) if path in scope.functions(caller_of(request)) else None
-    backend = _backend(request, query, task.backend if task else None)
+    task = registry.known(path) if path in scope.allowed_functions(get_caller(request)) else None
+    backend = _authorize_backend(request, query, task.backend if task else None)
     alias = backend.settings.database
     paused = Override.objects.using(alias).paused().filter(backend=backend.alias, is_function=True, name=path)
-    with scope.limited(alias):
+    with scope.time_limited_transaction(alias):
         if not (task or (path.isprintable() and paused.exists())):
             raise Problem("not-found", f"There is no task function {plain(path)!r} in this project.")
     return Subject(alias, backend.alias, path, is_function=True)
@@ -162,20 +162,20 @@ def _pause(item: NewPause, subject: Subject) -> bool:
         raise Problem("invalid", str(error), field="until") from None
 
 
-def _changed(request: HttpRequest, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:
-    with scope.limited(subject.database):
+def _apply_change(request: HttpRequest, subject: Subject, verb: str, change: Callable[[Subject], bool]) -> LimitChanged:
+    with scope.time_limited_transaction(subject.database):
         changed = change(subject)
     if changed:
         # The key is left out because it comes from task arguments, which are never logged.
         kind = "function" if subject.is_function else "a key of limit" if subject.value else "limit"
-        caller, what = caller_of(request).name, f"{kind} {subject.name}"
+        caller, what = get_caller(request).name, f"{kind} {subject.name}"
         log_lines.API_LIMIT_CHANGED.log(caller=caller, verb=verb, what=what, backend=subject.backend)
     return LimitChanged(name=subject.name, key=subject.value or None, backend=subject.backend, changed=changed)
 
 
-def _limit(limit: seen.LimitState) -> dict[str, Any]:
+def _limit_fields(limit: seen.LimitState) -> dict[str, Any]:
     return {
-        **_usage(limit.whole),
+        **_usage_fields(limit.whole),
         "name": limit.name,
         "backend": limit.backend,
         "number_in_code": limit.rule.number,
@@ -187,7 +187,7 @@ def _limit(limit: seen.LimitState) -> dict[str, Any]:
     }
 
 
-def _usage(key: seen.KeyState) -> dict[str, Any]:
+def _usage_fields(key: seen.KeyState) -> dict[str, Any]:
     return {
         "status": key.status,
         "number": key.room.number,
@@ -201,8 +201,8 @@ def _usage(key: seen.KeyState) -> dict[str, Any]:
     }
 
 
-def _task(task: seen.TaskUnderLimit) -> limit_schemas.LimitedTask:
-    key = seen.shown_value(task.value)
+def _serialize_task(task: seen.TaskUnderLimit) -> limit_schemas.LimitedTask:
+    key = seen.redact_key_value(task.value)
     return limit_schemas.LimitedTask(
         id=task.id, type=task.function, queue=task.queue, key=key, since=task.since, worker_id=task.worker_id
     )

@@ -24,11 +24,11 @@ _HEADERS = {
     "WWW-Authenticate": "How to authenticate.",
     "Allow": "The methods that this URL allows.",
 }
-_OF_STATUS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
+_STATUS_HEADERS = {"401": ("WWW-Authenticate",), "405": ("Allow",), "429": ("Retry-After",), "503": ("Retry-After",)}
 #: Matches `code` in descriptions. The text has already been escaped.
 _CODE = re.compile(r"`([^`<>]+)`")
 #: Models whose fields are parameters. They are not schemas of their own.
-_QUERIES = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
+_QUERY_MODELS = ("Listing", "OfBackend", "OfRange", "OfSchedules", "OfTopic")
 #: The order of the tags in the document.
 _TAGS = ("tasks", "changes", "flows", "limits", "schedules", "events", "queues", "workers", "stats")
 #: OpenAPI links from an enqueued task to the operations on it.
@@ -51,27 +51,27 @@ _SECURITY: dict[str, dict[str, str]] = {
 }
 
 
-def is_open() -> bool:
-    return project.usable().api_docs_open
+def docs_are_public() -> bool:
+    return project.read_with_fallbacks().api_docs_open
 
 
 def document_view(request: HttpRequest) -> HttpResponse:
-    _may_see(request)
+    _check_docs_access(request)
     text = json.dumps(document(request.path.removesuffix("openapi.json")))
     return HttpResponse(text, content_type="application/json")
 
 
 def page_view(request: HttpRequest) -> HttpResponse:
-    _may_see(request)
+    _check_docs_access(request)
     described = document(request.path.removesuffix("docs"))
     context = {"api": described, "operations": list(operations(described)), "schemas": list(schemas(described))}
     text = render_to_string("dhara/api.html", context, request)
     return HttpResponse(_CODE.sub(r"<code>\1</code>", text))
 
 
-def _may_see(request: HttpRequest) -> None:
-    if not is_open():
-        access.SEE(request)
+def _check_docs_access(request: HttpRequest) -> None:
+    if not docs_are_public():
+        access.VIEW_TASKS(request)
 
 
 def document(prefix: str) -> dict[str, Any]:
@@ -80,46 +80,46 @@ def document(prefix: str) -> dict[str, Any]:
     Args:
         prefix: the base URL of the API, such as `/dhara/api/v1/`.
     """
-    described: dict[str, Any] = json.loads(_generated(prefix))
+    described: dict[str, Any] = json.loads(_generate_schema_json(prefix))
     session = _SECURITY["session"] | {"name": settings.SESSION_COOKIE_NAME}
     described["components"]["securitySchemes"] = _SECURITY | {"session": session}
-    for name in _QUERIES:
+    for name in _QUERY_MODELS:
         described["components"]["schemas"].pop(name, None)
     for path in described["paths"].values():
         for method, operation in path.items():
-            _complete(method, operation)
-    described["paths"] = dict(sorted(described["paths"].items(), key=lambda item: _TAGS.index(_tag(item[1]))))
+            _complete_operation(method, operation)
+    described["paths"] = dict(sorted(described["paths"].items(), key=lambda item: _TAGS.index(_path_tag(item[1]))))
     return described
 
 
 @lru_cache(maxsize=16)
-def _generated(prefix: str) -> str:
+def _generate_schema_json(prefix: str) -> str:
     """Return django-ninja's OpenAPI schema as JSON. It is cached because it takes half a second and never changes."""
     return json.dumps(dict(api.get_openapi_schema(path_prefix=prefix)))
 
 
-def _tag(methods: dict[str, Any]) -> str:
+def _path_tag(methods: dict[str, Any]) -> str:
     tag: str = next(iter(methods.values()))["tags"][0]
     return tag
 
 
-def _complete(method: str, operation: dict[str, Any]) -> None:
+def _complete_operation(method: str, operation: dict[str, Any]) -> None:
     """Add what django-ninja leaves out: the type of problems, headers, and 304."""
     for parameter in operation["parameters"]:
         parameter["schema"] = _without_null(parameter["schema"])
     answers = operation["responses"]
     if method == "get":
-        answers["200"].setdefault("headers", {})["ETag"] = _header("ETag")
-        answers["304"] = {"description": "Not Modified", "headers": {"ETag": _header("ETag")}}
+        answers["200"].setdefault("headers", {})["ETag"] = _header_schema("ETag")
+        answers["304"] = {"description": "Not Modified", "headers": {"ETag": _header_schema("ETag")}}
     if operation["operationId"] == "enqueue_task":
         for status in ("200", "201"):
-            answers[status] |= {"headers": {"Location": _header("Location")}, "links": _LINKS}
+            answers[status] |= {"headers": {"Location": _header_schema("Location")}, "links": _LINKS}
     for status, answer in answers.items():
         if int(status) >= 400:
             answer["content"] = {MEDIA_TYPE: answer["content"]["application/json"]}
             answer["description"] = " or ".join(kind.title for kind in KINDS.values() if kind.status == int(status))
-        for name in _OF_STATUS.get(status, ()):
-            answer.setdefault("headers", {})[name] = _header(name)
+        for name in _STATUS_HEADERS.get(status, ()):
+            answer.setdefault("headers", {})[name] = _header_schema(name)
     operation["responses"] = dict(sorted(answers.items()))
 
 
@@ -129,7 +129,7 @@ def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
     return {**schema, **kinds[0]} if kinds else schema
 
 
-def _header(name: str) -> dict[str, Any]:
+def _header_schema(name: str) -> dict[str, Any]:
     return {"description": _HEADERS[name], "schema": {"type": "string"}}
 
 
@@ -174,10 +174,12 @@ def operations(described: dict[str, Any]) -> Iterator[Operation]:
                 path=path,
                 summary=operation["summary"],
                 description=operation.get("description", "").partition("\n")[2].strip(),
-                parameters=[_parameter(each) for each in operation.get("parameters", [])],
-                body=_kind(body) if body else "",
-                needs=_needs(*operation["security"]),
-                answers=[(status, _answer(answer)) for status, answer in answers.items() if int(status) < 300],
+                parameters=[_describe_parameter(each) for each in operation.get("parameters", [])],
+                body=_describe_schema(body) if body else "",
+                needs=_describe_requirement(*operation["security"]),
+                answers=[
+                    (status, _describe_response(answer)) for status, answer in answers.items() if int(status) < 300
+                ],
                 problems=[status for status in answers if int(status) >= 400],
             )
 
@@ -187,36 +189,36 @@ def schemas(described: dict[str, Any]) -> Iterator[tuple[str, str, list[Value]]]
     for name, schema in sorted(described["components"]["schemas"].items()):
         required = schema.get("required", [])
         fields = [
-            Value(field, _kind(each), field in required, each.get("description", ""))
+            Value(field, _describe_schema(each), field in required, each.get("description", ""))
             for field, each in schema.get("properties", {}).items()
         ]
         yield name, schema.get("description", ""), fields
 
 
-def _needs(token: dict[str, list[str]], session: dict[str, list[str]]) -> str:
+def _describe_requirement(token: dict[str, list[str]], session: dict[str, list[str]]) -> str:
     return f"the scope {token['token'][0]}, or a user's {' and '.join(session['session'])}"
 
 
-def _parameter(parameter: dict[str, Any]) -> Value:
+def _describe_parameter(parameter: dict[str, Any]) -> Value:
     schema = parameter["schema"]
-    return Value(parameter["name"], _kind(schema), parameter["required"], parameter.get("description", ""))
+    return Value(parameter["name"], _describe_schema(schema), parameter["required"], parameter.get("description", ""))
 
 
-def _answer(answer: dict[str, Any]) -> str:
-    return _kind(answer["content"]["application/json"]["schema"])
+def _describe_response(answer: dict[str, Any]) -> str:
+    return _describe_schema(answer["content"]["application/json"]["schema"])
 
 
-def _kind(schema: dict[str, Any]) -> str:
+def _describe_schema(schema: dict[str, Any]) -> str:
     """Describe the type of a schema in a few words."""
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     for one_of in ("anyOf", "allOf", "oneOf"):
         if one_of in schema:
-            return " or ".join(dict.fromkeys(map(_kind, schema[one_of])))
+            return " or ".join(dict.fromkeys(map(_describe_schema, schema[one_of])))
     if "enum" in schema:
         return " or ".join(map(str, schema["enum"]))
     if schema.get("type") == "array":
-        return f"list of {_kind(schema.get('items', {}))}"
+        return f"list of {_describe_schema(schema.get('items', {}))}"
     if "const" in schema:
         return str(schema["const"])
     return {"date-time": "time", "uuid": "UUID"}.get(schema.get("format", ""), str(schema.get("type", "any")))

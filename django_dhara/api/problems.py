@@ -97,56 +97,56 @@ class Problem(Exception):
         return {**found, **self.more}
 
 
-def unavailable(detail: str) -> Problem:
+def unavailable_error(detail: str) -> Problem:
     return Problem("unavailable", detail, headers={"Retry-After": str(RETRY_SECONDS)})
 
 
-def answer(request: HttpRequest, error: Exception) -> HttpResponse:
+def error_response(request: HttpRequest, error: Exception) -> HttpResponse:
     """Return the response for a request whose view has raised an exception."""
-    problem = of(error)
+    problem = from_exception(error)
     if problem is None:
-        problem = _unexpected(request)
+        problem = _report_unexpected_error(request)
     response = HttpResponse(json.dumps(problem.document()), status=KINDS[problem.kind].status, content_type=MEDIA_TYPE)
     for name, value in problem.headers.items():
         response[name] = value
     return response
 
 
-def of(error: BaseException) -> Problem | None:
+def from_exception(error: BaseException) -> Problem | None:
     """Convert an exception to a `Problem`. Returns None if the exception is unexpected."""
     match error:
         case Problem():
             return error
         case ValidationError():
-            return _invalid(error.errors)
+            return _from_validation_errors(error.errors)
         case Http404():
             return Problem("not-found", "There is nothing at this URL.")
         case RequestDataTooBig():
             return Problem("too-large", "The body is too large.")
         case SuspiciousOperation() | BadRequest() | UnreadablePostError():
             return Problem("malformed", "The request cannot be read.")
-    return _of_body(error) or _of_database(error)
+    return _from_parser_error(error) or _from_database_error(error)
 
 
-def _of_body(error: BaseException) -> Problem | None:
+def _from_parser_error(error: BaseException) -> Problem | None:
     """The problem that our parser has raised; django-ninja wraps it."""
     return error.__cause__ if isinstance(error.__cause__, Problem) else None
 
 
-def _of_database(error: BaseException) -> Problem | None:
+def _from_database_error(error: BaseException) -> Problem | None:
     match error:
         case sql.TooSlow():
-            return unavailable(
+            return unavailable_error(
                 "The database took too long, or another transaction holds a lock. Try again, or request less data."
             )
         case IsolationError():
-            return unavailable("The request conflicted with another transaction. Try again.")
+            return unavailable_error("The request conflicted with another transaction. Try again.")
         case OperationalError() | InterfaceError() | InternalError() | psycopg.OperationalError():
             _log_throttled(type(error.__cause__ or error).__name__)
-            return unavailable("The database cannot be reached, or does not accept writes. Try again.")
+            return unavailable_error("The database cannot be reached, or does not accept writes. Try again.")
         case ProgrammingError() if getattr(error.__cause__, "sqlstate", "") in ("42P01", "42703"):
             _log_throttled("tables or columns are missing; run `manage.py migrate`")
-            return unavailable("The database is not migrated to this version.")
+            return unavailable_error("The database is not migrated to this version.")
     return None
 
 
@@ -154,7 +154,7 @@ def _log_throttled(reason: str) -> None:
     log_lines.API_UNAVAILABLE.log_throttled(reason, reason=reason)
 
 
-def _unexpected(request: HttpRequest) -> Problem:
+def _report_unexpected_error(request: HttpRequest) -> Problem:
     """Log the error and send Django's signal, as Django does. The response has no details."""
     got_request_exception.send(sender=None, request=request)
     problem = Problem("internal", "The error was logged.")
@@ -163,14 +163,14 @@ def _unexpected(request: HttpRequest) -> Problem:
     return problem
 
 
-def _invalid(errors: Iterable[Mapping[str, Any]]) -> Problem:
+def _from_validation_errors(errors: Iterable[Mapping[str, Any]]) -> Problem:
     """The invalid values that pydantic has found, with their places in the request."""
-    found = [(_place(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
+    found = [(_field_path(error["loc"]), str(error["msg"]).removeprefix("Value error, ")) for error in errors]
     field, message = found[0]
     return Problem("invalid", f"{field}: {message}" if field else message, errors=found)
 
 
-def _place(loc: Iterable[Any]) -> str:
+def _field_path(loc: Iterable[Any]) -> str:
     """Format pydantic's location as a field path. Omit its source and, for a body, the view's parameter name."""
     source, *rest = loc
     if source == "body":

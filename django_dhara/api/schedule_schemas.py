@@ -10,8 +10,8 @@ from pydantic import BaseModel, BeforeValidator, Field, WithJsonSchema
 
 from django_dhara import search
 from django_dhara.api.schemas import (
-    MAX_PAGE,
-    PAGE,
+    MAX_PAGE_SIZE,
+    PAGE_SIZE,
     Moment,
     OfBackend,
     Payload,
@@ -27,10 +27,10 @@ from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 ScheduleStatus = Literal["ACTIVE", "LATE", "PAUSED", "ENDED"]
 
 
-def _seconds(value: object) -> float:
+def _parse_duration(value: object) -> float:
     """Read a duration: a number of seconds, or a text such as 5m, 1h30m, PT5M or 00:05:00."""
     try:
-        seconds = _parsed(value) if isinstance(value, str) else value
+        seconds = _parse_duration_text(value) if isinstance(value, str) else value
         if isinstance(seconds, (int, float)) and not isinstance(seconds, bool):
             return float(seconds)
     except OverflowError:
@@ -38,21 +38,21 @@ def _seconds(value: object) -> float:
     raise ValueError("must be a number of seconds, or a string such as 5m or 1h30m")
 
 
-def _parsed(text: str) -> float | None:
+def _parse_duration_text(text: str) -> float | None:
     try:
-        return search.duration(text.replace(" ", "").lower())
+        return search.parse_duration_seconds(text.replace(" ", "").lower())
     except ValueError:
         length = parse_duration(text.strip())
         return None if length is None else length.total_seconds()
 
 
-def _word(value: object) -> object:
+def _normalize_choice(value: object) -> object:
     return value.strip().lower() if isinstance(value, str) else value
 
 
 #: A length of time in a request.
 Duration = Annotated[
-    float, BeforeValidator(_seconds), WithJsonSchema({"anyOf": [{"type": "number"}, {"type": "string"}]})
+    float, BeforeValidator(_parse_duration), WithJsonSchema({"anyOf": [{"type": "number"}, {"type": "string"}]})
 ]
 
 
@@ -74,10 +74,10 @@ class NewSchedule(Sent):
     tz: Text | None = Field(
         None, description="The time zone of `cron`, such as Europe/Berlin. Defaults to the project's time zone."
     )
-    overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_word)] | None = Field(
+    overlap: Annotated[Literal["skip", "allow"], BeforeValidator(_normalize_choice)] | None = Field(
         None, description="skip: a slot is skipped if the previous task has not ended. allow: the slot runs anyway."
     )
-    missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_word)] | None = Field(
+    missed: Annotated[Literal["latest", "none", "all"] | int, BeforeValidator(_normalize_choice)] | None = Field(
         None,
         description="Which slots run late if no worker was running when they were due: latest, none, all, or a number.",
     )
@@ -95,7 +95,7 @@ class OfSchedules(OfBackend):
 
     status: ScheduleStatus | None = None
     type: Type | None = Field(None, description="The dotted path of the function.")
-    limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
+    limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
         None, max_length=2000, description="The `next` value of the previous page, with the same filters."
     )

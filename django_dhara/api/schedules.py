@@ -27,34 +27,41 @@ from django_dhara.api.access import (
     PAUSE_SCHEDULE,
     REMOVE_SCHEDULE,
     RUN_SCHEDULE,
-    SEE,
-    SEE_SCHEDULES,
     SET_SCHEDULE,
+    VIEW_SCHEDULES,
+    VIEW_TASKS,
     Caller,
-    caller_of,
+    get_caller,
 )
 from django_dhara.api.problems import Problem
 from django_dhara.api.schemas import NewTask, OfBackend
 from django_dhara.api.service import endpoint
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.errors import ArgumentsError, PayloadError, ScheduleError, UnknownFunction
-from django_dhara.humanize import plain as without_isolates
+from django_dhara.humanize import strip_isolates as without_isolates
 from django_dhara.operate import fleet
 from django_dhara.schedules import operations, owners
-from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, define, definition, is_declared, recurrence_of
+from django_dhara.schedules.define import (
+    MAX_NAME_LENGTH,
+    Definition,
+    build_definition,
+    define,
+    is_declared,
+    load_recurrence,
+)
 from django_dhara.schedules.options import Recurrence
-from django_dhara.stats.problems import of_schedules
-from django_dhara.stats.schedules import SCHEDULE_STATUS, troubled
+from django_dhara.stats.problems import schedule_problem_item
+from django_dhara.stats.schedules import SCHEDULE_STATUS, find_schedule_problems
 from django_dhara.tasks import Call, Task, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.telemetry import log_lines
 
 _TAG = "schedules"
 #: The number of upcoming slots in a response.
-_NEXT = 5
+_UPCOMING_SLOTS = 5
 
 _T = TypeVar("_T")
 
@@ -68,7 +75,7 @@ _T = TypeVar("_T")
 )
 def pause_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
     """Pause a schedule. It starts nothing until it is resumed."""
-    return _changed(request, name, query, "pause")
+    return _change_schedule(request, name, query, "pause")
 
 
 @endpoint(
@@ -80,7 +87,7 @@ def pause_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> 
 )
 def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleChanged:
     """Resume a schedule. It continues with the first slot from now."""
-    return _changed(request, name, query, "resume")
+    return _change_schedule(request, name, query, "resume")
 
 
 @endpoint(
@@ -93,48 +100,48 @@ def resume_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
 )
 def run_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.ScheduleRun:
     """Start a task of a schedule now, even if it is paused. Its slots stay as they are."""
-    backend, caller = _asked(request, query)
-    with _locked(name, backend, caller) as row:
+    backend, caller = _get_backend_and_caller(request, query)
+    with _lock_schedule(name, backend, caller) as row:
         task_id: Any = operations.run_now(name, backend=backend.alias)
         task = registry.known(row.function)  # `run_now` has imported it
         if isinstance(task, Task) and task.unique:
             enqueue.check_keys(task, caller, "name")
-        decision.require_tasks(caller, backend.settings.database, [task_id], enqueue.taken("name"))
-    _log(caller, "run", name, backend)
+        decision.require_tasks(caller, backend.settings.database, [task_id], enqueue.key_conflict_error("name"))
+    _log_change(caller, "run", name, backend)
     return schedule_schemas.ScheduleRun(name=name, backend=backend.alias, task_id=task_id)
 
 
-@endpoint("GET", "/schedules", tag=_TAG, needs=SEE_SCHEDULES, answers={200: schedule_schemas.Schedules})
+@endpoint("GET", "/schedules", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedules})
 def list_schedules(request: HttpRequest, query: Query[schedule_schemas.OfSchedules]) -> schedule_schemas.Schedules:
     """List the schedules of a backend by name."""
-    scope.refuse_unknown(request, schedule_schemas.OfSchedules)
-    backend, caller = scope.backend(query.backend), caller_of(request)
-    rows = _rows(backend).filter(_in_queues(caller))
+    scope.reject_unknown_parameters(request, schedule_schemas.OfSchedules)
+    backend, caller = scope.backend(query.backend), get_caller(request)
+    rows = _schedule_queryset(backend).filter(_allowed_queues_filter(caller))
     if query.status is not None:
         rows = rows.filter(status=query.status)
     if query.type is not None:
         rows = rows.filter(function=query.type)
     try:
-        rows = rows.filter(name__gt=filters.decoded(query.cursor)).order_by("name")
+        rows = rows.filter(name__gt=filters.decode_cursor(query.cursor)).order_by("name")
     except search.CursorError:
         raise Problem("invalid", "This cursor is not valid for this list.", field="cursor") from None
-    with scope.limited(backend.settings.database):
+    with scope.time_limited_transaction(backend.settings.database):
         found = list(rows[: query.limit + 1])
-    more = filters.encoded(found[query.limit - 1].name) if len(found) > query.limit else None
+    more = filters.encode_cursor(found[query.limit - 1].name) if len(found) > query.limit else None
     page = [
-        schedule_schemas.ScheduleSummary(**_summary(row))
+        schedule_schemas.ScheduleSummary(**_summary_fields(row))
         for row in found[: query.limit]
         if decision.allows(caller, row)
     ]
     return schedule_schemas.Schedules(schedules=page, next=more)
 
 
-@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=SEE_SCHEDULES, answers={200: schedule_schemas.Schedule})
+@endpoint("GET", "/schedules/{path:name}", tag=_TAG, needs=VIEW_SCHEDULES, answers={200: schedule_schemas.Schedule})
 def get_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) -> schedule_schemas.Schedule:
     """Show a schedule, with its next slots, its last task, and any problems."""
-    backend, caller = _asked(request, query)
-    with scope.limited(backend.settings.database):
-        return _shown(_found(name, backend, caller), backend, caller)
+    backend, caller = _get_backend_and_caller(request, query)
+    with scope.time_limited_transaction(backend.settings.database):
+        return _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
 
 
 @endpoint(
@@ -154,22 +161,22 @@ def set_schedule(
     cannot be changed here. Changing one that was created by `schedules.set()` also needs the permission to remove
     schedules.
     """
-    scope.refuse_unknown(request, OfBackend)
-    caller = caller_of(request)
+    scope.reject_unknown_parameters(request, OfBackend)
+    caller = get_caller(request)
     _check_name(name)
     task = item.model_dump(include={"type", "payload", "queue", "priority"})
-    call = enqueue.call_of(NewTask.model_validate(task), caller)
+    call = enqueue.build_call(NewTask.model_validate(task), caller)
     backend = backend_of(call.task)
     if query.backend not in (None, backend.alias):
         detail = f"{item.type} belongs to the backend {backend.alias!r}, and so does its schedule."
         raise Problem("invalid", detail, field="backend")
-    when = _recurrence(item)
-    wanted = _definition(name, when, call, item)
-    with scope.limited(backend.settings.database):
-        while not _write(wanted, backend, caller):
+    when = _build_recurrence(item)
+    wanted = _build_definition(name, when, call, item)
+    with scope.time_limited_transaction(backend.settings.database):
+        while not _try_write_schedule(wanted, backend, caller):
             continue
-        answer = _shown(_found(name, backend, caller), backend, caller)
-    _log(caller, "set", name, backend)
+        answer = _serialize_schedule(_find_schedule(name, backend, caller), backend, caller)
+    _log_change(caller, "set", name, backend)
     return answer
 
 
@@ -186,18 +193,18 @@ def remove_schedule(request: HttpRequest, name: str, query: Query[OfBackend]) ->
 
     A schedule declared in code would be recreated by the next worker that starts. Pause it instead.
     """
-    return _changed(request, name, query, "remove")
+    return _change_schedule(request, name, query, "remove")
 
 
 # -------------------------------------------------------------------------------------------------------------- finding
 
 
-def _asked(request: HttpRequest, query: OfBackend) -> tuple[DharaBackend, Caller]:
-    scope.refuse_unknown(request, OfBackend)
-    return scope.backend(query.backend), caller_of(request)
+def _get_backend_and_caller(request: HttpRequest, query: OfBackend) -> tuple[DharaBackend, Caller]:
+    scope.reject_unknown_parameters(request, OfBackend)
+    return scope.backend(query.backend), get_caller(request)
 
 
-def _rows(backend: DharaBackend) -> QuerySet[Any]:
+def _schedule_queryset(backend: DharaBackend) -> QuerySet[Any]:
     """The schedules of a backend. JSON columns are read as text; see `serializers`."""
     rows: QuerySet[Any] = models.Schedule.objects.using(backend.settings.database).filter(backend=backend.alias)
     texts = {f"{name}_text": Cast(name, TextField()) for name in ("payload", "options")}
@@ -208,49 +215,49 @@ def _rows(backend: DharaBackend) -> QuerySet[Any]:
     return found
 
 
-def _in_queues(caller: Caller) -> Q:
+def _allowed_queues_filter(caller: Caller) -> Q:
     """The rule of `decision.allows` as a query filter, so that the pages of a list are full."""
     if decision.allows(caller, decision.AllQueues()):
         return Q()
-    own = Q(function__in=scope.function_names(caller)) & ~Q(options__has_key="queue_name")
+    own = Q(function__in=scope.allowed_function_names(caller)) & ~Q(options__has_key="queue_name")
     return Q(options__queue_name__in=caller.queues) | own
 
 
-def _found(name: str, backend: DharaBackend, caller: Caller, *, lock: bool = False) -> Any:
+def _find_schedule(name: str, backend: DharaBackend, caller: Caller, *, lock: bool = False) -> Any:
     try:
         check_text(name, "name", max_length=MAX_NAME_LENGTH)
     except PayloadError:
-        raise _unknown(name) from None
-    rows = _rows(backend).filter(name=name)
+        raise _schedule_not_found(name) from None
+    rows = _schedule_queryset(backend).filter(name=name)
     row = (rows.select_for_update(no_key=True) if lock else rows).first()
     if row is None or not decision.allows(caller, row):
-        raise _unknown(name)
+        raise _schedule_not_found(name)
     return row
 
 
 @contextmanager
-def _locked(name: str, backend: DharaBackend, caller: Caller) -> Iterator[Any]:
+def _lock_schedule(name: str, backend: DharaBackend, caller: Caller) -> Iterator[Any]:
     """Open a transaction, lock the schedule, and yield its row if the caller may use it."""
-    with scope.limited(backend.settings.database):
-        yield _found(name, backend, caller, lock=True)
+    with scope.time_limited_transaction(backend.settings.database):
+        yield _find_schedule(name, backend, caller, lock=True)
 
 
-def _unknown(name: str) -> Problem:
+def _schedule_not_found(name: str) -> Problem:
     return Problem("not-found", f"There is no schedule {plain(name)!r}, or you do not have permission to see it.")
 
 
-def _changed(request: HttpRequest, name: str, query: OfBackend, verb: str) -> schedule_schemas.ScheduleChanged:
-    backend, caller = _asked(request, query)
-    with _locked(name, backend, caller) as row:
+def _change_schedule(request: HttpRequest, name: str, query: OfBackend, verb: str) -> schedule_schemas.ScheduleChanged:
+    backend, caller = _get_backend_and_caller(request, query)
+    with _lock_schedule(name, backend, caller) as row:
         if verb == "remove" and row.source == models.Schedule.Source.CODE:
-            _check_is_undeclared(row)
+            _check_not_declared(row)
         changed = getattr(operations, verb)(name, backend=backend.alias)
     if changed:
-        _log(caller, verb, name, backend)
+        _log_change(caller, verb, name, backend)
     return schedule_schemas.ScheduleChanged(name=name, backend=backend.alias, changed=changed)
 
 
-def _check_is_undeclared(row: Any) -> None:
+def _check_not_declared(row: Any) -> None:
     """Refuse to remove a schedule that the code declares. Import the code first, as a new process may not have it."""
     try:
         registry.discover_all()
@@ -267,7 +274,7 @@ def _check_is_undeclared(row: Any) -> None:
         raise Problem("other-source", detail, field="name")
 
 
-def _log(caller: Caller, verb: str, name: str, backend: DharaBackend) -> None:
+def _log_change(caller: Caller, verb: str, name: str, backend: DharaBackend) -> None:
     log_lines.API_SCHEDULE_CHANGED.log(caller=caller.name, verb=verb, schedule=name, backend=backend.alias)
 
 
@@ -281,28 +288,28 @@ def _check_name(name: str) -> None:
         raise Problem("invalid", f"{error}.", field="name") from None
 
 
-def _definition(name: str, when: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
+def _build_definition(name: str, when: Recurrence, call: Call, item: schedule_schemas.NewSchedule) -> Definition:
     try:
-        return definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
+        return build_definition(name, "PROGRAM", when, call, max_bytes=backend_of(call.task).settings.max_payload_bytes)
     except (ArgumentsError, PayloadError) as error:
         raise enqueue.payload_problem(error, item.payload) from None
     except ScheduleError as error:
         raise Problem("invalid", str(error), field="type") from None
 
 
-def _write(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
+def _try_write_schedule(wanted: Definition, backend: DharaBackend, caller: Caller) -> bool:
     """Write a schedule if the caller may.
 
     Returns:
         False if somebody else has created it meanwhile. Nothing was written then, and the next call finds that row.
     """
-    alias, rows = backend.settings.database, _rows(backend).filter(name=wanted.name)
+    alias, rows = backend.settings.database, _schedule_queryset(backend).filter(name=wanted.name)
     with transaction.atomic(using=alias):
         row = rows.select_for_update(no_key=True).first()
         if row is not None:
             _check_owner(row, backend, caller)
         elif registry.known(wanted.name.partition(" ")[0]) and is_declared(backend.alias, wanted.name):
-            raise _other_source(wanted.name, models.Schedule.Source.CODE)
+            raise _other_source_error(wanted.name, models.Schedule.Source.CODE)
         try:
             define(sql.on(alias), backend.alias, [wanted], by_api=True)
         except ScheduleError as error:
@@ -319,7 +326,7 @@ def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
     )
     decision.require(caller, row, refusal)
     if row.source != models.Schedule.Source.PROGRAM:
-        raise _other_source(row.name, row.source)
+        raise _other_source_error(row.name, row.source)
     # A caller who may remove the schedule could also make it again.
     if not caller.may(REMOVE_SCHEDULE) and owners.is_protected(
         sql.on(backend.settings.database), row.backend, row.name
@@ -327,16 +334,16 @@ def _check_owner(row: Any, backend: DharaBackend, caller: Caller) -> None:
         raise refusal
 
 
-def _other_source(name: str, source: str) -> Problem:
+def _other_source_error(name: str, source: str) -> Problem:
     detail = f"A schedule named {name!r} already exists (source: {source.lower()}). Use another name."
     return Problem("other-source", detail, field="name")
 
 
-def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
+def _build_recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
     """Build the recurrence of a request. Options are added one at a time, so that an error can name its field."""
     if item.start and item.end and item.end < item.start:
         raise Problem("invalid", "end is before start.", field="end")
-    make = _rule(item)
+    make = _recurrence_factory(item)
     when = _call_for_field("every" if item.cron is None else "cron", make)
     for field in ("missed", "overlap", "start", "end", "jitter"):
         if (value := getattr(item, field)) is not None:
@@ -345,7 +352,7 @@ def _recurrence(item: schedule_schemas.NewSchedule) -> Recurrence:
     return when
 
 
-def _rule(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
+def _recurrence_factory(item: schedule_schemas.NewSchedule) -> Callable[..., Recurrence]:
     """Return `cron` or `every` with the request's rule bound, ready to be called with the other options."""
     if (item.cron is None) == (item.every is None):
         raise Problem("invalid", "Give either cron or every.", field="cron")
@@ -369,14 +376,14 @@ def _call_for_field(field: str, make: Callable[[], _T]) -> _T:
 # -------------------------------------------------------------------------------------------------------------- showing
 
 
-def _summary(row: Any) -> dict[str, Any]:
+def _summary_fields(row: Any) -> dict[str, Any]:
     return {
         "name": row.name,
         "backend": row.backend,
         "type": row.function,
         "source": row.source,
         "status": row.status,
-        "queue": decision.queue_of(row),
+        "queue": decision.schedule_queue(row),
         "cron": row.cron or None,
         "every": row.every_seconds,
         "tz": row.time_zone or None,
@@ -386,57 +393,57 @@ def _summary(row: Any) -> dict[str, Any]:
     }
 
 
-def _options(row: Any) -> dict[str, Any]:
-    found = serializers.read(row.options_text)
+def _parse_options(row: Any) -> dict[str, Any]:
+    found = serializers.parse_json_column(row.options_text)
     return found if isinstance(found, dict) else {}
 
 
-def _shown(row: Any, backend: DharaBackend, caller: Caller) -> schedule_schemas.Schedule:
+def _serialize_schedule(row: Any, backend: DharaBackend, caller: Caller) -> schedule_schemas.Schedule:
     return schedule_schemas.Schedule(
-        **_summary(row),
-        payload=serializers.payload(row.function, row.payload_text),
-        priority=_options(row).get("priority"),
+        **_summary_fields(row),
+        payload=serializers.redacted_payload(row.function, row.payload_text),
+        priority=_parse_options(row).get("priority"),
         overlap="allow" if row.may_overlap else "skip",
         missed=row.makes_up,
         jitter=row.jitter_seconds,
         start=row.starts_at,
         end=row.ends_at,
-        next=_next(row),
+        next=_upcoming_slots(row),
         last_task=_last_task(row, backend, caller),
-        troubles=_troubles(row.name, backend),
-        warnings=_warnings(row),
+        troubles=_describe_problems(row.name, backend),
+        warnings=_recurrence_warnings(row),
     )
 
 
-def _next(row: Any) -> list[Any]:
+def _upcoming_slots(row: Any) -> list[Any]:
     if row.paused_at is not None or row.next_slot is None:
         return []
     try:
-        return [row.next_slot, *islice(recurrence_of(row).upcoming(utc(row.next_slot)), _NEXT - 1)]
+        return [row.next_slot, *islice(load_recurrence(row).upcoming(to_utc(row.next_slot)), _UPCOMING_SLOTS - 1)]
     except ValueError:  # another program has stored invalid times
         return [row.next_slot]
 
 
-def _warnings(row: Any) -> list[str]:
+def _recurrence_warnings(row: Any) -> list[str]:
     try:
-        return recurrence_of(row).warnings()
+        return load_recurrence(row).warnings()
     except ValueError:  # another program has stored invalid times
         return []
 
 
 def _last_task(row: Any, backend: DharaBackend, caller: Caller) -> Any:
-    if not caller.may(SEE):
+    if not caller.may(VIEW_TASKS):
         return None
-    found = reasons.read(
-        models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.HEAVY
+    found = reasons.fetch_tasks(
+        models.Task.objects.using(backend.settings.database).filter(id=row.last_task_id), *serializers.LARGE_COLUMNS
     )
-    return next((serializers.summary(task, caller) for task in found if decision.allows(caller, task)), None)
+    return next((serializers.serialize_summary(task, caller) for task in found if decision.allows(caller, task)), None)
 
 
-def _troubles(name: str, backend: DharaBackend) -> list[str]:
+def _describe_problems(name: str, backend: DharaBackend) -> list[str]:
     alias = backend.settings.database
-    found = troubled(sql.on(alias), backend.alias, name)
+    found = find_schedule_problems(sql.on(alias), backend.alias, name)
     is_served = fleet.workers(alias).filter(backend=backend.alias, status=fleet.Status.ALIVE).exists()
     served = {backend.alias} if is_served else set[str]()
     with translation.override("en"):
-        return [without_isolates(of_schedules(each, served).sentence) for each in found]
+        return [without_isolates(schedule_problem_item(each, served).sentence) for each in found]

@@ -27,7 +27,7 @@ from django_dhara.tasks.after import When
 from django_dhara.tasks.options import MAX_DELAY, check_queue
 
 #: Tasks on one page of a list: the default, and the maximum.
-PAGE, MAX_PAGE = 50, 200
+PAGE_SIZE, MAX_PAGE_SIZE = 50, 200
 MAX_OFFSET = 10_000
 MAX_TEXT = 255
 #: The years that searches accept: those that an id and PostgreSQL can hold.
@@ -35,24 +35,24 @@ YEARS = 1970, 9000
 MAX_TYPE = 1000
 
 
-def _moment(value: object) -> datetime:
+def _parse_datetime(value: object) -> datetime:
     """Read a time with an offset, in the form of RFC 3339."""
     if not isinstance(value, str):
         raise ValueError("must be a string such as 2030-01-31T08:00:00Z")
     try:
-        read = datetime.fromisoformat(value)
+        parsed = datetime.fromisoformat(value)
     except ValueError:
         raise ValueError("must be a time such as 2030-01-31T08:00:00Z") from None
-    if read.tzinfo is None:
+    if parsed.tzinfo is None:
         raise ValueError("must have an offset, such as Z or +02:00")
-    if not YEARS[0] <= read.year <= YEARS[1]:
+    if not YEARS[0] <= parsed.year <= YEARS[1]:
         raise ValueError(f"must be between the years {YEARS[0]} and {YEARS[1]}")
-    return read
+    return parsed
 
 
-def _deadline(value: object) -> datetime | timedelta:
+def _parse_deadline(value: object) -> datetime | timedelta:
     if isinstance(value, str):
-        return _moment(value)
+        return _parse_datetime(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 < value <= MAX_DELAY.total_seconds():
         raise ValueError(
             "must be a time such as 2030-01-31T08:00:00Z, or a positive number of seconds, up to a hundred years"
@@ -60,40 +60,40 @@ def _deadline(value: object) -> datetime | timedelta:
     return timedelta(seconds=value)
 
 
-def _id(value: object) -> UUID:
+def _parse_task_id(value: object) -> UUID:
     if not body.is_id(value):
         raise ValueError("must be the id of a task")
     return UUID(str(value))
 
 
-def _text(value: str) -> str:
+def _validate_text(value: str) -> str:
     return check_text(value, "it", max_length=MAX_TYPE)
 
 
-def _queue(value: str) -> str:
+def _validate_queue(value: str) -> str:
     check_queue(value, "it")
     return value
 
 
-def _with_offset(value: datetime) -> str:
+def _format_with_offset(value: datetime) -> str:
     aware = timezone.make_aware(value, timezone.get_default_timezone()) if timezone.is_naive(value) else value
     return aware.isoformat()
 
 
 _TIME = {"type": "string", "format": "date-time"}
 #: A time in a request.
-Moment = Annotated[datetime, BeforeValidator(_moment), WithJsonSchema(_TIME)]
+Moment = Annotated[datetime, BeforeValidator(_parse_datetime), WithJsonSchema(_TIME)]
 #: A time in a request, or a number of seconds from now.
 Deadline = Annotated[
-    datetime | timedelta, BeforeValidator(_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
+    datetime | timedelta, BeforeValidator(_parse_deadline), WithJsonSchema({"anyOf": [_TIME, {"type": "number"}]})
 ]
-TaskId = Annotated[UUID, BeforeValidator(_id)]
+TaskId = Annotated[UUID, BeforeValidator(_parse_task_id)]
 #: A time in a response.
-Timestamp = Annotated[datetime, PlainSerializer(_with_offset, return_type=str), WithJsonSchema(_TIME)]
+Timestamp = Annotated[datetime, PlainSerializer(_format_with_offset, return_type=str), WithJsonSchema(_TIME)]
 #: A name in a request.
-Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_text)]
-QueueName = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_queue)]
-Type = Annotated[str, Field(min_length=1, max_length=MAX_TYPE), AfterValidator(_text)]
+Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_validate_text)]
+QueueName = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_validate_queue)]
+Type = Annotated[str, Field(min_length=1, max_length=MAX_TYPE), AfterValidator(_validate_text)]
 Range = Literal["5m", "1h", "24h", "7d"]
 Status = Literal["PENDING", "HELD", "RUNNING", "COMPLETED", "DEAD", "CANCELED"]
 
@@ -105,8 +105,8 @@ class Sent(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _few_unknown_fields(cls, given: object) -> object:
-        return body.few_unknown_fields(given, cls.model_fields)
+    def _trim_unknown_fields(cls, given: object) -> object:
+        return body.trim_unknown_fields(given, cls.model_fields)
 
 
 class NewTask(Sent):
@@ -129,7 +129,7 @@ class NewTask(Sent):
         description="If a task of this function already has this key, finished or not, that task is returned and "
         "nothing is enqueued.",
     )
-    after: Annotated[list[TaskId], BeforeValidator(body.bounded_ids)] | None = Field(
+    after: Annotated[list[TaskId], BeforeValidator(body.limit_id_list)] | None = Field(
         None, description=f"The ids of the tasks that it waits for; at most {body.MAX_AFTER:,}."
     )
     when: When | None = Field(
@@ -143,7 +143,7 @@ class NewTask(Sent):
 class NewTasks(Sent):
     """Tasks to enqueue together: either all are enqueued, or none."""
 
-    tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.bounded_bulk)]
+    tasks: Annotated[list[NewTask], Field(min_length=1), BeforeValidator(body.check_bulk_size)]
 
 
 class Selection(Sent):
@@ -186,7 +186,7 @@ class Listing(OfBackend):
     )
     created_after: Moment | None = Field(None, description="Enqueued at this time or later.")
     created_before: Moment | None = Field(None, description="Enqueued before this time.")
-    limit: int = Field(PAGE, ge=1, le=MAX_PAGE)
+    limit: int = Field(PAGE_SIZE, ge=1, le=MAX_PAGE_SIZE)
     cursor: str | None = Field(
         None, max_length=2000, description="The `next` value of the previous page, with the same filters."
     )

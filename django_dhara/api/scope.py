@@ -35,7 +35,7 @@ def backend(alias: str | None) -> DharaBackend:
     return found[0]
 
 
-def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
+def reject_unknown_parameters(request: HttpRequest, query: type[BaseModel]) -> None:
     """Refuse parameters that the call does not have. A misspelled filter would otherwise have no effect.
 
     Raises:
@@ -46,12 +46,12 @@ def refuse_unknown(request: HttpRequest, query: type[BaseModel]) -> None:
         raise Problem("invalid", "There is no such parameter.", errors=[(plain(name), "unknown") for name in unknown])
 
 
-def limited(alias: str, **settings: str) -> AbstractContextManager[None]:
+def time_limited_transaction(alias: str, **settings: str) -> AbstractContextManager[None]:
     """A transaction on the database `alias`, in which each statement is limited to `API_STATEMENT_SECONDS`."""
-    return sql.time_limit(alias, project.usable().api_statement_seconds, **settings)
+    return sql.time_limit(alias, project.read_with_fallbacks().api_statement_seconds, **settings)
 
 
-def functions(caller: Caller) -> list[str]:
+def allowed_functions(caller: Caller) -> list[str]:
     """The paths of the functions whose own queue this caller may use.
 
     If a module cannot be imported, its functions are missing.
@@ -62,7 +62,7 @@ def functions(caller: Caller) -> list[str]:
     return sorted(path for path, task in found.items() if task and decision.allows(caller, task.queue_name))
 
 
-def function_names(caller: Caller) -> list[str]:
-    """Like `functions`, but with every name that rows may use for them, including aliases."""
-    tasks = map(registry.known, functions(caller))
+def allowed_function_names(caller: Caller) -> list[str]:
+    """Like `allowed_functions`, but with every name that rows may use for them, including aliases."""
+    tasks = map(registry.known, allowed_functions(caller))
     return [name for task in tasks if task for name in registry.names_of(task)]

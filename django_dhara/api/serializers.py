@@ -20,17 +20,17 @@ from django_dhara.results import TaskResult
 from django_dhara.states import EXPIRED, NOT_NEEDED, QUEUED, State
 
 #: Columns that can be large.
-HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
-_TEXTS = ("payload", "result", "progress", "metadata")
+LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
+_TEXT_COLUMNS = ("payload", "result", "progress", "metadata")
 #: The maximum number of failed and lost runs that a response shows for a task. Older runs are left out.
-_RUNS = 20
+_MAX_RUNS = 20
 
 
-def summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
-    return schemas.Summary(**_common(row, caller))
+def serialize_summary(row: models.Task, caller: Caller | None = None) -> schemas.Summary:
+    return schemas.Summary(**_common_fields(row, caller))
 
 
-def _common(row: models.Task, caller: Caller | None) -> dict[str, Any]:
+def _common_fields(row: models.Task, caller: Caller | None) -> dict[str, Any]:
     counts = row.failures + row.lost
     runs, waits = row.state == State.RUNNING, row.state in QUEUED
     return {
@@ -53,15 +53,15 @@ def _common(row: models.Task, caller: Caller | None) -> dict[str, Any]:
         "finished_at": row.finished_at,
         "expires_at": row.expires_at,
         "when": row.awaits,
-        "reason": _reason(row, caller),
+        "reason": _visible_reason(row, caller),
     }
 
 
-def _reason(row: models.Task, caller: Caller | None) -> str | None:
+def _visible_reason(row: models.Task, caller: Caller | None) -> str | None:
     """Return the task's reason. Hide details of upstream tasks from a caller that is limited to some queues."""
     if caller and caller.queues and row.awaits and row.reason not in (None, EXPIRED, NOT_NEEDED):
         return "It waited for a task that was canceled or deleted."
-    return reasons.reason(row)
+    return reasons.visible_reason(row)
 
 
 def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | None:
@@ -69,37 +69,40 @@ def _waits_for(row: models.Task, alias: str, caller: Caller | None) -> str | Non
         return "other tasks" if row.awaits else "its turn"
     with translation.override("en"):
         text = reasons.waits_for(alias, row)
-    return text and humanize.plain(text)
+    return text and humanize.strip_isolates(text)
 
 
-def with_texts(rows: models.TaskQuerySet) -> Any:
+def with_text_columns(rows: models.TaskQuerySet) -> Any:
     """Prepare a queryset for `task`, by reading its large columns as text."""
-    return rows.defer(*HEAVY).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXTS})
+    return rows.defer(*LARGE_COLUMNS).annotate(**{f"{name}_text": Cast(name, TextField()) for name in _TEXT_COLUMNS})
 
 
-def row_of(alias: str, id_: Any) -> Any:
+def fetch_task_row(alias: str, id_: Any) -> Any:
     """Read one row for `task`, even from an older schema. Returns None if it does not exist."""
-    return next(iter(reasons.read(with_texts(models.Task.objects.using(alias).filter(id=id_)), *HEAVY)), None)
+    return next(
+        iter(reasons.fetch_tasks(with_text_columns(models.Task.objects.using(alias).filter(id=id_)), *LARGE_COLUMNS)),
+        None,
+    )
 
 
-def task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
-    """Serialize a row that `with_texts` has read from the database `alias`."""
+def serialize_task(row: Any, alias: str, caller: Caller | None = None) -> schemas.Task:
+    """Serialize a row that `with_text_columns` has read from the database `alias`."""
     return schemas.Task(
-        **_common(row, caller),
-        payload=payload(row.function, row.payload_text),
-        result=read(row.result_text),
-        progress=read(row.progress_text),
-        metadata=_object(read(row.metadata_text)),
+        **_common_fields(row, caller),
+        payload=redacted_payload(row.function, row.payload_text),
+        result=parse_json_column(row.result_text),
+        progress=parse_json_column(row.progress_text),
+        metadata=_mapping_or_none(parse_json_column(row.metadata_text)),
         timeout=row.timeout,
         parent_id=row.parent_id,
         worker_id=row.worker_id,
-        errors=_runs(row, alias),
-        limits=dict(reasons.keys(row)),
+        errors=_serialize_runs(row, alias),
+        limits=dict(reasons.limit_keys(row)),
         waits_for=_waits_for(row, alias, caller),
     )
 
 
-def enqueued(
+def serialize_enqueued(
     result: TaskResult, max_attempts: int, caller: Caller | None = None, stored: models.Task | None = None
 ) -> schemas.Enqueued:
     """A task that has just been enqueued. `stored` is its row, if that was read."""
@@ -121,8 +124,8 @@ def enqueued(
     )
     text = json.dumps({"args": result.args, "kwargs": result.kwargs})
     return schemas.Enqueued(
-        **_common(row, caller),
-        payload=payload(row.function, text),
+        **_common_fields(row, caller),
+        payload=redacted_payload(row.function, text),
         result=None,
         progress=None,
         metadata=None,
@@ -130,23 +133,23 @@ def enqueued(
         parent_id=None,
         worker_id=None,
         errors=[],
-        limits=dict(reasons.keys(row)),
+        limits=dict(reasons.limit_keys(row)),
         waits_for=None,
         duplicate=False,
     )
 
 
-def payload(function: str, text: str) -> Any:
+def redacted_payload(function: str, text: str) -> Any:
     """Return the arguments as redacted by DHARA["REDACT"], or None if they must not be shown."""
-    return arguments(redaction.shown(function, text))
+    return parse_arguments(redaction.redact_arguments(function, text))
 
 
-def arguments(found: redaction.Shown) -> Any:
+def parse_arguments(found: redaction.DisplayedArguments) -> Any:
     """Parse redacted arguments. Returns None if they must not be shown or cannot be read."""
-    return None if found.is_hidden else _object(read(found.text))
+    return None if found.is_hidden else _mapping_or_none(parse_json_column(found.text))
 
 
-def read(text: str | None) -> Any:
+def parse_json_column(text: str | None) -> Any:
     """Parse a JSON column. Returns None for JSON that PostgreSQL accepts but Python cannot handle."""
     try:
         value = None if text is None else json.loads(text)
@@ -157,12 +160,12 @@ def read(text: str | None) -> Any:
     return value
 
 
-def _object(value: Any) -> Any:
+def _mapping_or_none(value: Any) -> Any:
     return value if isinstance(value, Mapping) else None
 
 
-def _runs(row: models.Task, alias: str) -> list[schemas.Run]:
-    newest: list[Any] = list(models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_RUNS])
+def _serialize_runs(row: models.Task, alias: str) -> list[schemas.Run]:
+    newest: list[Any] = list(models.Attempt.objects.using(alias).filter(task_id=row.id).order_by("-id")[:_MAX_RUNS])
     return [
         schemas.Run(
             attempt=run.number,

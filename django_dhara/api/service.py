@@ -13,24 +13,24 @@ from ninja import NinjaAPI
 from ninja.renderers import BaseRenderer
 
 from django_dhara import __version__
-from django_dhara.api.access import Needs
+from django_dhara.api.access import Requirement
 from django_dhara.api.body import StrictParser
 from django_dhara.api.schemas import ProblemDocument
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 #: The error statuses that every endpoint can return.
-COMMON = (400, 401, 403, 404, 405, 413, 415, 429, 503)
+COMMON_ERROR_STATUSES = (400, 401, 403, 404, 405, 413, 415, 429, 503)
 
 
 class Renderer(BaseRenderer):
     media_type = "application/json"
 
     def render(self, request: HttpRequest, data: Any, *, response_status: int) -> Any:
-        return json.dumps(data, default=_text, separators=(",", ":"), allow_nan=False)
+        return json.dumps(data, default=_json_default, separators=(",", ":"), allow_nan=False)
 
 
-def _text(value: object) -> str:
+def _json_default(value: object) -> str:
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, UUID):
@@ -40,7 +40,7 @@ def _text(value: object) -> str:
 
 class Api(NinjaAPI):
     def set_default_exception_handlers(self) -> None:
-        """Install no handlers, because `urls.guarded` turns every exception into a problem document."""
+        """Install no handlers, because `urls.guard_view` turns every exception into a problem document."""
 
 
 api = Api(
@@ -57,15 +57,15 @@ api = Api(
 
 
 def endpoint(
-    method: str, path: str, *, tag: str, needs: Needs, answers: Mapping[int, Any], problems: tuple[int, ...] = ()
+    method: str, path: str, *, tag: str, needs: Requirement, answers: Mapping[int, Any], problems: tuple[int, ...] = ()
 ) -> Callable[[F], F]:
     """Declare an endpoint.
 
     Args:
         answers: the schemas of successful responses, by status.
-        problems: error statuses in addition to those in `COMMON`.
+        problems: error statuses in addition to those in `COMMON_ERROR_STATUSES`.
     """
-    response = {**answers, **dict.fromkeys((*COMMON, *problems), ProblemDocument)}
+    response = {**answers, **dict.fromkeys((*COMMON_ERROR_STATUSES, *problems), ProblemDocument)}
 
     def declare(function: F) -> F:
         declared: F = api.api_operation(

@@ -13,7 +13,7 @@ from ninja.responses import Status
 from django_dhara import models
 from django_dhara.access import reasons
 from django_dhara.api import decision, enqueue, filters, schemas, scope, serializers
-from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, SEE, Caller, caller_of
+from django_dhara.api.access import CANCEL, ENQUEUE, RETRY, VIEW_TASKS, Caller, get_caller
 from django_dhara.api.problems import Problem
 from django_dhara.api.service import endpoint
 from django_dhara.lifecycle import Tally
@@ -42,10 +42,10 @@ def enqueue_task(request: HttpRequest, item: schemas.NewTask, response: HttpResp
     If the function has a task with this idempotency key and the same payload, the response is 200 with that task. A
     caller who may enqueue but not read does not see its result and errors, nor the payload of a unique task.
     """
-    caller = caller_of(request)
+    caller = get_caller(request)
     result = enqueue.enqueue(item, caller)
     response["Location"] = f"{request.path}/{result.id}"
-    return Status(200 if result.duplicate else 201, _all_enqueued([result], caller)[0])
+    return Status(200 if result.duplicate else 201, _serialize_results([result], caller)[0])
 
 
 @endpoint(
@@ -61,86 +61,89 @@ def enqueue_tasks(request: HttpRequest, bulk: schemas.NewTasks) -> Status[schema
 
     The response is 200 if all of their idempotency keys already existed. An error names the task that caused it.
     """
-    caller = caller_of(request)
+    caller = get_caller(request)
     results = list(enqueue.enqueue_all(bulk.tasks, caller))
     is_old = all(result.duplicate for result in results)
-    answer = schemas.EnqueuedTasks(tasks=_all_enqueued(results, caller))
+    answer = schemas.EnqueuedTasks(tasks=_serialize_results(results, caller))
     return Status(200 if is_old else 201, answer)
 
 
-def _all_enqueued(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
+def _serialize_results(results: Sequence[TaskResult], caller: Caller) -> list[schemas.Enqueued]:
     """Serialize the results. Tasks that are held or expire are read again, because their results lack some fields."""
     ids = [UUID(each.id) for each in results if each.state == State.HELD or getattr(each.task, "expires", None)]
-    stored = _by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
-    return [_enqueued(result, caller, stored.get(UUID(result.id))) for result in results]
+    stored = _fetch_tasks_by_id(scope.backend(results[0].backend).settings.database, ids) if ids else {}
+    return [_serialize_result(result, caller, stored.get(UUID(result.id))) for result in results]
 
 
-def _by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
-    with scope.limited(alias):
+def _fetch_tasks_by_id(alias: str, ids: Sequence[UUID]) -> dict[UUID, models.Task]:
+    with scope.time_limited_transaction(alias):
         return {
-            row.id: row for row in reasons.read(models.Task.objects.using(alias).filter(id__in=ids), *serializers.HEAVY)
+            row.id: row
+            for row in reasons.fetch_tasks(
+                models.Task.objects.using(alias).filter(id__in=ids), *serializers.LARGE_COLUMNS
+            )
         }
 
 
-def _enqueued(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
+def _serialize_result(result: TaskResult, caller: Caller, stored: models.Task | None) -> schemas.Enqueued:
     backend = scope.backend(result.backend)
-    hidden = {} if caller.may(SEE) else _HIDDEN
+    hidden = {} if caller.may(VIEW_TASKS) else _HIDDEN
     if not result.duplicate:
         task: Any = result.task
-        new = serializers.enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
+        new = serializers.serialize_enqueued(result, task.max_attempts or backend.settings.max_attempts, caller, stored)
         return new.model_copy(update=hidden) if stored else new
     alias = backend.settings.database
-    with scope.limited(alias):
-        row = serializers.row_of(alias, result.id)
+    with scope.time_limited_transaction(alias):
+        row = serializers.fetch_task_row(alias, result.id)
         if row is None or not decision.allows(caller, row):  # it was deleted or moved since the commit
-            raise enqueue.taken("idempotency_key")
-        found = serializers.task(row, alias, caller)
+            raise enqueue.key_conflict_error("idempotency_key")
+        found = serializers.serialize_task(row, alias, caller)
     if hidden and getattr(registry.known(row.function), "unique", None):
         hidden = hidden | _HIDDEN_IF_UNIQUE
     return schemas.Enqueued(**{**dict(found), **hidden}, duplicate=True)
 
 
-@endpoint("GET", "/tasks", tag=_TAG, needs=SEE, answers={200: schemas.Tasks})
+@endpoint("GET", "/tasks", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Tasks})
 def list_tasks(request: HttpRequest, query: Query[schemas.Listing]) -> schemas.Tasks:
     """List tasks.
 
     The most recently enqueued tasks come first or, with a final status, the most recently ended. A page can have fewer
     tasks than `limit` and still not be the last: follow `next` until it is null. `offset` is slower than `next`.
     """
-    scope.refuse_unknown(request, schemas.Listing)
-    backend, caller = scope.backend(query.backend), caller_of(request)
+    scope.reject_unknown_parameters(request, schemas.Listing)
+    backend, caller = scope.backend(query.backend), get_caller(request)
     alias = backend.settings.database
-    asked = filters.wanted(query, query.status, backend.alias, caller)
+    asked = filters.build_search(query, query.status, backend.alias, caller)
     page = filters.page(alias, asked, limit=query.limit, cursor=query.cursor, offset=query.offset)
-    by_id = _by_id(alias, page.ids)
+    by_id = _fetch_tasks_by_id(alias, page.ids)
     rows = [by_id[id_] for id_ in page.ids if id_ in by_id]
-    found = [serializers.summary(row, caller) for row in rows if decision.allows(caller, row)]
+    found = [serializers.serialize_summary(row, caller) for row in rows if decision.allows(caller, row)]
     return schemas.Tasks(tasks=found, next=page.next)
 
 
-@endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=SEE, answers={200: schemas.Task})
+@endpoint("GET", "/tasks/{uuid:task_id}", tag=_TAG, needs=VIEW_TASKS, answers={200: schemas.Task})
 def get_task(request: HttpRequest, task_id: UUID) -> schemas.Task:
     """Show a task, with its payload, result, and failed runs."""
-    caller = caller_of(request)
-    alias = alias_of(task_id, caller)
-    with scope.limited(alias):
-        row = serializers.row_of(alias, task_id)
+    caller = get_caller(request)
+    alias = find_task_database(task_id, caller)
+    with scope.time_limited_transaction(alias):
+        row = serializers.fetch_task_row(alias, task_id)
         if row is None or not decision.allows(caller, row):
-            raise unknown(task_id)
-        return serializers.task(row, alias, caller)
+            raise task_not_found(task_id)
+        return serializers.serialize_task(row, alias, caller)
 
 
-def alias_of(task_id: UUID, caller: Caller) -> str:
+def find_task_database(task_id: UUID, caller: Caller) -> str:
     """Return the database of a task, if the caller may use its queue. The task can still move, so check again later."""
-    for alias in backends.aliases():
-        with scope.limited(alias):
+    for alias in backends.database_aliases():
+        with scope.time_limited_transaction(alias):
             row = models.Task.objects.using(alias).filter(id=task_id).only("queue").first()
         if row is not None and decision.allows(caller, row):
             return alias
-    raise unknown(task_id)
+    raise task_not_found(task_id)
 
 
-def unknown(task_id: UUID) -> Problem:
+def task_not_found(task_id: UUID) -> Problem:
     return Problem(
         "not-found", f"There is no task {task_id}. It may have been deleted, or you may not have permission to see it."
     )
@@ -149,7 +152,7 @@ def unknown(task_id: UUID) -> Problem:
 @endpoint("DELETE", "/tasks/{uuid:task_id}", tag=_TAG, needs=CANCEL, answers={200: schemas.Canceled})
 def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
     """Cancel a pending, held or running task. Tasks that wait for its success are canceled, too."""
-    tally = _changed("cancel", task_id, caller_of(request))
+    tally = _change_task("cancel", task_id, get_caller(request))
     answer: Any = next(iter(tally.changed), "finished")
     return schemas.Canceled(id=task_id, answer=answer)
 
@@ -157,24 +160,24 @@ def cancel_task(request: HttpRequest, task_id: UUID) -> schemas.Canceled:
 @endpoint("POST", "/tasks/{uuid:task_id}/retry", tag=_TAG, needs=RETRY, answers={200: schemas.Retried}, problems=(409,))
 def retry_task(request: HttpRequest, task_id: UUID) -> schemas.Retried:
     """Retry a task that is DEAD or CANCELED. It becomes PENDING or HELD, and gets all its attempts again."""
-    tally = _changed("revive", task_id, caller_of(request))
+    tally = _change_task("revive", task_id, get_caller(request))
     if not tally.changed:
         raise Problem("wrong-status", "Only a task that is DEAD or CANCELED can be retried.")
     return schemas.Retried(id=task_id, answer="retried")
 
 
-def _changed(verb: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
-    alias = alias_of(task_id, caller)
-    with scope.limited(alias):
+def _change_task(verb: tasks.Verb, task_id: UUID, caller: Caller) -> Tally:
+    alias = find_task_database(task_id, caller)
+    with scope.time_limited_transaction(alias):
         tally = tasks.change(verb, [task_id], database=alias, wait=True)
-        decision.require_tasks(caller, alias, [task_id], unknown(task_id))
+        decision.require_tasks(caller, alias, [task_id], task_not_found(task_id))
     if tally.missing:
-        raise unknown(task_id)
-    _log(verb, caller, tally)
+        raise task_not_found(task_id)
+    _log_changes(verb, caller, tally)
     return tally
 
 
-def _log(verb: str, caller: Caller, tally: Tally) -> None:
+def _log_changes(verb: str, caller: Caller, tally: Tally) -> None:
     for answer, ids in tally.changed.items():
         one = str(ids[0]) if len(ids) == 1 else None
         what = one or f"{len(ids)} tasks"

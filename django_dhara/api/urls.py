@@ -18,44 +18,44 @@ __all__ = ["urlpatterns"]
 
 View = Callable[..., HttpResponse]
 #: Modules that declare endpoints.
-_DECLARED = (tasks, bulk, flows, limits, schedules, events, fleet)
+_ENDPOINT_MODULES = (tasks, bulk, flows, limits, schedules, events, fleet)
 
 
-def guarded(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
+def guard_view(view: View, *, is_open: Callable[[], bool] = lambda: False) -> View:
     """Wrap a view: authenticate the caller, limit the body, and turn every error into a problem document.
 
     Args:
         is_open: whether the view can be called without authentication.
     """
 
-    def answer(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        asked = request.method
-        request.method = "GET" if asked == "HEAD" else asked  # the web server removes the body
+    def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        original_method = request.method
+        request.method = "GET" if original_method == "HEAD" else original_method  # the web server removes the body
         try:
             if not is_open():
-                request.dhara_caller = access.identify(request)  # type: ignore[attr-defined]
-            body.receive(request)
-            response = _with_problems(view(request, *args, **kwargs))
+                request.dhara_caller = access.authenticate(request)  # type: ignore[attr-defined]
+            body.read_body(request)
+            response = _raise_for_405(view(request, *args, **kwargs))
         except Exception as error:  # noqa: BLE001 - every error becomes a problem document
-            response = problems.answer(request, error)
-        response = _finished(request, response)
-        request.method = asked
+            response = problems.error_response(request, error)
+        response = _add_cache_headers(request, response)
+        request.method = original_method
         return response
 
-    answer.csrf_exempt = True  # type: ignore[attr-defined]  # `access` checks the token of a session
+    wrapper.csrf_exempt = True  # type: ignore[attr-defined]  # `access` checks the token of a session
     # Opt out of ATOMIC_REQUESTS: whatever a response reports must already be committed.
-    answer._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001 - as Django's decorator
-    return answer
+    wrapper._non_atomic_requests = set(connections)  # type: ignore[attr-defined]  # noqa: SLF001 - as Django's decorator
+    return wrapper
 
 
-def _with_problems(response: HttpResponse) -> HttpResponse:
+def _raise_for_405(response: HttpResponse) -> HttpResponse:
     if response.status_code == 405:
         allowed = response["Allow"]
         raise Problem("method-not-allowed", f"This URL only allows {allowed}.", headers={"Allow": allowed})
     return response
 
 
-def _finished(request: HttpRequest, response: HttpResponse) -> HttpResponse:
+def _add_cache_headers(request: HttpRequest, response: HttpResponse) -> HttpResponse:
     """Add an ETag, and headers that make caches revalidate before every reuse."""
     response["Cache-Control"] = "private, no-cache"
     response["X-Content-Type-Options"] = "nosniff"
@@ -70,7 +70,7 @@ def _not_found(request: HttpRequest) -> HttpResponse:
     raise Problem("not-found", "There is nothing at this URL.")
 
 
-def _or_name(of_verb: View, of_name: View, verb: str) -> View:
+def _dispatch_ambiguous_url(of_verb: View, of_name: View, verb: str) -> View:
     """Return the view for an ambiguous URL: `schedules/nightly/run` may also name a schedule `nightly/run`.
 
     The HTTP method decides, since the two URLs have no method in common.
@@ -88,19 +88,21 @@ def _or_name(of_verb: View, of_name: View, verb: str) -> View:
     return view
 
 
-def _patterns() -> list[Any]:
+def _build_patterns() -> list[Any]:
     patterns: list[Any] = api.urls[0]
     views = {str(pattern.pattern): pattern.callback for pattern in patterns}
     for pattern in patterns:
         route, _, verb = str(pattern.pattern).rpartition("/")
         is_ambiguous = route.endswith("<path:name>") and route in views
-        pattern.callback = guarded(_or_name(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback)
+        pattern.callback = guard_view(
+            _dispatch_ambiguous_url(pattern.callback, views[route], verb) if is_ambiguous else pattern.callback
+        )
     own = [
-        path("openapi.json", guarded(openapi.document_view, is_open=openapi.is_open), name="openapi"),
-        path("docs", guarded(openapi.page_view, is_open=openapi.is_open), name="docs"),
+        path("openapi.json", guard_view(openapi.document_view, is_open=openapi.docs_are_public), name="openapi"),
+        path("docs", guard_view(openapi.page_view, is_open=openapi.docs_are_public), name="docs"),
     ]
-    return [*own, *patterns, re_path("", guarded(_not_found))]
+    return [*own, *patterns, re_path("", guard_view(_not_found))]
 
 
 app_name = "dhara-api"
-urlpatterns = [path("api/v1/", include(_patterns()))]
+urlpatterns = [path("api/v1/", include(_build_patterns()))]

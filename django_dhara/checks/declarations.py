@@ -14,19 +14,19 @@ from django.core.checks import CheckMessage, Error, Warning
 from django_dhara import conf
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.events import topics
-from django_dhara.limits.rules import Rule, rule_of
+from django_dhara.limits.rules import Rule, make_rule
 from django_dhara.schedules.define import declared_definition
 from django_dhara.schedules.options import Recurrence
 from django_dhara.schedules.renames import declared_name
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 
-_NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+_KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 #: A time this close to the check was probably read from the clock while its module was imported.
-_JUST_NOW = timedelta(minutes=2)
+_RECENT_WINDOW = timedelta(minutes=2)
 
 
 def check_declared() -> Iterator[CheckMessage]:
@@ -42,7 +42,7 @@ def check_declared() -> Iterator[CheckMessage]:
             id="dhara.W015",
         )
         return
-    for task in _scheduled():
+    for task in _scheduled_tasks():
         yield from _check_schedules(task)
     yield from _check_schedule_names()
     yield from _check_limits()
@@ -50,41 +50,43 @@ def check_declared() -> Iterator[CheckMessage]:
     yield from _check_follower_options()
     yield from _check_loops()
     for topic in topics.names():
-        yield from _check_arguments(topic, topics.subscribers(topic))
+        yield from _check_subscriber_arguments(topic, topics.subscribers(topic))
 
 
-def _scheduled() -> list[Task]:
+def _scheduled_tasks() -> list[Task]:
     return [task for backend in task_backends.all() for task in registry.with_schedules(backend.alias)]
 
 
-def _database(task: DjangoTask | None) -> str | None:
+def _database_alias(task: DjangoTask | None) -> str | None:
     """Return the alias of the database that stores this function's tasks, or None for a non-Dhara backend."""
     backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
     # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
-    return conf.usable(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
+    return (
+        conf.read_with_fallbacks(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
+    )
 
 
 def _check_schedules(task: Task) -> Iterator[CheckMessage]:
-    is_of_tests = type(task.get_backend()).__module__.startswith("django_dhara.testing")
-    if _database(task) is None and not is_of_tests:
+    is_test_backend = type(task.get_backend()).__module__.startswith("django_dhara.testing")
+    if _database_alias(task) is None and not is_test_backend:
         yield Warning(
             f"The schedule of {task.module_path} never runs: TASKS[{task.backend!r}] is not a Dhara backend.",
             hint="Give the function another backend: @task(backend=...).",
             id="dhara.W013",
         )
     for recurrence in task.schedule:
-        yield from _check_storable(task, recurrence)
+        yield from _check_schedule_is_storable(task, recurrence)
         yield from _check_times(declared_name(task.module_path, recurrence), recurrence)
 
 
-def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
+def _check_schedule_is_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage]:
     """Check that the schedule can be stored, by building its row as a worker does at startup."""
     name = declared_name(task.module_path, recurrence)
     try:
         declared_definition(task, recurrence)
     except (DharaError, InvalidTask) as error:
         yield Error(
-            f"The schedule {conf.shown(name)} cannot be stored, so it never runs: {error}",
+            f"The schedule {conf.short_repr(name)} cannot be stored, so it never runs: {error}",
             hint="Correct it on the function's @task. Its name is the function's name, a space, and its own name.",
             id="dhara.E016",
         )
@@ -92,12 +94,12 @@ def _check_storable(task: Task, recurrence: Recurrence) -> Iterator[CheckMessage
 
 def _check_schedule_names() -> Iterator[CheckMessage]:
     names = Counter(
-        (task.backend, declared_name(task.module_path, each)) for task in _scheduled() for each in task.schedule
+        (task.backend, declared_name(task.module_path, each)) for task in _scheduled_tasks() for each in task.schedule
     )
     for (_, name), count in names.items():
         if count > 1:
             yield Error(
-                f"{count} schedules have the name {conf.shown(name)}, so only one of them runs.",
+                f"{count} schedules have the name {conf.short_repr(name)}, so only one of them runs.",
                 hint="Give them different names: cron(..., name=...).",
                 id="dhara.E016",
             )
@@ -107,7 +109,7 @@ def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
     for warning in recurrence.warnings():
         yield Warning(f"The schedule {name!r} may not run when you expect.", hint=warning, id="dhara.W016")
     for option, when in (("start", recurrence.start), ("end", recurrence.end)):
-        if when is not None and (when.microsecond not in (0, 999_999) or _is_just_now(when)):
+        if when is not None and (when.microsecond not in (0, 999_999) or _is_close_to_now(when)):
             yield Warning(
                 f"The {option} of the schedule {name!r} seems to be computed from the current time. Each worker that "
                 "starts then resets the schedule, which may never run if workers restart often.",
@@ -116,8 +118,8 @@ def _check_times(name: str, recurrence: Recurrence) -> Iterator[CheckMessage]:
             )
 
 
-def _is_just_now(when: datetime) -> bool:
-    return abs(datetime.now(UTC) - utc(when)) < _JUST_NOW
+def _is_close_to_now(when: datetime) -> bool:
+    return abs(datetime.now(UTC) - to_utc(when)) < _RECENT_WINDOW
 
 
 def _check_limits() -> Iterator[CheckMessage]:
@@ -128,7 +130,7 @@ def _check_limits() -> Iterator[CheckMessage]:
     uses: dict[tuple[str, str], dict[Rule, str]] = {}
     for path, task in sorted(registry.limited.items()):
         for limit in task.limits:
-            rule = rule_of(limit)._replace(per="key" if limit.per else "")
+            rule = make_rule(limit)._replace(per="key" if limit.per else "")
             uses.setdefault((task.backend, limit.name), {}).setdefault(rule, f"{path} has {limit!r}")
     for (_, name), rules in uses.items():
         if len(rules) > 1:
@@ -139,7 +141,7 @@ def _check_limits() -> Iterator[CheckMessage]:
             )
 
 
-def _followers() -> dict[str, dict[str, Task]]:
+def _followers_by_path() -> dict[str, dict[str, Task]]:
     """The followers (`@on(task)`) of each function, keyed by that function's path."""
     found: dict[str, dict[str, Task]] = {}
     for (path, _), followers in registry.followers.items():
@@ -148,10 +150,10 @@ def _followers() -> dict[str, dict[str, Task]]:
 
 
 def _check_followers() -> Iterator[CheckMessage]:
-    for path, followers in sorted(_followers().items()):
-        home = _database(registry.known(path))
+    for path, followers in sorted(_followers_by_path().items()):
+        home = _database_alias(registry.known(path))
         for follower in followers.values():
-            if home is not None and _database(follower) != home:
+            if home is not None and _database_alias(follower) != home:
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
                     f"does not store its tasks in the same database, {home!r}.",
@@ -178,9 +180,9 @@ def _check_follower_options() -> Iterator[CheckMessage]:
 
 
 def _check_loops() -> Iterator[CheckMessage]:
-    followers = _followers()
+    followers = _followers_by_path()
     for path in sorted(followers):
-        loop = _loop(path, followers)
+        loop = _find_cycle(path, followers)
         if loop and path == min(loop):
             yield Warning(
                 f"Tasks follow each other in an endless loop: {' -> '.join([*loop, path])}.",
@@ -189,22 +191,22 @@ def _check_loops() -> Iterator[CheckMessage]:
             )
 
 
-def _loop(start: str, followers: dict[str, Any]) -> list[str]:
+def _find_cycle(start: str, followers: dict[str, Any]) -> list[str]:
     """The shortest cycle of followers that leads from `start` back to it, or an empty list if there is none."""
-    ways, seen = [[start]], set[str]()
-    for way in ways:
-        for path in followers.get(way[-1], ()):
+    chains, seen = [[start]], set[str]()
+    for chain in chains:
+        for path in followers.get(chain[-1], ()):
             if path == start:
-                return way
+                return chain
             if path not in seen:
                 seen.add(path)
-                ways.append([*way, path])
+                chains.append([*chain, path])
     return []
 
 
-def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
+def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessage]:
     """Check that each subscriber accepts the arguments that the others require, since all get the same arguments."""
-    required = {name: None for each in subscribers for name in _required(each)}
+    required = {name: None for each in subscribers for name in _required_parameters(each)}
     for subscriber in subscribers:
         try:
             bind_arguments(subscriber, (), required)
@@ -216,6 +218,6 @@ def _check_arguments(topic: str, subscribers: list[Task]) -> Iterator[CheckMessa
             )
 
 
-def _required(task: Task) -> list[str]:
+def _required_parameters(task: Task) -> list[str]:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
-    return [each.name for each in parameters if each.kind in _NAMED and each.default is Parameter.empty]
+    return [each.name for each in parameters if each.kind in _KEYWORD_KINDS and each.default is Parameter.empty]

@@ -41,9 +41,9 @@ MIN_POSTGRESQL = 15
 DEFAULT_POOL_SIZE = 4
 
 _PROBLEM_IDS = {"shape": "dhara.E004", "unknown": "dhara.E003", "value": "dhara.E004", "conflict": "dhara.E005"}
-_OPTIONS_PAGE = "The options, their units and their limits are listed in docs/reference/settings.md."
+_OPTIONS_DOCS_HINT = "The options, their units and their limits are listed in docs/reference/settings.md."
 #: Settings in `DHARA` that hold the path of a function.
-_PATHS = ("redact",)
+_IMPORT_PATH_SETTINGS = ("redact",)
 
 
 def install() -> None:
@@ -59,15 +59,15 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
     """Check one alias in TASKS."""
     if _belongs_to_backport(backend):
         return
-    yield from _check_keys(backend)
+    yield from _check_backend_keys(backend)
     yield from _check_queues(backend)
     yield from _check_hooks(backend)
-    for problem in conf.problems(backend.alias, backend.options):
+    for problem in conf.find_problems(backend.alias, backend.options):
         yield Error(
             f"{problem.where} {problem.message}", hint=_option_hint(problem), id=_PROBLEM_IDS[problem.kind], obj=None
         )
     if apps.is_installed("django_dhara"):
-        yield from _check_database(backend, conf.usable(backend.alias, backend.options).database)
+        yield from _check_database(backend, conf.read_with_fallbacks(backend.alias, backend.options).database)
     else:
         yield Error(
             f"TASKS[{backend.alias!r}]['BACKEND'] needs the app 'django_dhara', which is not in INSTALLED_APPS.",
@@ -76,7 +76,7 @@ def check_backend(backend: DharaBackend) -> Iterator[CheckMessage]:
         )
 
 
-def _check_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
+def _check_backend_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
     for key in backend.params:
         if key not in ("BACKEND", "QUEUES", "OPTIONS"):
             hint = "Django reads only BACKEND, QUEUES and OPTIONS. Options of django_dhara belong in OPTIONS."
@@ -94,20 +94,20 @@ def _check_queues(backend: DharaBackend) -> Iterator[CheckMessage]:
         yield Error(message, hint=hint, id="dhara.E006")
         return
     for name in queues:
-        reason = _unfit_queue(name)
+        reason = _queue_name_error(name)
         if reason:
             yield Error(f"{where}: {reason}.", hint=hint, id="dhara.E006")
 
 
 def _check_hooks(backend: DharaBackend) -> Iterator[CheckMessage]:
-    for path in conf.usable(backend.alias, backend.options).hooks:
+    for path in conf.read_with_fallbacks(backend.alias, backend.options).hooks:
         try:
             hooks.load(path)
         except ImproperlyConfigured as error:
             yield Error(f"TASKS[{backend.alias!r}]: {error}", hint="See docs/hooks.md.", id="dhara.E004")
 
 
-def _unfit_queue(name: object) -> str:
+def _queue_name_error(name: object) -> str:
     from django_dhara.tasks.options import check_queue
 
     try:
@@ -120,10 +120,10 @@ def _unfit_queue(name: object) -> str:
 def _option_hint(problem: conf.Problem) -> str:
     if problem.kind == "unknown":
         close = get_close_matches(problem.option.upper(), [name.upper() for name in conf.OPTIONS], 1)
-        return f"Did you mean {close[0]!r}?" if close else _OPTIONS_PAGE
+        return f"Did you mean {close[0]!r}?" if close else _OPTIONS_DOCS_HINT
     if problem.option.endswith("_seconds"):
-        return f"The value is a number of seconds. {_OPTIONS_PAGE}"
-    return _OPTIONS_PAGE
+        return f"The value is a number of seconds. {_OPTIONS_DOCS_HINT}"
+    return _OPTIONS_DOCS_HINT
 
 
 def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessage]:
@@ -170,10 +170,10 @@ def _check_isolation(alias: str, database: str) -> Iterator[CheckMessage]:
     level = connections[database].settings_dict["OPTIONS"].get("isolation_level")
     # Django refuses values that are not members of IsolationLevel when it connects.
     if isinstance(level, int) and level > IsolationLevel.READ_COMMITTED:
-        yield from _atomic_functions(alias, f"DATABASES[{database!r}]['OPTIONS']['isolation_level']")
+        yield from _check_atomic_functions(alias, f"DATABASES[{database!r}]['OPTIONS']['isolation_level']")
 
 
-def _atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
+def _check_atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
     from django_dhara.tasks import registry
 
     tasks = [task for task in map(registry.resolve, registry.paths()) if getattr(task, "atomic", False)]
@@ -190,7 +190,7 @@ def _atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
 
 def check_project(app_configs: object = None, **kwargs: object) -> Iterator[CheckMessage]:
     """Check the settings that all aliases in TASKS share."""
-    yield from _check_dhara()
+    yield from _check_dhara_setting()
     if not _has_tasks_api():
         yield Error(
             f"Django {django.get_version()} has no django.tasks, and the backport is not installed.",
@@ -206,26 +206,26 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
             hint='TASKS = {"default": {"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": []}}',
             id="dhara.W001",
         )
-    if backends := list(_backends()):
+    if backends := list(_dhara_backends()):
         yield from _check_environment()
         yield from _check_time_zone()
         for database, concurrency in _queue_databases(backends).items():
             yield from _check_connections(database, concurrency)
 
 
-def _check_dhara() -> Iterator[CheckMessage]:
+def _check_dhara_setting() -> Iterator[CheckMessage]:
     """Check the keys and values of `DHARA`, and that the functions in it can be imported."""
-    for problem in project.problems():
+    for problem in project.find_problems():
         close = get_close_matches(problem.option.upper(), [key.upper() for key in project.KEYS], 1)
-        hint = f"Did you mean {close[0]!r}?" if problem.kind == "unknown" and close else _OPTIONS_PAGE
+        hint = f"Did you mean {close[0]!r}?" if problem.kind == "unknown" and close else _OPTIONS_DOCS_HINT
         yield Error(f"{problem.where} {problem.message}", hint=hint, id="dhara.E012")
-    chosen = project.usable()
-    for name in _PATHS:
+    chosen = project.read_with_fallbacks()
+    for name in _IMPORT_PATH_SETTINGS:
         if path := getattr(chosen, name):
-            yield from _check_path(f"DHARA[{name.upper()!r}]", path)
+            yield from _check_import_path(f"DHARA[{name.upper()!r}]", path)
 
 
-def _check_path(where: str, path: str) -> Iterator[CheckMessage]:
+def _check_import_path(where: str, path: str) -> Iterator[CheckMessage]:
     try:
         found = import_string(path)
     except ImportError as error:
@@ -299,7 +299,7 @@ def check_databases(
     app_configs: object = None, databases: Collection[str] | None = None, **kwargs: object
 ) -> Iterator[CheckMessage]:
     """Check the servers that hold queues, with one statement each."""
-    backends = list(_backends()) if _has_tasks_api() else []
+    backends = list(_dhara_backends()) if _has_tasks_api() else []
     for database in _queue_databases(backends):
         if database in (databases or ()):
             server = _ask(database)
@@ -308,10 +308,10 @@ def check_databases(
             if server.isolation in ("repeatable read", "serializable"):
                 where = f"default_transaction_isolation of the server of DATABASES[{database!r}]"
                 for backend in backends:
-                    yield from _atomic_functions(backend.alias, where)
+                    yield from _check_atomic_functions(backend.alias, where)
 
 
-class Server(NamedTuple):
+class ServerSettings(NamedTuple):
     """The settings of the database server and of the task table. `logged` is None if the table does not exist."""
 
     version: int
@@ -323,7 +323,7 @@ class Server(NamedTuple):
     not_durable: str
 
 
-def _ask(database: str) -> Server:
+def _ask(database: str) -> ServerSettings:
     with connections[database].cursor() as cursor:
         cursor.execute(
             """
@@ -338,10 +338,10 @@ def _ask(database: str) -> Server:
                     WHERE name IN ('fsync', 'full_page_writes', 'synchronous_commit') AND setting = 'off')
             """
         )
-        return Server(*cursor.fetchone())
+        return ServerSettings(*cursor.fetchone())
 
 
-def _check_version(database: str, server: Server) -> Iterator[CheckMessage]:
+def _check_version(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.version < MIN_POSTGRESQL:
         yield Error(
             f"DATABASES[{database!r}] is PostgreSQL {server.version}.",
@@ -350,7 +350,7 @@ def _check_version(database: str, server: Server) -> Iterator[CheckMessage]:
         )
 
 
-def _check_recovery(database: str, server: Server) -> Iterator[CheckMessage]:
+def _check_standby(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.recovering:
         yield Error(
             f"DATABASES[{database!r}] is a standby, which is read-only.",
@@ -359,7 +359,7 @@ def _check_recovery(database: str, server: Server) -> Iterator[CheckMessage]:
         )
 
 
-def _check_logged(database: str, server: Server) -> Iterator[CheckMessage]:
+def _check_unlogged_table(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.logged is False:
         yield Warning(
             f"The table dhara_task in DATABASES[{database!r}] is UNLOGGED: PostgreSQL empties it after a crash.",
@@ -368,7 +368,7 @@ def _check_logged(database: str, server: Server) -> Iterator[CheckMessage]:
         )
 
 
-def _check_autovacuum(database: str, server: Server) -> Iterator[CheckMessage]:
+def _check_autovacuum(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if not (server.autovacuum and server.table_autovacuum):
         yield Warning(
             f"autovacuum is off for dhara_task in DATABASES[{database!r}]: every claim also has to read all finished "
@@ -378,7 +378,7 @@ def _check_autovacuum(database: str, server: Server) -> Iterator[CheckMessage]:
         )
 
 
-def _check_durability(database: str, server: Server) -> Iterator[CheckMessage]:
+def _check_durability(database: str, server: ServerSettings) -> Iterator[CheckMessage]:
     if server.not_durable:
         yield Warning(
             f"The server of DATABASES[{database!r}] may lose committed tasks in a crash: {server.not_durable} is off.",
@@ -387,10 +387,10 @@ def _check_durability(database: str, server: Server) -> Iterator[CheckMessage]:
         )
 
 
-_SERVER_CHECKS: tuple[Callable[[str, Server], Iterator[CheckMessage]], ...] = (
+_SERVER_CHECKS: tuple[Callable[[str, ServerSettings], Iterator[CheckMessage]], ...] = (
     _check_version,
-    _check_recovery,
-    _check_logged,
+    _check_standby,
+    _check_unlogged_table,
     _check_autovacuum,
     _check_durability,
 )
@@ -408,7 +408,7 @@ def _belongs_to_backport(backend: DharaBackend) -> bool:
     return any(each is backend for each in backport.task_backends.all(initialized_only=True))
 
 
-def _backends() -> Iterator[DharaBackend]:
+def _dhara_backends() -> Iterator[DharaBackend]:
     from django_dhara.backend import DharaBackend
     from django_dhara.compat import task_backends
 
@@ -419,7 +419,7 @@ def _queue_databases(backends: Iterable[DharaBackend]) -> dict[str, int]:
     """The PostgreSQL aliases that hold queues, each with the largest CONCURRENCY of its backends."""
     found: dict[str, int] = {}
     for backend in backends:
-        options = conf.usable(backend.alias, backend.options)
+        options = conf.read_with_fallbacks(backend.alias, backend.options)
         if options.database in connections and connections[options.database].vendor == "postgresql":
             found[options.database] = max(options.concurrency, found.get(options.database, 0))
     return found

@@ -23,13 +23,14 @@ from django_dhara.durations import to_seconds
 _DAY = 86_400.0
 
 
-def number(default: float, *, at_least: float, at_most: float) -> Any:
+def number_field(default: float, *, at_least: float, at_most: float) -> Any:
     return field(default=default, metadata={"at_least": at_least, "at_most": at_most})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The validated options of one queue backend. `read` builds them, and `problems` lists invalid settings.
+    """The validated options of one queue backend. `read_options` builds them, and `find_problems` lists invalid
+    settings.
 
     Durations are in seconds and sizes in bytes, as the names say. A duration may be given as a timedelta.
     """
@@ -38,73 +39,73 @@ class Options:
     database: str = "default"
 
     #: Number of threads that run plain functions. Ten threads that mostly wait for I/O keep one core busy.
-    concurrency: int = number(10, at_least=1, at_most=1000)
+    concurrency: int = number_field(10, at_least=1, at_most=1000)
     #: Number of child processes that run plain functions instead of threads; 0 means threads. Each runs one function at
     #: a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
-    processes: int = number(0, at_least=0, at_most=1000)
+    processes: int = number_field(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
-    max_tasks_per_child: int = number(0, at_least=0, at_most=1_000_000_000)
+    max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
     #: Number of `async def` functions that run at the same time, all on one event loop.
-    async_concurrency: int = number(100, at_least=0, at_most=10_000)
+    async_concurrency: int = number_field(100, at_least=0, at_most=10_000)
     #: Maximum number of tasks that a worker claims in advance. It prefetches only while functions are short, and only
     #: up to about 32 MB of arguments.
-    max_prefetch: int = number(1000, at_least=0, at_most=10_000)
+    max_prefetch: int = number_field(1000, at_least=0, at_most=10_000)
 
     #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
-    lease_seconds: float = number(30.0, at_least=0.5, at_most=3600)
+    lease_seconds: float = number_field(30.0, at_least=0.5, at_most=3600)
     #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
     #: tasks of flows that are still held although their wait is over.
-    sweep_seconds: float = number(5.0, at_least=0.1, at_most=3600)
+    sweep_seconds: float = number_field(5.0, at_least=0.1, at_most=3600)
     #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
-    poll_seconds: float = number(1.0, at_least=0.01, at_most=3600)
+    poll_seconds: float = number_field(1.0, at_least=0.01, at_most=3600)
     #: How long a stopping worker waits for running functions. Keep it below your supervisor's grace period, which is
     #: often 30 s.
-    drain_seconds: float = number(25.0, at_least=0, at_most=86_400)
+    drain_seconds: float = number_field(25.0, at_least=0, at_most=86_400)
     #: How long a canceled function in a child process has to clean up after CancelledError is raised in it. After that,
     #: the process is killed.
-    cancel_seconds: float = number(5.0, at_least=0, at_most=86_400)
+    cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
 
     #: Number of failed runs after which a task is DEAD. A lost run counts only if this is 1.
-    max_attempts: int = number(5, at_least=1, at_most=10_000)
+    max_attempts: int = number_field(5, at_least=1, at_most=10_000)
     #: Number of lost runs after which a task is DEAD, because the task itself may be killing its workers.
-    max_lost: int = number(20, at_least=1, at_most=10_000)
+    max_lost: int = number_field(20, at_least=1, at_most=10_000)
     #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) that a worker runs at once, each in a child
     #: process. It starts fewer if memory is short.
-    max_suspects: int = number(5, at_least=1, at_most=100)
+    max_suspects: int = number_field(5, at_least=1, at_most=100)
     #: Number of interruptions by stopping workers after which a task is DEAD, because it may be too long to ever
     #: finish.
-    max_interrupted: int = number(20, at_least=1, at_most=10_000)
+    max_interrupted: int = number_field(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
-    backoff_base_seconds: float = number(1.0, at_least=0.001, at_most=86_400)
+    backoff_base_seconds: float = number_field(1.0, at_least=0.001, at_most=86_400)
     #: The longest delay between two attempts.
-    backoff_cap_seconds: float = number(300.0, at_least=0.001, at_most=31 * _DAY)
+    backoff_cap_seconds: float = number_field(300.0, at_least=0.001, at_most=31 * _DAY)
     #: How long a run may take before it counts as failed.
-    timeout_seconds: float = number(3600.0, at_least=0.1, at_most=31 * _DAY)
+    timeout_seconds: float = number_field(3600.0, at_least=0.1, at_most=31 * _DAY)
     #: Number of timed-out functions that may keep running on threads. If there are more, the worker drains and exits
     #: with code 1.
-    max_abandoned: int = number(10, at_least=1, at_most=1000)
+    max_abandoned: int = number_field(10, at_least=1, at_most=1000)
 
     #: Maximum size of a task's arguments, as JSON. Store larger data in a file or a row, and pass its key.
-    max_payload_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
+    max_payload_bytes: int = number_field(1_000_000, at_least=100, at_most=50_000_000)
     #: Maximum size of a return value, as JSON. A larger one is not stored, but the task is still COMPLETED.
-    max_result_bytes: int = number(1_000_000, at_least=100, at_most=50_000_000)
+    max_result_bytes: int = number_field(1_000_000, at_least=100, at_most=50_000_000)
     #: Maximum size of a stored traceback. A longer one is shortened in the middle.
-    max_traceback_bytes: int = number(16_384, at_least=256, at_most=1_000_000)
+    max_traceback_bytes: int = number_field(16_384, at_least=256, at_most=1_000_000)
     #: Reject arguments that would change when converted to JSON and back, such as tuples, bytes, 1e16 and keys that are
     #: not strings.
     strict_json: bool = False
 
     #: How long COMPLETED tasks are kept.
-    retain_completed_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    retain_completed_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How long CANCELED tasks are kept. Until then they can be revived.
-    retain_canceled_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    retain_canceled_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How long DEAD tasks are kept. Until then they can be revived.
-    retain_dead_seconds: float = number(90 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    retain_dead_seconds: float = number_field(90 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: Minimum time to keep a finished task that has an idempotency key. Until then, a repeated enqueue returns that
     #: task.
-    retain_keyed_seconds: float = number(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
+    retain_keyed_seconds: float = number_field(7 * _DAY, at_least=0, at_most=36_500 * _DAY)
     #: How often a worker deletes old rows.
-    prune_seconds: float = number(60.0, at_least=1, at_most=86_400)
+    prune_seconds: float = number_field(60.0, at_least=1, at_most=86_400)
 
     #: Wait until a claim is on disk before starting its functions. If this is off, tasks start one flush sooner, but a
     #: task that has just started when the server crashes may also run on another worker; see
@@ -152,7 +153,9 @@ class Problem(NamedTuple):
 OPTIONS: dict[str, Field[Any]] = {f.name: f for f in fields(Options)}
 
 
-def read(alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None = None, **flags: Any) -> Options:
+def read_options(
+    alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None = None, **flags: Any
+) -> Options:
     """Read the options of the backend `alias`.
 
     Args:
@@ -163,12 +166,14 @@ def read(alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None
     Raises:
         ImproperlyConfigured: for the first mistake. `manage.py check` lists all of them.
     """
-    for problem in problems(alias, given, environ, **flags):
+    for problem in find_problems(alias, given, environ, **flags):
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
-    return Options(**{name: parse(name, raw) for name, _, raw in _settings(alias, given, environ, flags)})
+    return Options(**{name: parse(name, raw) for name, _, raw in _iter_raw_values(alias, given, environ, flags)})
 
 
-def problems(alias: str, given: object, environ: Mapping[str, str] | None = None, **flags: Any) -> Iterator[Problem]:
+def find_problems(
+    alias: str, given: object, environ: Mapping[str, str] | None = None, **flags: Any
+) -> Iterator[Problem]:
     """List the mistakes in the options of the backend `alias`."""
     if not isinstance(given, Mapping):
         where = f"TASKS[{alias!r}]['OPTIONS']"
@@ -179,15 +184,15 @@ def problems(alias: str, given: object, environ: Mapping[str, str] | None = None
             where = f"TASKS[{alias!r}]['OPTIONS'][{key!r}]"
             yield Problem("unknown", str(key), where, "is not an option of django_dhara.")
     values: dict[str, Any] = {}
-    for name, where, raw in _settings(alias, given, environ, flags):
+    for name, where, raw in _iter_raw_values(alias, given, environ, flags):
         try:
             values[name] = parse(name, raw)
         except ValueError as error:
-            yield Problem("value", name, where, f"{error}, not {shown(raw)}.")
-    yield from _contradictions(alias, {**_defaults(), **values})
+            yield Problem("value", name, where, f"{error}, not {short_repr(raw)}.")
+    yield from _find_conflicts(alias, {**_defaults(), **values})
 
 
-def _contradictions(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
+def _find_conflicts(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
     base, cap = values["backoff_base_seconds"], values["backoff_cap_seconds"]
     if base > cap:
         where = f"TASKS[{alias!r}]['OPTIONS']['BACKOFF_BASE_SECONDS']"
@@ -195,10 +200,10 @@ def _contradictions(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
         yield Problem("conflict", "backoff_base_seconds", where, message)
 
 
-def usable(alias: str, given: object, environ: Mapping[str, str] | None = None) -> Options:
+def read_with_fallbacks(alias: str, given: object, environ: Mapping[str, str] | None = None) -> Options:
     """Read the options for the system checks, with the default in place of each invalid value."""
     values = _defaults()
-    for name, _, raw in _settings(alias, given if isinstance(given, Mapping) else {}, environ, {}):
+    for name, _, raw in _iter_raw_values(alias, given if isinstance(given, Mapping) else {}, environ, {}):
         with suppress(ValueError):
             values[name] = parse(name, raw)
     return Options(**values)
@@ -208,20 +213,20 @@ def _defaults() -> dict[str, Any]:
     return {name: option.default for name, option in OPTIONS.items()}
 
 
-def _settings(
+def _iter_raw_values(
     alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None, flags: Mapping[str, Any]
 ) -> Iterator[tuple[str, str, Any]]:
     for name in OPTIONS:
         key = name.upper()
         if flags.get(name) is not None:
             yield name, f"--{name.replace('_', '-')}", flags[name]
-        elif value := variable(f"DHARA_{key}", environ):
+        elif value := get_env(f"DHARA_{key}", environ):
             yield name, f"environment variable DHARA_{key}", value
         elif key in given:
             yield name, f"TASKS[{alias!r}]['OPTIONS'][{key!r}]", given[key]
 
 
-def variable(name: str, environ: Mapping[str, str] | None = None) -> str:
+def get_env(name: str, environ: Mapping[str, str] | None = None) -> str:
     """The value of an environment variable without outer whitespace; empty if it is not set.
 
     Docker Compose and Helm pass an empty value for a variable that was not set, so the two cannot be told apart.
@@ -229,7 +234,7 @@ def variable(name: str, environ: Mapping[str, str] | None = None) -> str:
     return (os.environ if environ is None else environ).get(name, "").strip()
 
 
-def shown(raw: Any) -> str:
+def short_repr(raw: Any) -> str:
     """Format a value for an error message, truncating long ones. Python cannot print integers of over 4,300 digits."""
     try:
         text = repr(raw)
@@ -246,10 +251,10 @@ def parse(name: str, raw: Any) -> Any:
     """
     if name == "routes":
         return parse_routes(raw)
-    return _paths(raw) if name == "hooks" else parsed(OPTIONS[name], raw)
+    return _parse_dotted_paths(raw) if name == "hooks" else parse_field_value(OPTIONS[name], raw)
 
 
-def parsed(option: Field[Any], raw: Any) -> Any:
+def parse_field_value(option: Field[Any], raw: Any) -> Any:
     """Convert a value to the type of the option's default.
 
     Raises:
@@ -257,13 +262,13 @@ def parsed(option: Field[Any], raw: Any) -> Any:
     """
     default = option.default
     if isinstance(default, bool):
-        return _boolean(raw)
+        return _parse_bool(raw)
     if isinstance(default, str):
-        return _string(raw)
-    return _bounded(option, _whole(raw) if isinstance(default, int) else _real(raw))
+        return _parse_string(raw)
+    return _check_bounds(option, _parse_int(raw) if isinstance(default, int) else _parse_seconds(raw))
 
 
-def _boolean(raw: Any) -> bool:
+def _parse_bool(raw: Any) -> bool:
     words = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
     if isinstance(raw, bool):
         return raw
@@ -272,20 +277,20 @@ def _boolean(raw: Any) -> bool:
     raise ValueError("must be true or false")
 
 
-def _string(raw: Any) -> str:
+def _parse_string(raw: Any) -> str:
     if not isinstance(raw, str):
         raise ValueError("must be a string")
     return raw
 
 
-def _paths(raw: Any) -> tuple[str, ...]:
+def _parse_dotted_paths(raw: Any) -> tuple[str, ...]:
     paths = raw.replace(",", " ").split() if isinstance(raw, str) else raw
     if not isinstance(paths, (list, tuple)) or not all(isinstance(path, str) for path in paths):
         raise ValueError("must be a list of dotted paths")
     return tuple(paths)
 
 
-def _whole(raw: Any) -> int:
+def _parse_int(raw: Any) -> int:
     if isinstance(raw, bool) or not isinstance(raw, (int, str)):
         raise ValueError("must be a whole number")
     try:
@@ -294,7 +299,7 @@ def _whole(raw: Any) -> int:
         raise ValueError("must be a whole number") from None
 
 
-def _real(raw: Any) -> float:
+def _parse_seconds(raw: Any) -> float:
     """Parse a duration. Every numeric option that is not an integer is a duration."""
     try:
         number = float(raw) if isinstance(raw, str) else to_seconds(raw)
@@ -307,7 +312,7 @@ def _real(raw: Any) -> float:
     return number
 
 
-def _bounded(option: Field[Any], number: float) -> float:
+def _check_bounds(option: Field[Any], number: float) -> float:
     low, high = option.metadata["at_least"], option.metadata["at_most"]
     if not low <= number <= high:
         raise ValueError(f"must be between {low:g} and {high:g}")

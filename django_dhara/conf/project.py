@@ -14,24 +14,24 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from django_dhara.conf.options import Problem, number, parsed, shown
+from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr
 
 #: The minimum length of a secret that is set by hand.
-MIN_SECRET = 16
+MIN_SECRET_LENGTH = 16
 
 
-def secret(text: str) -> str:
+def validate_secret(text: str) -> str:
     """Check that a secret is either empty or long enough.
 
     Raises:
         ValueError: says what the secret must be.
     """
-    if text and (len(text) < MIN_SECRET or not text.isascii() or not text.isprintable() or " " in text):
-        raise ValueError(f"must have at least {MIN_SECRET} printable ASCII characters, none of them a space")
+    if text and (len(text) < MIN_SECRET_LENGTH or not text.isascii() or not text.isprintable() or " " in text):
+        raise ValueError(f"must have at least {MIN_SECRET_LENGTH} printable ASCII characters, none of them a space")
     return text
 
 
-def networks(text: str) -> list[str]:
+def parse_networks(text: str) -> list[str]:
     """Split a comma-separated list of networks.
 
     Raises:
@@ -47,7 +47,7 @@ def networks(text: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Project:
+class ProjectSettings:
     """The settings in `DHARA`. A key is the name in capitals."""
 
     #: Dotted path of `redact(function: str, payload: dict) -> dict`. The admin and the API call it before they show
@@ -55,23 +55,23 @@ class Project:
     redact: str = ""
 
     #: The largest request body that the API reads. The limit for each payload is `MAX_PAYLOAD_BYTES`.
-    api_max_body_bytes: int = number(2_500_000, at_least=1000, at_most=100_000_000)
+    api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
     #: The most tasks in one bulk request to the API.
-    api_max_bulk: int = number(1000, at_least=1, at_most=10_000)
+    api_max_bulk: int = number_field(1000, at_least=1, at_most=10_000)
     #: How long a database statement of the API may take. After that the API answers 503.
-    api_statement_seconds: float = number(3.0, at_least=0.1, at_most=60)
+    api_statement_seconds: float = number_field(3.0, at_least=0.1, at_most=60)
     #: Number of wrong tokens from one address in a minute after which every token from it is refused until the minute
     #: is over; 0 means no limit. Django's default cache counts them: a local-memory cache does so for each process.
-    api_failures_per_minute: int = number(20, at_least=0, at_most=1_000_000)
+    api_failures_per_minute: int = number_field(20, at_least=0, at_most=1_000_000)
     #: Show the API's schema and its documentation page to everybody, without login or token.
     api_docs_open: bool = False
 
     #: A secret for `/readyz` and `/metrics`, sent as `Authorization: Bearer …`, at least 16 characters. If empty, they
     #: need a token of the API that may read, or a user who may view workers.
-    observe_token: str = field(default="", repr=False, metadata={"check": secret})
+    observe_token: str = field(default="", repr=False, metadata={"check": validate_secret})
     #: Networks that may read `/readyz` and `/metrics` without a secret, such as "10.0.0.0/8, ::1/128". Behind a proxy,
     #: the address that counts is the proxy's.
-    observe_networks: str = field(default="", metadata={"check": networks})
+    observe_networks: str = field(default="", metadata={"check": parse_networks})
 
     #: With `django_dhara.contrib.otel`: make each run a child span of its enqueue, in the same trace, not only a link.
     trace_runs_as_children: bool = False
@@ -82,24 +82,24 @@ class Project:
     sentry_arguments: bool = False
 
     #: The most pairs of queue and function with metrics of their own in one process. Further pairs count as "other".
-    metrics_max_series: int = number(200, at_least=1, at_most=10_000)
+    metrics_max_series: int = number_field(200, at_least=1, at_most=10_000)
 
 
-KEYS: dict[str, Field[Any]] = {each.name: each for each in fields(Project)}
+KEYS: dict[str, Field[Any]] = {each.name: each for each in fields(ProjectSettings)}
 
 
-def read() -> Project:
+def read() -> ProjectSettings:
     """Read the settings, with the default where nothing is set.
 
     Raises:
         ImproperlyConfigured: for the first mistake. `manage.py check` lists all of them.
     """
-    for problem in problems():
+    for problem in find_problems():
         raise ImproperlyConfigured(f"{problem.where} {problem.message}")
-    return Project(**{key.lower(): _value(key.lower(), raw) for key, raw in _given().items()})
+    return ProjectSettings(**{key.lower(): _parse_value(key.lower(), raw) for key, raw in _raw_settings().items()})
 
 
-def problems() -> Iterator[Problem]:
+def find_problems() -> Iterator[Problem]:
     """List the mistakes in `DHARA`."""
     given = getattr(settings, "DHARA", {})
     if not isinstance(given, Mapping):
@@ -107,42 +107,42 @@ def problems() -> Iterator[Problem]:
         return
     for key, raw in given.items():
         where = f"DHARA[{key!r}]"
-        if _name(key) is None:
+        if _setting_name(key) is None:
             yield Problem("unknown", str(key), where, "is not a setting of django_dhara.")
             continue
         try:
-            _value(key.lower(), raw)
+            _parse_value(key.lower(), raw)
         except ValueError as error:
-            shown_value = "" if key == "OBSERVE_TOKEN" else f", not {shown(raw)}"
+            shown_value = "" if key == "OBSERVE_TOKEN" else f", not {short_repr(raw)}"
             yield Problem("value", key, where, f"{error}{shown_value}.")
 
 
-def usable() -> Project:
+def read_with_fallbacks() -> ProjectSettings:
     """Read the settings, using the default for each invalid value. Pages and logging use this: they must not fail."""
     values: dict[str, Any] = {}
-    for key, raw in _given().items():
-        if name := _name(key):
+    for key, raw in _raw_settings().items():
+        if name := _setting_name(key):
             with suppress(ValueError):
-                values[name] = _value(name, raw)
-    return Project(**values)
+                values[name] = _parse_value(name, raw)
+    return ProjectSettings(**values)
 
 
-def _value(name: str, raw: Any) -> Any:
+def _parse_value(name: str, raw: Any) -> Any:
     """Convert and check the value of a setting.
 
     Raises:
         ValueError: says what the value must be.
     """
-    value = parsed(KEYS[name], raw)
+    value = parse_field_value(KEYS[name], raw)
     KEYS[name].metadata.get("check", str)(value)
     return value
 
 
-def _name(key: object) -> str | None:
+def _setting_name(key: object) -> str | None:
     """The name of the setting for a key of `DHARA`; None if there is no such setting."""
     return key.lower() if isinstance(key, str) and key == key.upper() and key.lower() in KEYS else None
 
 
-def _given() -> Mapping[Any, Any]:
+def _raw_settings() -> Mapping[Any, Any]:
     given = getattr(settings, "DHARA", {})
     return given if isinstance(given, Mapping) else {}

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
-_FORM = "must be a dict such as {'shop.tasks.send_*': {'queue_name': 'mail', 'priority': 5}}"
+_FORMAT_ERROR = "must be a dict such as {'shop.tasks.send_*': {'queue_name': 'mail', 'priority': 5}}"
 
 
 class Route(NamedTuple):
@@ -27,13 +27,13 @@ def parse(given: Any) -> tuple[Route, ...]:
     try:
         routes = dict(json.loads(given) if isinstance(given, str) else given)
     except (RecursionError, TypeError, ValueError):
-        raise ValueError(_FORM) from None
-    return tuple(_route(pattern, options) for pattern, options in routes.items())
+        raise ValueError(_FORMAT_ERROR) from None
+    return tuple(_parse_route(pattern, options) for pattern, options in routes.items())
 
 
-def _route(pattern: object, given: object) -> Route:
+def _parse_route(pattern: object, given: object) -> Route:
     if not isinstance(pattern, str) or not isinstance(given, Mapping | str):
-        raise ValueError(_FORM)
+        raise ValueError(_FORMAT_ERROR)
     options = {"queue": given} if isinstance(given, str) else dict(given)
     queue, priority = options.pop("queue_name", options.pop("queue", None)), options.pop("priority", None)
     if options:

@@ -15,7 +15,7 @@ class SerializationFailure(IsolationError, OperationalError):
 
 
 @contextmanager
-def isolation_explained() -> Iterator[None]:
+def explain_isolation_errors() -> Iterator[None]:
     try:
         yield
     except OperationalError as error:

@@ -23,8 +23,8 @@ Strength = Literal["UPDATE", "NO KEY UPDATE"]
 #: these pauses are long enough to wait for them.
 PAUSES = (0.0, 0.0, 0.005, 0.02, 0.05, 0.1)
 
-_WAIT = "/* dhara:lock_one */ SELECT true FROM dhara_task WHERE id = %(id)s FOR {}"
-_BUSY = """/* dhara:lock_all */
+_LOCK_ONE = "/* dhara:lock_one */ SELECT true FROM dhara_task WHERE id = %(id)s FOR {}"
+_TRY_LOCK_ALL = """/* dhara:lock_all */
 SELECT given.id FROM unnest(%(id)s::uuid[]) AS given(id)
 WHERE CASE WHEN NOT EXISTS (SELECT FROM dhara_task WHERE id = given.id FOR {} SKIP LOCKED)
            THEN EXISTS (SELECT FROM dhara_task WHERE id = given.id OFFSET 0) END
@@ -36,15 +36,15 @@ class RowsLocked(Exception):
 
 
 @contextmanager
-def locked(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
+def lock_tasks(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
     """An atomic block in which the rows of these tasks are locked. Ids that do not exist are ignored."""
     execute, ordered = sql.on(database), sorted(ids)
     busy = ordered  # sorted, so that two callers with the same tasks wait for the same row first
     while True:
         with transaction.atomic(using=database):
             if busy:
-                execute(_WAIT.format(strength), {"id": busy[0]})
-            if not (busy := _lock_free_ones(execute, ordered, strength)):
+                execute(_LOCK_ONE.format(strength), {"id": busy[0]})
+            if not (busy := _lock_available_rows(execute, ordered, strength)):
                 yield
                 return
             transaction.set_rollback(True, using=database)
@@ -56,14 +56,14 @@ def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
     Raises:
         RowsLocked
     """
-    if _lock_free_ones(sql.on(database), ids, strength):
+    if _lock_available_rows(sql.on(database), ids, strength):
         raise RowsLocked
 
 
-def _lock_free_ones(execute: sql.Execute, ids: list[UUID], strength: Strength) -> list[UUID]:
+def _lock_available_rows(execute: sql.Execute, ids: list[UUID], strength: Strength) -> list[UUID]:
     """Lock the rows that are free, and return the ids of those that other transactions still hold."""
     for seconds in PAUSES:
         if ids:
             sleep(seconds)
-            ids = [id_ for (id_,) in execute(_BUSY.format(strength), {"id": sql.array(ids)})]
+            ids = [id_ for (id_,) in execute(_TRY_LOCK_ALL.format(strength), {"id": sql.array(ids)})]
     return ids

@@ -11,7 +11,7 @@ import psycopg
 
 #: Statements are prepared only after this many have run on a connection. On a connection that lasts for a single
 #: request, preparing would cost more than it saves.
-AFTER_STATEMENTS = 5
+PREPARE_AFTER_STATEMENTS = 5
 
 
 def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any] | None:
@@ -39,7 +39,7 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
 
 
 @lru_cache(maxsize=256)
-def numbered(statement: str) -> tuple[str, list[str]]:
+def number_parameters(statement: str) -> tuple[str, list[str]]:
     """Convert named parameters to $1, $2, ..., and return the new statement and the names in order.
 
     psycopg can do this itself, but it parses a statement of more than 4 kB again on every call.
@@ -52,7 +52,7 @@ class _Cursors(dict[str, "_Cursor"]):
     """The cursors of one connection, keyed by statement. Each cursor caches the type adapters for its statement."""
 
     def __init__(self, raw: psycopg.Connection[Any]) -> None:
-        self._raw, self.left, self.may_prepare = raw, AFTER_STATEMENTS, False
+        self._raw, self.left, self.may_prepare = raw, PREPARE_AFTER_STATEMENTS, False
 
     def __missing__(self, statement: str) -> _Cursor:
         return self.setdefault(statement, _Cursor(self._raw))
@@ -65,7 +65,7 @@ class _Cursors(dict[str, "_Cursor"]):
 
 class _Cursor(psycopg.RawCursor[Any]):
     def execute(self, query: Any, params: Any = None, **options: Any) -> Self:
-        raw, (text, names) = self.connection, numbered(query)
+        raw, (text, names) = self.connection, number_parameters(query)
         threshold, raw.prepare_threshold = raw.prepare_threshold, 0
         try:
             return super().execute(text, [*map(params.__getitem__, names)])

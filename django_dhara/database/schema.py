@@ -5,13 +5,13 @@ from __future__ import annotations
 from django_dhara.database.sql import Execute
 
 
-def can_hold(execute: Execute) -> bool:
+def supports_held_tasks(execute: Execute) -> bool:
     """Whether migration 0011 is applied, the last one that HELD tasks need."""
     [[exists]] = execute("/* dhara:has_sweep */ SELECT to_regclass('dhara_sweep') IS NOT NULL", {})
     return bool(exists)
 
 
-def if_present(table: str, column: str) -> str:
+def optional_column(table: str, column: str) -> str:
     """SQL that reads a text column, or NULL if the table does not have that column yet.
 
     This works because an unknown column name resolves to the outer query. This way, frequent statements do not

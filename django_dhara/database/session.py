@@ -17,7 +17,7 @@ from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.types.datetime import TimestamptzLoader
 
-from django_dhara.database.prepared import numbered
+from django_dhara.database.prepared import number_parameters
 from django_dhara.database.sql import FrequentStatement
 from django_dhara.telemetry import counters
 
@@ -34,7 +34,7 @@ READ_ONLY = "25006"
 #: up on it.
 SERVER_TIMEOUT_FRACTION = 0.8
 
-_WHICH_SESSION = "/* dhara:pooler */ SELECT pg_backend_pid()"
+_BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
 #: How many times to check whether a pooler shares sessions.
 POOLER_CHECKS = 10
 
@@ -132,7 +132,7 @@ class Session:
             counters.DATABASE_ERRORS.add(self._what, "connect")
             raise
         try:
-            _prepare(connection)
+            _configure_session(connection)
         except (psycopg.Error, OSError) as error:
             connection.close()
             counters.DATABASE_ERRORS.add(self._what, "connect")
@@ -150,7 +150,7 @@ class Session:
         """
         text, values = statement, None
         if parameters is not None:
-            text, names = numbered(statement)
+            text, names = number_parameters(statement)
             values = [*map(parameters.__getitem__, names)]
         try:
             cursor = self._cursor(statement).execute(text, values, prepare=None if self.prepares else False)
@@ -185,8 +185,8 @@ class Session:
             return False
         ours, theirs = set(), set()
         for _ in range(POOLER_CHECKS):
-            ours |= set(self.execute(_WHICH_SESSION))
-            theirs |= set(other.execute(_WHICH_SESSION))
+            ours |= set(self.execute(_BACKEND_PID))
+            theirs |= set(other.execute(_BACKEND_PID))
         return len(ours) > 1 or bool(ours & theirs)
 
     def close(self) -> None:
@@ -205,10 +205,10 @@ class _Connection(psycopg.Connection[Any]):
     session: Session
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().wait(_limited(self.session, gen), *args, **kwargs)
+        return super().wait(_enforce_deadline(self.session, gen), *args, **kwargs)
 
 
-def _limited(session: Session, gen: Any) -> Any:
+def _enforce_deadline(session: Session, gen: Any) -> Any:
     """Wrap psycopg's generator and end it at the deadline. psycopg resumes it every 0.1 s while nothing arrives."""
     since = monotonic()
     try:
@@ -234,17 +234,18 @@ def _connect(session: Session) -> _Connection:
         parameters = {"conninfo": session.dsn, "application_name": session.name, "context": parameters["context"]}
     try:
         given = conninfo_to_dict(session.dsn) if session.dsn else parameters
-        parameters |= _in_time(given, session.deadline_seconds)
+        parameters |= _timeout_parameters(given, session.deadline_seconds)
         connection = _Connection.connect(autocommit=True, **parameters)
     except (psycopg.Error, OSError) as error:
         raise Disconnected(_one_line(error)) from error
     connection.session = session
-    # Django's own loader is written in Python and would take most of the time of a claim; see `results.in_django_time`.
+    # Django's own loader is written in Python and would take most of the time of a claim; see
+    # `results.to_django_datetime`.
     connection.adapters.register_loader("timestamptz", TimestamptzLoader)
     return connection
 
 
-def plain_parameters(alias: str, seconds: float) -> dict[str, str | int]:
+def serializable_parameters(alias: str, seconds: float) -> dict[str, str | int]:
     """Return the JSON-serializable connection parameters of an alias, for a process that runs without Django.
 
     The result is empty if the parameters cannot be determined.
@@ -256,10 +257,14 @@ def plain_parameters(alias: str, seconds: float) -> dict[str, str | int]:
         given = connections[alias].get_connection_params()
     except Exception:  # noqa: BLE001 - a custom engine may raise anything, as above
         return {}
-    return {name: value for name, value in {**given, **_in_time(given, seconds)}.items() if type(value) in (str, int)}
+    return {
+        name: value
+        for name, value in {**given, **_timeout_parameters(given, seconds)}.items()
+        if type(value) in (str, int)
+    }
 
 
-def _in_time(given: Mapping[str, Any], seconds: float) -> dict[str, Any]:
+def _timeout_parameters(given: Mapping[str, Any], seconds: float) -> dict[str, Any]:
     """Return the timeout, keepalive and failover parameters to add to the connection parameters `given`.
 
     All hosts are tried within about `seconds`, but each gets at least 2 seconds. If there are several hosts, one that
@@ -275,7 +280,7 @@ def _in_time(given: Mapping[str, Any], seconds: float) -> dict[str, Any]:
     return added
 
 
-def _prepare(connection: _Connection) -> None:
+def _configure_session(connection: _Connection) -> None:
     """Check that the server accepts writes, and set the session up."""
     session = connection.session
     if role := connections[session.alias].settings_dict.get("OPTIONS", {}).get("assume_role"):

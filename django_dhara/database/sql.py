@@ -55,7 +55,7 @@ def condition(value: str) -> Placeholder:
     return Placeholder(value, models.BooleanField())
 
 
-def compiled(queryset: models.QuerySet[Any], alias: str, *, limit: str | None = None) -> str:
+def compile_queryset(queryset: models.QuerySet[Any], alias: str, *, limit: str | None = None) -> str:
     """The SQL of a queryset with its values as literals.
 
     Args:
@@ -92,10 +92,10 @@ def array(values: Sequence[object]) -> str:
         texts = '","'.join(cast("Sequence[str]", values))
         if "\\" not in texts and texts.count('"') == 2 * len(values) - 2:
             return '{"' + texts + '"}'
-    return "{" + ",".join([_element(value) for value in values]) + "}"
+    return "{" + ",".join([_format_array_element(value) for value in values]) + "}"
 
 
-def _element(value: object) -> str:
+def _format_array_element(value: object) -> str:
     if value is None:
         return "NULL"
     if isinstance(value, (int, float)):
@@ -121,7 +121,7 @@ def run(
             rows: Sequence[tuple[Any, ...]] = [] if cursor.rownumber is None else cursor.fetchall()
             return rows
     except DatabaseError:
-        with explained(connection.alias):
+        with explain_setup_errors(connection.alias):
             raise
 
 
@@ -130,7 +130,7 @@ NOT_MIGRATED = frozenset({"42P01", "42703", "3F000"})
 
 
 @contextmanager
-def explained(alias: str) -> Iterator[None]:
+def explain_setup_errors(alias: str) -> Iterator[None]:
     """Add advice to errors that occur because `alias` is not a PostgreSQL database or has not been migrated.
 
     Raises:
@@ -139,14 +139,14 @@ def explained(alias: str) -> Iterator[None]:
     try:
         yield
     except DatabaseError as error:
-        remedy = _remedy(alias, getattr(error.__cause__, "sqlstate", None))
+        remedy = _get_setup_hint(alias, getattr(error.__cause__, "sqlstate", None))
         if remedy is None:
             raise
         message, *_ = str(error).splitlines() or [""]
         raise type(error)(f"{remedy} The database says: {message}") from error.__cause__
 
 
-def _remedy(alias: str, state: str | None) -> str | None:
+def _get_setup_hint(alias: str, state: str | None) -> str | None:
     if connections[alias].vendor != "postgresql":
         return (
             f"The queue needs PostgreSQL, but DATABASES[{alias!r}] is {connections[alias].display_name}. Change its "
@@ -179,10 +179,12 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
     is_nested = connections[alias].in_atomic_block
     try:
         with transaction.atomic(using=alias):
-            before = _set(alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTEST)
+            before = _set_local(
+                alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTER_TIMEOUT
+            )
             yield
             if is_nested:  # otherwise the settings are reset when the transaction ends
-                _set(alias, before, "%(statement_timeout)s::text")
+                _set_local(alias, before, "%(statement_timeout)s::text")
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "57014":
             raise
@@ -190,12 +192,12 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
 
 
 #: The shorter of the new limit and the current one; 0 means none.
-_SHORTEST = """CASE WHEN current_setting('statement_timeout') = '0' THEN %(statement_timeout)s::text
+_SHORTER_TIMEOUT = """CASE WHEN current_setting('statement_timeout') = '0' THEN %(statement_timeout)s::text
     ELSE (1000 * extract(epoch FROM least(
         current_setting('statement_timeout')::interval, %(statement_timeout)s::text::interval)))::int::text END"""
 
 
-def _set(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str]:
+def _set_local(alias: str, settings: Mapping[str, str], timeout: str) -> dict[str, str]:
     """Change settings for this transaction. Returns the previous values, so that a nested block can restore them."""
     names = ", ".join(f"current_setting('{name}')" for name in settings)
     values = {name: timeout if name == "statement_timeout" else f"%({name})s::text" for name in settings}

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from django.utils import timezone
 
 
-def utc(when: datetime) -> datetime:
+def to_utc(when: datetime) -> datetime:
     """Convert a datetime to UTC. A naive datetime, as used without USE_TZ, is interpreted in TIME_ZONE."""
     aware = timezone.make_aware(when, timezone.get_default_timezone()) if timezone.is_naive(when) else when
     return aware.astimezone(UTC)

@@ -29,7 +29,7 @@ UNREACHABLE = ProblemType(
     "If it lists several hosts, OPTIONS = {{'target_session_attrs': 'read-write'}} selects the one that accepts "
     "writes.",
 )  # fmt: skip
-UNFINISHED = ProblemType(
+CHECK_FAILED = ProblemType(
     "dhara.D002", Severity.WARNING,
     "A check could not finish",
     "The problem that it looks for may exist. Each query is canceled after two seconds.",
@@ -37,29 +37,34 @@ UNFINISHED = ProblemType(
     "If the same check fails each time, find out why: {examination}.",
 )  # fmt: skip
 
-#: Checks that run for each database. Those in `OF_TABLES` run only if it has the tables of django_dhara.
-OF_SERVER: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
-    server.role_sees_all, server.version, server.durability, server.autovacuum, server.isolation, server.timeouts,
-    server.session_timeouts, server.idle_limit, server.connection_count, server.pooler, server.notification_queue,
-    server.clock, schema.applied_migrations, vacuum.snapshots, vacuum.prepared_transactions, vacuum.replication,
+#: Checks that run for each database. Those in `TABLE_CHECKS` run only if it has the tables of django_dhara.
+SERVER_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
+    server.check_session_visibility, server.check_server_version, server.check_durability, server.check_autovacuum,
+    server.check_isolation_level, server.check_short_timeouts, server.check_session_timeouts, server.check_idle_timeout,
+    server.check_connection_count, server.check_pooler, server.check_notification_queue, server.check_clock_skew,
+    schema.check_applied_migrations, vacuum.check_old_snapshots, vacuum.check_prepared_transactions,
+    vacuum.check_replication,
 )  # fmt: skip
-OF_TABLES: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
-    schema.foreign_columns, schema.storage, schema.tables, schema.attachments, vacuum.dead_rows, vacuum.ready_index,
-    vacuum.transaction_ids, vacuum.locks,
+TABLE_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
+    schema.check_extra_columns, schema.check_storage_parameters, schema.check_table_properties,
+    schema.check_dependent_objects, vacuum.check_dead_rows, vacuum.check_ready_index_size, vacuum.check_transaction_ids,
+    vacuum.check_locks,
 )  # fmt: skip
 #: Checks that compare the tables with the models. They run only if all migrations are applied.
-OF_MODELS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
-    schema.columns,
-    schema.indexes,
-    schema.constraints,
+MODEL_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
+    schema.check_columns,
+    schema.check_indexes,
+    schema.check_constraints,
 )
 #: Checks of each backend.
-OF_BACKEND: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
-    server.wake_ups, fleet.somebody_works, fleet.late_workers, fleet.hanging_children, fleet.versions,
-    fleet.heartbeats_ahead, fleet.long_functions, fleet.interrupted_runs, queues.unknown_functions,
-    queues.unserved_queues, queues.paused_queues, queues.backlog, queues.suspects, queues.dead_letters,
-    queues.failing_functions, queues.abandoned_runs, queues.old_tasks, schedules.late_schedules,
-    schedules.skipping_schedules, schedules.dead_schedules, schedules.unheard_topics, held.held_tasks,
+BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
+    server.check_notifications, fleet.check_live_workers, fleet.check_late_workers, fleet.check_child_processes,
+    fleet.check_worker_versions, fleet.check_future_heartbeats, fleet.check_long_functions,
+    fleet.check_interrupted_runs, queues.check_unknown_functions, queues.check_unserved_queues,
+    queues.check_paused_queues, queues.check_backlog, queues.check_suspects, queues.check_dead_letters,
+    queues.check_failing_functions, queues.check_abandoned_runs, queues.check_unpruned_tasks,
+    schedules.check_late_schedules, schedules.check_skipping_schedules, schedules.check_dead_schedules,
+    schedules.check_unsubscribed_topics, held.check_held_tasks,
 )  # fmt: skip
 
 
@@ -73,14 +78,14 @@ def examine(backends: Iterable[DharaBackend], limits: Limits | None = None) -> l
     for backend in backends:
         by_database.setdefault(backend.settings.database, []).append(backend)
     findings: list[Finding] = []
-    for database, in_it in by_database.items():
-        findings += _of_database(DatabaseContext(database, in_it, limits or Limits()))
+    for database, database_backends in by_database.items():
+        findings += _examine_database(DatabaseContext(database, database_backends, limits or Limits()))
     return sorted(findings, key=lambda finding: (-finding.severity, finding.id))
 
 
-def _of_database(case: DatabaseContext) -> Iterator[Finding]:
+def _examine_database(case: DatabaseContext) -> Iterator[Finding]:
     try:
-        yield from (dataclasses.replace(finding, database=case.database) for finding in _all(case))
+        yield from (dataclasses.replace(finding, database=case.database) for finding in _run_all_checks(case))
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
         found = UNREACHABLE.seen(" ".join(str(error).split()), database=case.database)
         yield dataclasses.replace(found, database=case.database)
@@ -88,26 +93,26 @@ def _of_database(case: DatabaseContext) -> Iterator[Finding]:
         case.session.close()
 
 
-def _all(case: DatabaseContext) -> Iterator[Finding]:
+def _run_all_checks(case: DatabaseContext) -> Iterator[Finding]:
     case.session.open()
     has_table = case.has_table
-    of_models = OF_MODELS if has_table and _is_current(case) else ()
-    for check in (*OF_SERVER, *of_models, *(OF_TABLES if has_table else ())):
-        yield from _run(case, check, case)
+    model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(case) else ()
+    for check in (*SERVER_CHECKS, *model_checks, *(TABLE_CHECKS if has_table else ())):
+        yield from _run_check(case, check, case)
     for part in case.of_backends():
-        for check_of_backend in OF_BACKEND if has_table else OF_BACKEND[:1]:
-            found = _run(case, check_of_backend, part)
+        for backend_check in BACKEND_CHECKS if has_table else BACKEND_CHECKS[:1]:
+            found = _run_check(case, backend_check, part)
             yield from (dataclasses.replace(finding, backend=part.alias) for finding in found)
 
 
-def _is_current(case: DatabaseContext) -> bool:
+def _is_fully_migrated(case: DatabaseContext) -> bool:
     try:
         return not case.unapplied
     except psycopg.Error:  # the migration check reports this error
         return False
 
 
-def _run(
+def _run_check(
     case: DatabaseContext, check: Callable[[Any], Iterator[Finding]], subject: DatabaseContext | BackendContext
 ) -> list[Finding]:
     """Run a check. If the check itself fails, report the failure as a finding.
@@ -120,7 +125,7 @@ def _run(
         return list(check(subject))
     except (psycopg.Error, Busy) as error:
         name = f"{check.__module__.rpartition('.')[2]}.{check.__name__}"
-        return [UNFINISHED.seen(f"{name}: {' '.join(str(error).split())}", examination=name)]
+        return [CHECK_FAILED.seen(f"{name}: {' '.join(str(error).split())}", examination=name)]
 
 
 def troubles() -> list[ProblemType]:

@@ -35,7 +35,7 @@ DEADLINE_SECONDS = 5.0
 #: The maximum number of rows that a query returns.
 MAX_ROWS = 10_000
 
-_BOUNDS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
+_SET_QUERY_LIMITS = f"""/* dhara:doctor */ SELECT set_config('statement_timeout', '{STATEMENT_MS}', true),
     set_config('lock_timeout', '{LOCK_MS}', true), set_config('transaction_read_only', 'on', true),
     set_config('jit', 'off', true)"""
 
@@ -102,7 +102,7 @@ class DatabaseContext:
         raw = self.session.raw
         try:
             with raw.transaction():
-                raw.execute(_BOUNDS, prepare=False)
+                raw.execute(_SET_QUERY_LIMITS, prepare=False)
                 with raw.cursor(row_factory=form) as cursor:
                     return cursor.execute(statement, parameters, prepare=False).fetchall()
         except psycopg.Error as error:
@@ -184,7 +184,7 @@ class BackendContext:
 
     def serves(self, queue: str) -> bool:
         """Whether a worker claims tasks from this queue."""
-        return any(fleet.takes(queue, worker.queues, worker.exclude) for worker in self.claiming)
+        return any(fleet.serves_queue(queue, worker.queues, worker.exclude) for worker in self.claiming)
 
     @cached_property
     def paused(self) -> dict[str, float]:
@@ -222,14 +222,15 @@ class BackendContext:
         return [worker for worker in self.alive if not worker.is_draining]
 
 
-_WAITS = f"backend = %(backend)s AND {WAITING}"
+_WAITING_FILTER = f"backend = %(backend)s AND {WAITING}"
 #: A CTE with the first waiting task of each queue and priority. It reads one entry of the index `dhara_task_ready` for
 #: each of them.
 LANES = f"""lane AS (
-    (SELECT queue, priority, run_at FROM dhara_task WHERE {_WAITS} ORDER BY queue, priority, run_at, id LIMIT 1)
+    (SELECT queue, priority, run_at FROM dhara_task WHERE {_WAITING_FILTER} ORDER BY queue, priority, run_at, id
+        LIMIT 1)
     UNION ALL
     SELECT next.* FROM lane CROSS JOIN LATERAL (
         SELECT queue, priority, run_at FROM dhara_task
-        WHERE {_WAITS} AND (queue, priority) > (lane.queue, lane.priority)
+        WHERE {_WAITING_FILTER} AND (queue, priority) > (lane.queue, lane.priority)
         ORDER BY queue, priority, run_at, id LIMIT 1) AS next
 )"""

@@ -74,7 +74,7 @@ class Finding:
         }
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A duration as text: "45 s", "12 min", "3.5 h", "9 days"."""
     for unit, length in (("days", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
         count = seconds / length
@@ -83,7 +83,7 @@ def span(seconds: float) -> str:
     return f"{count:.2g} {unit}" if count < 10 else f"{count:.0f} {unit}"
 
 
-def size(count: float) -> str:
+def format_bytes(count: float) -> str:
     """A number of bytes as text."""
     for factor, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
         if count >= factor:
@@ -91,7 +91,7 @@ def size(count: float) -> str:
     return f"{count:.0f} bytes"
 
 
-def listed(names: list[str], most: int = 5) -> str:
+def format_list(names: list[str], most: int = 5) -> str:
     """Join the first `most` names with commas, and say how many more there are."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed, span
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
 from django_dhara.tasks import registry
 
 NO_LIVE_WORKER = ProblemType(
@@ -18,14 +18,14 @@ NO_LIVE_WORKER = ProblemType(
 )  # fmt: skip
 
 
-def somebody_works(case: BackendContext) -> Iterator[Finding]:
+def check_live_workers(case: BackendContext) -> Iterator[Finding]:
     if not case.alive and (waits := case.late_queues(are_served=False)):
         yield NO_LIVE_WORKER.seen(
-            f"the oldest ready task has waited for {span(max(waits.values()))}", backend=case.alias
+            f"the oldest ready task has waited for {format_duration(max(waits.values()))}", backend=case.alias
         )
 
 
-LATE = ProblemType(
+LATE_WORKER = ProblemType(
     "dhara.D071", Severity.WARNING,
     "A worker is late or lost",
     "It has not reported for longer than its lease, and has not shut down. It was killed, hangs, or is cut off from "
@@ -39,16 +39,16 @@ LATE = ProblemType(
 )  # fmt: skip
 
 
-def late_workers(case: BackendContext) -> Iterator[Finding]:
+def check_late_workers(case: BackendContext) -> Iterator[Finding]:
     late = [worker for worker in case.workers if worker.silent > worker.lease_seconds]
     if late:
         last = min(late, key=lambda worker: worker.silent)
-        names = listed([*dict.fromkeys(worker.name for worker in late)])
-        what = f"{len(late)} in the last day ({names}), the last one {span(last.silent)} ago"
-        yield LATE.seen(what, host=last.host, workers=[str(worker.id) for worker in late])
+        names = format_list([*dict.fromkeys(worker.name for worker in late)])
+        what = f"{len(late)} in the last day ({names}), the last one {format_duration(last.silent)} ago"
+        yield LATE_WORKER.seen(what, host=last.host, workers=[str(worker.id) for worker in late])
 
 
-HANGING = ProblemType(
+HANGING_CHILDREN = ProblemType(
     "dhara.D076", Severity.ERROR,
     "The child processes of a worker do not start",
     "The worker runs no plain functions. Importing the settings, an app or its tasks fails, or has been hanging for "
@@ -58,13 +58,13 @@ HANGING = ProblemType(
 )  # fmt: skip
 
 
-def hanging_children(case: BackendContext) -> Iterator[Finding]:
+def check_child_processes(case: BackendContext) -> Iterator[Finding]:
     hanging = [worker for worker in case.alive if not worker.concurrency]
     if hanging:
-        yield HANGING.seen(listed([worker.name for worker in hanging]), host=hanging[0].host)
+        yield HANGING_CHILDREN.seen(format_list([worker.name for worker in hanging]), host=hanging[0].host)
 
 
-VERSIONS = ProblemType(
+MIXED_VERSIONS = ProblemType(
     "dhara.D072", Severity.WARNING,
     "Workers of several versions run side by side",
     "During a deployment this is fine for consecutive versions. Afterwards, it means that a worker was not replaced.",
@@ -72,7 +72,7 @@ VERSIONS = ProblemType(
 )  # fmt: skip
 
 
-def versions(case: BackendContext) -> Iterator[Finding]:
+def check_worker_versions(case: BackendContext) -> Iterator[Finding]:
     found: dict[str, list[Any]] = {}
     for worker in case.alive:
         found.setdefault(worker.version, []).append(worker)
@@ -80,12 +80,12 @@ def versions(case: BackendContext) -> Iterator[Finding]:
     youngest = min((max(worker.age for worker in workers) for workers in found.values()), default=0.0)
     if len(found) > 1 and youngest > case.limits.deploy_seconds:
         ordered = sorted(found, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
-        counts = listed([f"{len(found[version])} of {version}" for version in ordered])
+        counts = format_list([f"{len(found[version])} of {version}" for version in ordered])
         old = [worker.name for version in ordered[:-1] for worker in found[version]]
-        yield VERSIONS.seen(f"{counts}, for {span(youngest)}", old=listed(old))
+        yield MIXED_VERSIONS.seen(f"{counts}, for {format_duration(youngest)}", old=format_list(old))
 
 
-AHEAD = ProblemType(
+CLOCK_SET_BACK = ProblemType(
     "dhara.D073", Severity.WARNING,
     "The server's clock was set back",
     "By the server's clock, workers last reported in the future. Either the clock was corrected, or a server whose "
@@ -96,10 +96,10 @@ AHEAD = ProblemType(
 )  # fmt: skip
 
 
-def heartbeats_ahead(case: BackendContext) -> Iterator[Finding]:
+def check_future_heartbeats(case: BackendContext) -> Iterator[Finding]:
     ahead = min((worker.silent for worker in case.workers), default=0.0)
     if -ahead > case.limits.skew_seconds:
-        yield AHEAD.seen(f"a worker last reported {span(-ahead)} from now", seconds=-ahead)
+        yield CLOCK_SET_BACK.seen(f"a worker last reported {format_duration(-ahead)} from now", seconds=-ahead)
 
 
 LONGER_THAN_DRAIN = ProblemType(
@@ -119,22 +119,22 @@ INTERRUPTED = ProblemType(
 )  # fmt: skip
 
 
-def long_functions(case: BackendContext) -> Iterator[Finding]:
+def check_long_functions(case: BackendContext) -> Iterator[Finding]:
     drain = case.options.drain_seconds
     long = []
     for path in registry.paths():
         task: Any = registry.known(path)
         if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain:
-            long.append(f"{path} ({span(task.timeout)})")
+            long.append(f"{path} ({format_duration(task.timeout)})")
     if long:
-        yield LONGER_THAN_DRAIN.seen(f"{listed(long)}; DRAIN_SECONDS is {drain:g}", functions=long)
+        yield LONGER_THAN_DRAIN.seen(f"{format_list(long)}; DRAIN_SECONDS is {drain:g}", functions=long)
 
 
-def interrupted_runs(case: BackendContext) -> Iterator[Finding]:
+def check_interrupted_runs(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, sum(interrupted)::int AS n FROM {case.aggregates}
         WHERE start > statement_timestamp() - interval '1 day' AND backend = %(backend)s AND interrupted > 0
         GROUP BY function ORDER BY n DESC LIMIT 20""")
     if found:
-        what = listed([f"{row.function} {row.n} times" for row in found])
+        what = format_list([f"{row.function} {row.n} times" for row in found])
         yield INTERRUPTED.seen(f"in the last day {what}", drain=case.options.drain_seconds)

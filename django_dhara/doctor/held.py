@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.doctor import queues
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, span
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
 from django_dhara.stats import held_problems
 from django_dhara.stats.held_problems import HeldProblem
 
@@ -25,20 +25,20 @@ UNKNOWN_LIMIT = ProblemType(
     "The workers run different code. Workers of the first release of django_dhara never start a held task.",
     "Deploy this code to the workers of the queue {queue}.",
 )  # fmt: skip
-BEHIND = ProblemType(
+LIMIT_BACKLOG = ProblemType(
     "dhara.D102", Severity.WARNING,
     "Tasks have waited under a limit for more than an hour",
     "They arrive faster than the limit lets them start, hanging tasks hold its slots, or all workers are busy.",
     "In the admin, open the limits of {function}, and see which tasks hold the slots.\n"
     "Raise the number there. If the limits are not reached, start more workers.",
 )  # fmt: skip
-FORGOTTEN = ProblemType(
+FORGOTTEN_PAUSE = ProblemType(
     "dhara.D103", Severity.WARNING,
     "A function or a limit has been paused for more than an hour",
     "Tasks are waiting, and the pause has no end time. It survives restarts and deployments.",
     "manage.py dhara_resume --backend {backend} {subject}",
 )  # fmt: skip
-BEHIND_DEAD = ProblemType(
+UPSTREAM_DEAD = ProblemType(
     "dhara.D104", Severity.WARNING,
     "Tasks are waiting for dead tasks",
     "Their flows cannot continue. When the retention period of the dead tasks ends, the waiting tasks are canceled.",
@@ -47,29 +47,31 @@ BEHIND_DEAD = ProblemType(
 _PROBLEM_TYPES = {
     "held_unserved": NOT_SERVED,
     "limit_unknown": UNKNOWN_LIMIT,
-    "line_behind": BEHIND,
-    "pause_forgotten": FORGOTTEN,
-    "upstream_dead": BEHIND_DEAD,
+    "line_behind": LIMIT_BACKLOG,
+    "pause_forgotten": FORGOTTEN_PAUSE,
+    "upstream_dead": UPSTREAM_DEAD,
 }
 
 
-def held_tasks(case: BackendContext) -> Iterator[Finding]:
-    if not can_hold(case.case.execute):
+def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
+    if not supports_held_tasks(case.case.execute):
         return
-    found, now = held_problems.of_backend(case.case.execute, case.alias), case.case.row("SELECT now()").now
+    found, now = held_problems.read_held_summary(case.case.execute, case.alias), case.case.row("SELECT now()").now
     yield from (
-        _finding(seen, now) for seen in held_problems.holdups(found, now, case.serves) if seen.reason in _PROBLEM_TYPES
+        _build_finding(seen, now)
+        for seen in held_problems.find_held_problems(found, now, case.serves)
+        if seen.reason in _PROBLEM_TYPES
     )
     due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
     for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
-        what = f"{queue} has been paused for {span(case.paused[queue])}, and has held tasks that are due"
+        what = f"{queue} has been paused for {format_duration(case.paused[queue])}, and has held tasks that are due"
         yield queues.PAUSED.seen(what, queue=queue, backend=case.alias)
 
 
-def _finding(seen: HeldProblem, now: datetime) -> Finding:
+def _build_finding(seen: HeldProblem, now: datetime) -> Finding:
     name, depth = seen.limit or seen.function or seen.queue, seen.depth
     seconds = (now - (depth.since or now)).total_seconds()
-    what = f"{name}, for {span(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
+    what = f"{name}, for {format_duration(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
     details = {"backend": seen.backend, "queue": seen.queue, "function": seen.function, "limit": seen.limit}
     if seen.reason == "pause_forgotten":
         details["subject"] = shlex.join(["--limit" if seen.limit else "--function", name])

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.doctor.context import LANES, BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed, span
-from django_dhara.lifecycle.suspicion import is_cleared
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
+from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.limits import claimer
 from django_dhara.models import SUSPECTED, WAITING
 from django_dhara.stats.rules import failure_level
 from django_dhara.tasks import registry
-from django_dhara.worker.maintenance import retention
+from django_dhara.worker.maintenance import get_retention_periods
 
 UNKNOWN_FUNCTION = ProblemType(
     "dhara.D080", Severity.WARNING,
@@ -24,7 +24,7 @@ UNKNOWN_FUNCTION = ProblemType(
     "Otherwise deploy the code that has the function, or cancel the tasks in the admin: {functions}.",
 )  # fmt: skip
 #: The functions found in a sample of waiting tasks: the first of each queue and priority, the newest, and the suspects.
-_FUNCTIONS = f"""
+_SAMPLE_FUNCTIONS_SQL = f"""
 WITH RECURSIVE {LANES}
 SELECT function, count(*)::int AS n FROM (
     SELECT waiting.function FROM (SELECT queue, priority FROM lane LIMIT 200) AS lane CROSS JOIN LATERAL (
@@ -41,17 +41,17 @@ SELECT function, count(*)::int AS n FROM (
 """
 
 
-def unknown_functions(case: BackendContext) -> Iterator[Finding]:
+def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
     unknown = {}
-    lanes = claimer.lanes(case.case.execute, case.alias) if can_hold(case.case.execute) else {}
-    for function in sorted({each.function for each in (*case.rows(_FUNCTIONS), *lanes)}):
+    lanes = claimer.waiting_lanes(case.case.execute, case.alias) if supports_held_tasks(case.case.execute) else {}
+    for function in sorted({each.function for each in (*case.rows(_SAMPLE_FUNCTIONS_SQL), *lanes)}):
         try:
             registry.resolve(function)
         except Exception as error:  # importing a module can raise anything
             unknown[function] = " ".join(str(error).split())
     if unknown:
-        what = listed([f"{path} ({reason})" for path, reason in unknown.items()])
-        yield UNKNOWN_FUNCTION.seen(f"in a sample of waiting tasks: {what}", functions=listed(list(unknown)))
+        what = format_list([f"{path} ({reason})" for path, reason in unknown.items()])
+        yield UNKNOWN_FUNCTION.seen(f"in a sample of waiting tasks: {what}", functions=format_list(list(unknown)))
 
 
 NOT_SERVED = ProblemType(
@@ -63,10 +63,12 @@ NOT_SERVED = ProblemType(
 )  # fmt: skip
 
 
-def unserved_queues(case: BackendContext) -> Iterator[Finding]:
+def check_unserved_queues(case: BackendContext) -> Iterator[Finding]:
     waits = case.late_queues(are_served=False)
     if waits and case.alive:
-        what = listed([f"{queue} (its oldest ready task has waited for {span(waits[queue])})" for queue in waits])
+        what = format_list(
+            [f"{queue} (its oldest ready task has waited for {format_duration(waits[queue])})" for queue in waits]
+        )
         yield NOT_SERVED.seen(what, backend=case.alias, queues=",".join(waits))
 
 
@@ -78,9 +80,9 @@ PAUSED = ProblemType(
 )  # fmt: skip
 
 
-def paused_queues(case: BackendContext) -> Iterator[Finding]:
+def check_paused_queues(case: BackendContext) -> Iterator[Finding]:
     for queue in sorted(case.paused.keys() & case.ready_queues.keys()):
-        paused, waits = span(case.paused[queue]), span(case.ready_queues[queue])
+        paused, waits = format_duration(case.paused[queue]), format_duration(case.ready_queues[queue])
         what = f"{queue} has been paused for {paused}, and its oldest ready task has waited for {waits}"
         yield PAUSED.seen(what, queue=queue, backend=case.alias)
 
@@ -94,9 +96,9 @@ BACKLOG = ProblemType(
 )  # fmt: skip
 
 
-def backlog(case: BackendContext) -> Iterator[Finding]:
+def check_backlog(case: BackendContext) -> Iterator[Finding]:
     for queue, seconds in case.late_queues(are_served=True).items():
-        what = f"the oldest ready task of {queue} has waited for {span(seconds)}"
+        what = f"the oldest ready task of {queue} has waited for {format_duration(seconds)}"
         yield BACKLOG.seen(what, queue=queue, seconds=seconds)
 
 
@@ -111,14 +113,14 @@ SUSPECTS = ProblemType(
 )  # fmt: skip
 
 
-def suspects(case: BackendContext) -> Iterator[Finding]:
+def check_suspects(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, count(*)::int AS n FROM (
             SELECT function FROM dhara_task
-            WHERE backend = %(backend)s AND {SUSPECTED} AND NOT {is_cleared("dhara_task")} LIMIT 1000
+            WHERE backend = %(backend)s AND {SUSPECTED} AND NOT {is_cleared_sql("dhara_task")} LIMIT 1000
         ) AS suspect GROUP BY function ORDER BY n DESC""")
     if found:
-        yield SUSPECTS.seen(listed([f"{row.n} of {row.function}" for row in found]))
+        yield SUSPECTS.seen(format_list([f"{row.n} of {row.function}" for row in found]))
 
 
 DEAD_GROWING = ProblemType(
@@ -135,7 +137,7 @@ DEAD_GROWING = ProblemType(
 )  # fmt: skip
 
 
-def dead_letters(case: BackendContext) -> Iterator[Finding]:
+def check_dead_letters(case: BackendContext) -> Iterator[Finding]:
     [row] = case.rows(f"""
         SELECT coalesce(sum(dead) FILTER (WHERE start > statement_timestamp() - interval '1 hour'), 0)::int AS now,
                coalesce(sum(dead) FILTER (WHERE start <= statement_timestamp() - interval '1 hour'), 0)::int AS before
@@ -147,22 +149,22 @@ def dead_letters(case: BackendContext) -> Iterator[Finding]:
         yield DEAD_GROWING.seen(what, backend=case.alias, now=row.now)
 
 
-_READ_ERRORS = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
+_FAILING_REMEDY = "In the admin, read the errors of {function}. You can pause the function while you fix the cause."
 MOSTLY_FAILING = ProblemType(
     "dhara.D088", Severity.ERROR,
     "At least half of the runs of a function fail",
     "Its work is delayed, and its tasks are DEAD when they have used up their attempts.",
-    _READ_ERRORS,
+    _FAILING_REMEDY,
 )  # fmt: skip
 OFTEN_FAILING = ProblemType(
     "dhara.D089", Severity.WARNING,
     "At least a tenth of the runs of a function fail",
     "Its work is delayed by retries.",
-    _READ_ERRORS,
+    _FAILING_REMEDY,
 )  # fmt: skip
 
 
-def failing_functions(case: BackendContext) -> Iterator[Finding]:
+def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
     found = case.rows(f"""
         SELECT function, sum(failed)::int AS failed, sum(completed)::int AS completed FROM {case.aggregates}
         WHERE backend = %(backend)s AND start > statement_timestamp() - interval '5 minutes'
@@ -182,7 +184,7 @@ NOT_RESCUED = ProblemType(
 )  # fmt: skip
 
 
-def abandoned_runs(case: BackendContext) -> Iterator[Finding]:
+def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
     allowed = case.options.lease_seconds + 2 * case.options.sweep_seconds
     [row] = case.rows(
         """
@@ -193,7 +195,9 @@ def abandoned_runs(case: BackendContext) -> Iterator[Finding]:
         allowed=allowed,
     )
     if row.n:
-        yield NOT_RESCUED.seen(f"{row.n} runs; the first lease expired {span(row.seconds)} ago", backend=case.alias)
+        yield NOT_RESCUED.seen(
+            f"{row.n} runs; the first lease expired {format_duration(row.seconds)} ago", backend=case.alias
+        )
 
 
 NOT_PRUNED = ProblemType(
@@ -205,13 +209,13 @@ NOT_PRUNED = ProblemType(
 )  # fmt: skip
 
 
-def old_tasks(case: BackendContext) -> Iterator[Finding]:
+def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
     """Finished tasks that should have been deleted a day ago.
 
     Tasks with an idempotency key may be kept for longer. The query does not tell them apart, so it allows all tasks the
     longer time.
     """
-    for state, seconds in retention(case.options):
+    for state, seconds in get_retention_periods(case.options):
         longest = max(seconds, case.options.retain_keyed_seconds) + 86_400
         found = case.rows(
             """
@@ -225,6 +229,6 @@ def old_tasks(case: BackendContext) -> Iterator[Finding]:
             longest=longest,
         )
         for row in found:
-            limit = span(longest - 86_400)
-            what = f"a {state.value} task is {span(row.age)} old, and should have been deleted after {limit}"
+            limit = format_duration(longest - 86_400)
+            what = f"a {state.value} task is {format_duration(row.age)} old, and should have been deleted after {limit}"
             yield NOT_PRUNED.seen(what, backend=case.alias)

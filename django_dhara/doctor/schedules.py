@@ -9,42 +9,47 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity
 from django_dhara.stats import schedules
 from django_dhara.stats.schedules import ScheduleProblem
 
-_SLOTS = "Its tasks do not start. Slots that were missed run late, as far as the schedule allows it."
+_LATE_CONSEQUENCE = "Its tasks do not start. Slots that were missed run late, as far as the schedule allows it."
 NO_WORKER = ProblemType(
     "dhara.D090", Severity.ERROR,
     "A schedule is late, and no worker is alive",
-    _SLOTS,
+    _LATE_CONSEQUENCE,
     "manage.py dhara_worker --backend {backend}",
 )  # fmt: skip
 NO_FUNCTION = ProblemType(
     "dhara.D091", Severity.ERROR,
     "A schedule is late, and this code does not have its function",
-    _SLOTS,
+    _LATE_CONSEQUENCE,
     "If {function} was renamed or moved, add that path to @task(aliases=[...]) "
     "(docs/tasks.md#rename-or-move-a-function).\n"
     "Otherwise deploy the code that has the function, or remove the schedule:\n"
     "django_dhara.schedules.remove({name!r}, backend={backend!r})",
 )  # fmt: skip
-NOT_TAKEN = ProblemType(
+LATE_WITH_WORKERS = ProblemType(
     "dhara.D092", Severity.ERROR,
     "A schedule is late, though workers are alive",
-    f"{_SLOTS} The workers may be running code that does not have the function.",
+    f"{_LATE_CONSEQUENCE} The workers may be running code that does not have the function.",
     "Deploy this code to the workers, and read their logs.",
 )  # fmt: skip
 FAILED = ProblemType(
     "dhara.D096", Severity.ERROR,
     "A schedule is late because a worker could not start it",
-    f"{_SLOTS} The worker may lack its time zone, or its stored options may no longer fit the function.",
+    f"{_LATE_CONSEQUENCE} The worker may lack its time zone, or its stored options may no longer fit the function.",
     "Search the workers' logs for the event schedule.broken, which gives the reason.",
 )  # fmt: skip
-_LATE = {"no_worker": NO_WORKER, "failed": FAILED, "no_function": NO_FUNCTION, "workers": NOT_TAKEN}
+_PROBLEM_TYPE_BY_CAUSE = {
+    "no_worker": NO_WORKER,
+    "failed": FAILED,
+    "no_function": NO_FUNCTION,
+    "workers": LATE_WITH_WORKERS,
+}
 
 
-def late_schedules(case: BackendContext) -> Iterator[Finding]:
+def check_late_schedules(case: BackendContext) -> Iterator[Finding]:
     served = {case.alias} if case.claiming else set[str]()
-    for found in _troubled(case, "late"):
-        trouble = _LATE[schedules.cause(found, served)]
-        yield trouble.seen(_named(found), function=found.function, name=found.name, backend=case.alias)
+    for found in _schedule_problems(case, "late"):
+        problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(found, served)]
+        yield problem_type.seen(_describe_problem(found), function=found.function, name=found.name, backend=case.alias)
 
 
 SKIPPING = ProblemType(
@@ -56,9 +61,9 @@ SKIPPING = ProblemType(
 )  # fmt: skip
 
 
-def skipping_schedules(case: BackendContext) -> Iterator[Finding]:
-    for found in _troubled(case, "skipping"):
-        what = f"{_named(found)}, {found.skipped} in a row"
+def check_skipping_schedules(case: BackendContext) -> Iterator[Finding]:
+    for found in _schedule_problems(case, "skipping"):
+        what = f"{_describe_problem(found)}, {found.skipped} in a row"
         yield SKIPPING.seen(what, function=found.function, skipped=found.skipped)
 
 
@@ -70,12 +75,12 @@ DEAD = ProblemType(
 )  # fmt: skip
 
 
-def dead_schedules(case: BackendContext) -> Iterator[Finding]:
-    for found in _troubled(case, "dead"):
-        yield DEAD.seen(_named(found), function=found.function, number=found.number)
+def check_dead_schedules(case: BackendContext) -> Iterator[Finding]:
+    for found in _schedule_problems(case, "dead"):
+        yield DEAD.seen(_describe_problem(found), function=found.function, number=found.number)
 
 
-UNHEARD = ProblemType(
+NO_SUBSCRIBERS = ProblemType(
     "dhara.D095", Severity.INFO,
     "A topic has no subscribers",
     "An event was published in the last day, but it created no task. The topic's name may be misspelled.",
@@ -83,18 +88,18 @@ UNHEARD = ProblemType(
 )  # fmt: skip
 
 
-def unheard_topics(case: BackendContext) -> Iterator[Finding]:
+def check_unsubscribed_topics(case: BackendContext) -> Iterator[Finding]:
     if _has_tables(case):
-        for found in schedules.unheard(case.case.execute, case.alias):
-            yield UNHEARD.seen(found.topic, topic=found.topic)
+        for found in schedules.find_unsubscribed_topics(case.case.execute, case.alias):
+            yield NO_SUBSCRIBERS.seen(found.topic, topic=found.topic)
 
 
-def _troubled(case: BackendContext, reason: str) -> list[ScheduleProblem]:
-    found = schedules.troubled(case.case.execute, case.alias) if _has_tables(case) else []
+def _schedule_problems(case: BackendContext, reason: str) -> list[ScheduleProblem]:
+    found = schedules.find_schedule_problems(case.case.execute, case.alias) if _has_tables(case) else []
     return [each for each in found if each.reason == reason]
 
 
-def _named(found: ScheduleProblem) -> str:
+def _describe_problem(found: ScheduleProblem) -> str:
     more = f" and {found.number - 1} more" if found.number > 1 else ""
     return f"{found.name}{more} ({found.function})"
 

@@ -9,11 +9,11 @@ from django.apps import apps
 from django.db import connections, models
 
 from django_dhara.doctor.context import DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, listed
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_list
 from django_dhara.worker.registration import REQUIRED_MIGRATION
 
 #: SQL for the OIDs of the models' tables. A missing table gives NULL.
-_OURS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
+_TABLE_OIDS = "(SELECT to_regclass(quote_ident(name)) FROM unnest(%(tables)s::text[]) AS name)"
 
 REQUIRED_UNAPPLIED = ProblemType(
     "dhara.D030", Severity.ERROR,
@@ -29,13 +29,13 @@ UNAPPLIED = ProblemType(
 )  # fmt: skip
 
 
-def applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
+def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
     missing = case.unapplied
     waited_for = [name for name in missing if name <= REQUIRED_MIGRATION]
     if waited_for:
-        yield REQUIRED_UNAPPLIED.seen(f"{listed(missing)} not applied", database=case.database, migrations=missing)
+        yield REQUIRED_UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
     elif missing:
-        yield UNAPPLIED.seen(f"{listed(missing)} not applied", database=case.database, migrations=missing)
+        yield UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
 
 
 COLUMN_MISSING = ProblemType(
@@ -50,14 +50,14 @@ COLUMN_TYPE = COLUMN_NULL = COLUMN_LOOSE = COLUMN_MISSING
 _COLUMNS = f"""
 SELECT relname AS table, attname AS name, attnotnull AND NOT atthasdef AND attidentity = '' AS is_required
 FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid
-WHERE attrelid IN {_OURS} AND attnum > 0 AND NOT attisdropped
+WHERE attrelid IN {_TABLE_OIDS} AND attnum > 0 AND NOT attisdropped
 """
 
 
-def columns(case: DatabaseContext) -> Iterator[Finding]:
-    found = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_tables())}
+def check_columns(case: DatabaseContext) -> Iterator[Finding]:
+    found = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_table_names())}
     tables, editor = {table for table, _ in found}, connections[case.database].schema_editor()
-    for model in _models():
+    for model in _managed_models():
         table = model._meta.db_table  # noqa: SLF001
         if table not in tables:
             do = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
@@ -66,17 +66,19 @@ def columns(case: DatabaseContext) -> Iterator[Finding]:
         for field in model._meta.local_concrete_fields:  # noqa: SLF001
             if (table, field.column) not in found:
                 definition, values = editor.column_sql(model, field)
-                command = _command(editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values)
+                command = _format_statement(
+                    editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values
+                )
                 yield COLUMN_MISSING.seen(f"{table}.{field.column} does not exist", command=command, table=table)
 
 
-def _command(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
+def _format_statement(editor: Any, statement: object, values: Iterable[Any] | None = None) -> str:
     """Format a schema editor's statement as text. The editor's own formatting would need Django's connection."""
     text = str(statement)
     return (text % tuple(map(editor.quote_value, values)) if values else text).replace('"', "") + ";"
 
 
-FOREIGN_COLUMN = ProblemType(
+EXTRA_COLUMN = ProblemType(
     "dhara.D036", Severity.ERROR,
     "An additional column requires a value",
     "It is NOT NULL and has no default. The inserts of django_dhara do not set it, so they fail.",
@@ -85,11 +87,11 @@ FOREIGN_COLUMN = ProblemType(
 )  # fmt: skip
 
 
-def foreign_columns(case: DatabaseContext) -> Iterator[Finding]:
-    ours = {(model._meta.db_table, field.column) for model in _models() for field in model._meta.local_fields}  # noqa: SLF001
-    for row in case.rows(_COLUMNS, tables=_tables()):
+def check_extra_columns(case: DatabaseContext) -> Iterator[Finding]:
+    ours = {(model._meta.db_table, field.column) for model in _managed_models() for field in model._meta.local_fields}  # noqa: SLF001
+    for row in case.rows(_COLUMNS, tables=_table_names()):
         if row.is_required and (row.table, row.name) not in ours:
-            yield FOREIGN_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
+            yield EXTRA_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
 INDEX_MISSING = ProblemType(
@@ -107,7 +109,7 @@ INDEX_INVALID = ProblemType(
 )  # fmt: skip
 #: An alias kept for compatibility with 0.1.0, which also compared index definitions.
 INDEX_OTHER = INDEX_MISSING
-INDEX_FOREIGN = ProblemType(
+EXTRA_INDEX = ProblemType(
     "dhara.D040", Severity.INFO,
     "The task table has an additional index",
     "Each task adds at least one entry to it, and vacuum reads it. If it contains lease_until, each renewal of a "
@@ -119,29 +121,29 @@ _INDEXES = f"""
 SELECT relation.relname AS table, index.relname AS name, indisvalid AND indisready AS is_valid,
        pg_get_indexdef(index.oid) AS definition
 FROM pg_index JOIN pg_class AS index ON index.oid = indexrelid JOIN pg_class AS relation ON relation.oid = indrelid
-WHERE indrelid IN {_OURS}
+WHERE indrelid IN {_TABLE_OIDS}
 ORDER BY index.relname
 """
 
 
-def indexes(case: DatabaseContext) -> Iterator[Finding]:
-    found, editor = case.rows(_INDEXES, tables=_tables()), connections[case.database].schema_editor()
-    there, ours = {row.name for row in found}, set[str]()
-    for model in _existing(case):
-        for name, command in _wanted_indexes(editor, model):
+def check_indexes(case: DatabaseContext) -> Iterator[Finding]:
+    found, editor = case.rows(_INDEXES, tables=_table_names()), connections[case.database].schema_editor()
+    existing, ours = {row.name for row in found}, set[str]()
+    for model in _models_with_tables(case):
+        for name, command in _expected_indexes(editor, model):
             ours.add(name)
-            if name not in there:
+            if name not in existing:
                 what = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
-                yield INDEX_MISSING.seen(what, name=name, command=_command(editor, command))
+                yield INDEX_MISSING.seen(what, name=name, command=_format_statement(editor, command))
     for row in found:
         if not row.is_valid:
             do = f"{'REINDEX' if row.name in ours else 'DROP'} INDEX CONCURRENTLY {row.name};"
             yield INDEX_INVALID.seen(f"{row.name} on {row.table} is invalid", command=do, name=row.name)
         elif row.table == "dhara_task" and row.name not in ours:
-            yield INDEX_FOREIGN.seen(row.definition, name=row.name)
+            yield EXTRA_INDEX.seen(row.definition, name=row.name)
 
 
-def _wanted_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
+def _expected_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
     """The names of a model's indexes, and the commands that create them."""
     meta = model._meta  # noqa: SLF001
     for index in meta.indexes:
@@ -172,26 +174,26 @@ NOT_VALID = ProblemType(
 )  # fmt: skip
 
 
-def constraints(case: DatabaseContext) -> Iterator[Finding]:
+def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         f"""
         SELECT conname AS name, relname AS table, convalidated AS is_valid
         FROM pg_constraint JOIN pg_class ON pg_class.oid = conrelid
-        WHERE contype IN ('c', 'f', 'n') AND conrelid IN {_OURS}""",
-        tables=_tables(),
+        WHERE contype IN ('c', 'f', 'n') AND conrelid IN {_TABLE_OIDS}""",
+        tables=_table_names(),
     )
     names, editor = {row.name for row in found}, connections[case.database].schema_editor()
-    for model in _existing(case):
+    for model in _models_with_tables(case):
         for one in model._meta.constraints:  # noqa: SLF001
             if isinstance(one, models.CheckConstraint) and one.name not in names:
                 what = f"{model._meta.db_table} has no {one.name}"  # noqa: SLF001
-                yield CONSTRAINT_MISSING.seen(what, command=_command(editor, one.create_sql(model, editor)))
+                yield CONSTRAINT_MISSING.seen(what, command=_format_statement(editor, one.create_sql(model, editor)))
     for row in found:
         if not row.is_valid:
             yield NOT_VALID.seen(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
 
 
-OPTIONS_LOST = ProblemType(
+BAD_STORAGE_PARAMETERS = ProblemType(
     "dhara.D043", Severity.WARNING,
     "Storage settings of a table are missing or too high",
     "With free space on each page, the new version of a row stays next to the old one. With an early vacuum, there "
@@ -219,24 +221,24 @@ STORAGE: dict[str, dict[str, float]] = {
 }  # fmt: skip
 
 
-def storage(case: DatabaseContext) -> Iterator[Finding]:
+def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         f"""
         SELECT relname AS table, option_name AS name, option_value AS value
         FROM pg_class LEFT JOIN LATERAL pg_options_to_table(reloptions) ON true
-        WHERE oid IN {_OURS}""",
-        tables=_tables(),
+        WHERE oid IN {_TABLE_OIDS}""",
+        tables=_table_names(),
     )
-    has = {(row.table, row.name): row.value for row in found}
+    actual = {(row.table, row.name): row.value for row in found}
     for table in sorted({row.table for row in found}):
-        if has.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
+        if actual.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
             yield TABLE_AUTOVACUUM.seen(f"autovacuum_enabled is off for {table}", table=table)
         wanted = STORAGE.get(table, {})
-        lost = {name: value for name, value in wanted.items() if float(has.get((table, name)) or "inf") > value}
+        lost = {name: value for name, value in wanted.items() if float(actual.get((table, name)) or "inf") > value}
         if lost:
-            what = listed([f"{name} is {has.get((table, name)) or 'not set'}" for name in lost])
+            what = format_list([f"{name} is {actual.get((table, name)) or 'not set'}" for name in lost])
             settings = ", ".join(f"{name} = {value}" for name, value in lost.items())
-            yield OPTIONS_LOST.seen(f"{table}: {what}", table=table, wanted=settings)
+            yield BAD_STORAGE_PARAMETERS.seen(f"{table}: {what}", table=table, wanted=settings)
 
 
 UNLOGGED = ProblemType(
@@ -252,7 +254,7 @@ ROW_SECURITY = ProblemType(
     "Connect as the owner of the table, or turn row security off:\n"
     "ALTER TABLE {table} DISABLE ROW LEVEL SECURITY;",
 )  # fmt: skip
-NO_RIGHTS = ProblemType(
+MISSING_PRIVILEGES = ProblemType(
     "dhara.D047", Severity.ERROR,
     "This role lacks privileges on a table",
     "Statements fail with a permission error: enqueues in the site, claims in workers.",
@@ -279,24 +281,24 @@ SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_activ
        has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'INSERT')
            AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE') AS may,
        quote_ident(current_user) AS role
-FROM pg_class WHERE oid IN {_OURS}
+FROM pg_class WHERE oid IN {_TABLE_OIDS}
 ORDER BY relname
 """
 
 
-def tables(case: DatabaseContext) -> Iterator[Finding]:
-    for row in case.rows(_TABLES, tables=_tables()):
+def check_table_properties(case: DatabaseContext) -> Iterator[Finding]:
+    for row in case.rows(_TABLES, tables=_table_names()):
         if row.is_unlogged:
             yield UNLOGGED.seen(f"{row.table} is UNLOGGED", table=row.table)
         if row.hides:
             yield ROW_SECURITY.seen(f"row security is on for {row.table} and applies to {row.role}", table=row.table)
         if not row.may:
-            yield NO_RIGHTS.seen(
+            yield MISSING_PRIVILEGES.seen(
                 f"{row.role} lacks permission to read and write {row.table}", table=row.table, role=row.role
             )
 
 
-def attachments(case: DatabaseContext) -> Iterator[Finding]:
+def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
     """Report foreign keys that refer to the task table, and triggers on that table."""
     keys = "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
     for row in case.rows(f"{keys} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
@@ -307,16 +309,16 @@ def attachments(case: DatabaseContext) -> Iterator[Finding]:
         yield TRIGGER.seen(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 
-def _existing(case: DatabaseContext) -> list[Any]:
+def _models_with_tables(case: DatabaseContext) -> list[Any]:
     """The models whose tables exist."""
-    found = case.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_OURS}", tables=_tables())
+    found = case.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_TABLE_OIDS}", tables=_table_names())
     names = {row.name for row in found}
-    return [model for model in _models() if model._meta.db_table in names]  # noqa: SLF001
+    return [model for model in _managed_models() if model._meta.db_table in names]  # noqa: SLF001
 
 
-def _models() -> list[Any]:
+def _managed_models() -> list[Any]:
     return [model for model in apps.get_app_config("dhara").get_models() if model._meta.managed]  # noqa: SLF001
 
 
-def _tables() -> list[str]:
-    return [model._meta.db_table for model in _models()]  # noqa: SLF001
+def _table_names() -> list[str]:
+    return [model._meta.db_table for model in _managed_models()]  # noqa: SLF001

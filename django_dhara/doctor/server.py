@@ -15,7 +15,7 @@ from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, span
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
 from django_dhara.tasks import registry
 
 #: The last day of support for each version, from postgresql.org/support/versioning.
@@ -29,7 +29,7 @@ SESSIONS_HIDDEN = ProblemType(
 )  # fmt: skip
 
 
-def role_sees_all(case: DatabaseContext) -> Iterator[Finding]:
+def check_session_visibility(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""
         SELECT current_user AS role, quote_ident(current_user) AS quoted,
                pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') AS may""")
@@ -51,7 +51,7 @@ END_OF_LIFE_PASSED = ProblemType(
 )  # fmt: skip
 
 
-def version(case: DatabaseContext) -> Iterator[Finding]:
+def check_server_version(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""SELECT current_setting('server_version') AS text, current_date AS today,
                              current_setting('server_version_num')::int / 10000 AS major""")
     ends = END_OF_LIFE.get(row.major)
@@ -68,7 +68,7 @@ NOT_DURABLE = ProblemType(
     "ALTER SYSTEM SET {name} = on;\n"
     "SELECT pg_reload_conf();",
 )  # fmt: skip
-ASYNCHRONOUS = ProblemType(
+ASYNC_COMMIT = ProblemType(
     "dhara.D013", Severity.WARNING,
     "A server crash can lose enqueued tasks",
     "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the last half "
@@ -77,12 +77,12 @@ ASYNCHRONOUS = ProblemType(
 )  # fmt: skip
 
 
-def durability(case: DatabaseContext) -> Iterator[Finding]:
+def check_durability(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("fsync", "full_page_writes"):
         if case.settings[name] == "off":
             yield NOT_DURABLE.seen(f"{name} is off", name=name)
     if case.settings["synchronous_commit"] == "off":
-        yield ASYNCHRONOUS.seen("synchronous_commit is off", undo=undo(case, "synchronous_commit"))
+        yield ASYNC_COMMIT.seen("synchronous_commit is off", undo=reset_instructions(case, "synchronous_commit"))
 
 
 AUTOVACUUM_OFF = ProblemType(
@@ -93,10 +93,10 @@ AUTOVACUUM_OFF = ProblemType(
 )  # fmt: skip
 
 
-def autovacuum(case: DatabaseContext) -> Iterator[Finding]:
+def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
     for name, why in (("autovacuum", ""), ("track_counts", ", without which autovacuum never starts")):
         if case.settings[name] == "off":
-            yield AUTOVACUUM_OFF.seen(f"{name} is off{why}", name=name, undo=undo(case, name))
+            yield AUTOVACUUM_OFF.seen(f"{name} is off{why}", name=name, undo=reset_instructions(case, name))
 
 
 ISOLATION = ProblemType(
@@ -109,11 +109,11 @@ ISOLATION = ProblemType(
 )  # fmt: skip
 
 
-def isolation(case: DatabaseContext) -> Iterator[Finding]:
+def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
     level = case.settings["default_transaction_isolation"]
     if level in ("repeatable read", "serializable"):
-        undone = undo(case, "default_transaction_isolation")
-        yield ISOLATION.seen(f"default_transaction_isolation is '{level}'", undo=undone)
+        instructions = reset_instructions(case, "default_transaction_isolation")
+        yield ISOLATION.seen(f"default_transaction_isolation is '{level}'", undo=instructions)
 
 
 SHORT_TIMEOUT = ProblemType(
@@ -125,11 +125,11 @@ SHORT_TIMEOUT = ProblemType(
 )  # fmt: skip
 
 
-def timeouts(case: DatabaseContext) -> Iterator[Finding]:
+def check_short_timeouts(case: DatabaseContext) -> Iterator[Finding]:
     for name in ("statement_timeout", "lock_timeout"):
         value = float(case.settings[name])
         if 0 < value < case.limits.timeout_ms:
-            yield SHORT_TIMEOUT.seen(f"{name} is {value:g} ms", name=name, undo=undo(case, name))
+            yield SHORT_TIMEOUT.seen(f"{name} is {value:g} ms", name=name, undo=reset_instructions(case, name))
 
 
 ENDS_SESSIONS = ProblemType(
@@ -142,21 +142,26 @@ ENDS_SESSIONS = ProblemType(
 )  # fmt: skip
 
 
-def session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
+def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
     aliases = {backend.alias for backend in case.backends}
-    longest = max(_atomic_seconds(aliases), default=0.0)
+    longest = max(_atomic_timeouts(aliases), default=0.0)
     for name in ("transaction_timeout", "idle_in_transaction_session_timeout"):  # the first is new in PostgreSQL 17
         value = float(case.settings.get(name, 0)) / 1000
         if 0 < value < longest:
-            what = f"{name} is {span(value)}, and a function with atomic=True may take {span(longest)}"
-            yield ENDS_SESSIONS.seen(what, name=name, undo=undo(case, name))
+            what = (
+                f"{name} is {format_duration(value)}, "
+                f"and a function with atomic=True may take {format_duration(longest)}"
+            )
+            yield ENDS_SESSIONS.seen(what, name=name, undo=reset_instructions(case, name))
     value = float(case.settings["idle_session_timeout"]) / 1000
     if value and not case.session.is_pooled and any(backend.settings.notify for backend in case.backends):
-        what = f"idle_session_timeout is {span(value)}"
-        yield ENDS_SESSIONS.seen(what, name="idle_session_timeout", undo=undo(case, "idle_session_timeout"))
+        what = f"idle_session_timeout is {format_duration(value)}"
+        yield ENDS_SESSIONS.seen(
+            what, name="idle_session_timeout", undo=reset_instructions(case, "idle_session_timeout")
+        )
 
 
-def _atomic_seconds(aliases: Collection[str]) -> Iterator[float]:
+def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
     """The timeouts of functions with atomic=True."""
     for path in registry.paths():
         task: Any = registry.known(path)
@@ -176,11 +181,11 @@ NO_IDLE_LIMIT = ProblemType(
 _LONGEST_IDLE_MS = 86_400_000
 
 
-def idle_limit(case: DatabaseContext) -> Iterator[Finding]:
+def check_idle_timeout(case: DatabaseContext) -> Iterator[Finding]:
     value = float(case.settings["idle_in_transaction_session_timeout"])
     if value == 0 or value > _LONGEST_IDLE_MS:
         name = case.row("SELECT quote_ident(current_database()) AS name").name
-        limit = span(value / 1000) if value else "0 (no limit)"
+        limit = format_duration(value / 1000) if value else "0 (no limit)"
         yield NO_IDLE_LIMIT.seen(f"idle_in_transaction_session_timeout is {limit}", database=name)
 
 
@@ -223,13 +228,13 @@ SELECT 'the connection limit of database ' || datname, datconnlimit,
        (SELECT count(*) FROM session WHERE session.datname = current_database())::int FROM pg_database
 WHERE datname = current_database() AND datconnlimit >= 0
 """
-_WANTED_BY_WORKERS = """
+_WORKER_CONNECTIONS_SQL = """
 SELECT coalesce(sum(concurrency + 3), 0)::int AS wanted, count(*)::int AS workers FROM dhara_worker
 WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => lease_seconds)
 """
 
 
-def connection_count(case: DatabaseContext) -> Iterator[Finding]:
+def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         return  # only the pooler connects to the server
     for row in case.rows(_CONNECTIONS):
@@ -237,7 +242,7 @@ def connection_count(case: DatabaseContext) -> Iterator[Finding]:
             what = f"{row.used} of {row.most} connections are used ({row.name})"
             yield CONNECTIONS_USED.seen(what, used=row.used, most=row.most)
         if case.has_table:
-            workers = case.row(_WANTED_BY_WORKERS)
+            workers = case.row(_WORKER_CONNECTIONS_SQL)
             if workers.wanted > row.most:
                 what = f"{workers.workers} workers may open {workers.wanted} connections, of {row.most} ({row.name})"
                 yield FEW_CONNECTIONS.seen(what, wanted=workers.wanted + 20, most=row.most)
@@ -253,7 +258,7 @@ POOLED = ProblemType(
 )  # fmt: skip
 
 
-def pooler(case: DatabaseContext) -> Iterator[Finding]:
+def check_pooler(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         yield POOLED.seen("the server's process id differs from the one reported when connecting")
 
@@ -273,7 +278,7 @@ CANNOT_LISTEN = ProblemType(
 )  # fmt: skip
 
 
-def wake_ups(case: BackendContext) -> Iterator[Finding]:
+def check_notifications(case: BackendContext) -> Iterator[Finding]:
     """Send a notification from another session and wait for it, as workers do."""
     options = case.options
     if not options.notify:
@@ -281,7 +286,9 @@ def wake_ups(case: BackendContext) -> Iterator[Finding]:
     listening = Session(options.database, "dhara doctor", deadline_seconds=5.0, dsn=options.listen_dsn)
     try:
         listening.open()
-        if listening.shares_sessions(case.case.session) or not _receives(listening, case.case.session, case.alias):
+        if listening.shares_sessions(case.case.session) or not _receives_notification(
+            listening, case.case.session, case.alias
+        ):
             yield NO_NOTIFICATIONS.seen("a test notification did not arrive", backend=case.alias)
     except (Disconnected, Busy, psycopg.Error) as error:
         yield CANNOT_LISTEN.seen(" ".join(str(error).split()), backend=case.alias)
@@ -289,7 +296,7 @@ def wake_ups(case: BackendContext) -> Iterator[Finding]:
         listening.close()
 
 
-def _receives(listening: Session, other: Session, alias: str) -> bool:
+def _receives_notification(listening: Session, other: Session, alias: str) -> bool:
     listener = Listener(listening.raw, alias)
     listener.test(other)
     poll = select.poll()
@@ -316,7 +323,7 @@ NOTIFY_QUEUE = ProblemType(
 )  # fmt: skip
 
 
-def notification_queue(case: DatabaseContext) -> Iterator[Finding]:
+def check_notification_queue(case: DatabaseContext) -> Iterator[Finding]:
     usage = case.row("SELECT pg_notification_queue_usage() AS usage").usage
     if usage > case.limits.notify_share:
         yield NOTIFY_QUEUE.seen(f"{usage:.0%} of the notification queue is used", usage=usage)
@@ -333,21 +340,21 @@ SKEW = ProblemType(
 )  # fmt: skip
 
 
-def clock(case: DatabaseContext) -> Iterator[Finding]:
+def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
     sent, since = time(), monotonic()
     server = case.row("SELECT extract(epoch FROM clock_timestamp())::float8 AS now").now
     took = monotonic() - since
     skew = server - (sent + took / 2)
     if abs(skew) - took > case.limits.skew_seconds:
         way = "behind" if skew > 0 else "ahead of"
-        yield SKEW.seen(f"this machine is {span(abs(skew))} {way} the server", seconds=skew)
+        yield SKEW.seen(f"this machine is {format_duration(abs(skew))} {way} the server", seconds=skew)
 
 
-def undo(case: DatabaseContext, name: str) -> str:
+def reset_instructions(case: DatabaseContext, name: str) -> str:
     """Return how to reset a setting at the level where it was set: Django, a role, a database or the server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
-    made = case.rows(
+    overrides = case.rows(
         """
         SELECT CASE WHEN setrole = 0 THEN '' ELSE ' ROLE ' || quote_ident(pg_get_userbyid(setrole)) END AS role,
                CASE WHEN setdatabase = 0 THEN '' ELSE ' DATABASE ' || quote_ident(current_database()) END AS database
@@ -359,6 +366,6 @@ def undo(case: DatabaseContext, name: str) -> str:
         name=name,
     )
     commands = [
-        f"ALTER{row.role}{' IN' if row.role and row.database else ''}{row.database} RESET {name};" for row in made
+        f"ALTER{row.role}{' IN' if row.role and row.database else ''}{row.database} RESET {name};" for row in overrides
     ]
     return "\n".join(commands) or f"ALTER SYSTEM RESET {name};\nSELECT pg_reload_conf();"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django_dhara.doctor.context import DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, size, span
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_bytes, format_duration
 from django_dhara.models import WAITING
 
 DEAD_ROWS = ProblemType(
@@ -19,7 +19,7 @@ DEAD_ROWS = ProblemType(
     "ALTER SYSTEM SET autovacuum_max_workers = 6;\n"
     "ALTER SYSTEM SET autovacuum_vacuum_cost_limit = 2000;",
 )  # fmt: skip
-_DEAD = """
+_DEAD_ROWS_SQL = """
 WITH option AS (
     SELECT oid, coalesce(max(option_value) FILTER (WHERE option_name = 'autovacuum_vacuum_threshold'),
                          current_setting('autovacuum_vacuum_threshold'))::float8 AS threshold,
@@ -43,10 +43,10 @@ WHERE pg_table_is_visible(oid) ORDER BY 1
 """
 
 
-def dead_rows(case: DatabaseContext) -> Iterator[Finding]:
+def check_dead_rows(case: DatabaseContext) -> Iterator[Finding]:
     factor = case.limits.overdue_vacuums
-    for row in case.rows(_DEAD):
-        ago = "never" if row.ago is None else f"{span(row.ago)} ago"
+    for row in case.rows(_DEAD_ROWS_SQL):
+        ago = "never" if row.ago is None else f"{format_duration(row.ago)} ago"
         if row.dead > factor * row.due:
             what = f"{row.table} has {row.dead:,} dead rows and {row.live:,} live ones; last vacuum: {ago}"
             yield DEAD_ROWS.seen(what, table=row.table, dead=row.dead, live=row.live)
@@ -63,20 +63,20 @@ LARGE_INDEX = ProblemType(
     "REINDEX INDEX CONCURRENTLY dhara_task_ready;",
 )  # fmt: skip
 #: Ready tasks are counted only up to this number. If there are more, the index is never reported as too large.
-_COUNTED = 100_000
+_MAX_COUNTED_TASKS = 100_000
 
 
-def ready_index(case: DatabaseContext) -> Iterator[Finding]:
+def check_ready_index_size(case: DatabaseContext) -> Iterator[Finding]:
     bytes_ = case.row("SELECT coalesce(pg_relation_size(to_regclass('dhara_task_ready')), 0) AS bytes").bytes
     if bytes_ <= case.limits.small_index_bytes:
         return
-    most = int(min(bytes_ / case.limits.entry_bytes, _COUNTED)) + 1
+    most = int(min(bytes_ / case.limits.entry_bytes, _MAX_COUNTED_TASKS)) + 1
     waiting = case.row(
         f"SELECT count(*) AS n FROM (SELECT 1 FROM dhara_task WHERE {WAITING} LIMIT %(most)s) AS t",
         most=most,
     ).n
     if waiting < most:
-        yield LARGE_INDEX.seen(f"{size(bytes_)} for {waiting:,} waiting tasks", bytes=bytes_, waiting=waiting)
+        yield LARGE_INDEX.seen(f"{format_bytes(bytes_)} for {waiting:,} waiting tasks", bytes=bytes_, waiting=waiting)
 
 
 OLD_IDS = ProblemType(
@@ -88,7 +88,7 @@ OLD_IDS = ProblemType(
 )  # fmt: skip
 
 
-def transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
+def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows("""
         SELECT relname AS table, greatest(age(relfrozenxid), mxid_age(relminmxid)) AS age FROM pg_class
         WHERE relkind IN ('r', 't') AND relfrozenxid <> '0' AND pg_table_is_visible(oid) AND relname LIKE 'dhara\\_%%'
@@ -115,7 +115,7 @@ SNAPSHOT = ProblemType(
 )  # fmt: skip
 
 
-def snapshots(case: DatabaseContext) -> Iterator[Finding]:
+def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         """
         SELECT pid, coalesce(application_name, '') AS name, usename AS user, state, quote_ident(usename) AS role,
@@ -130,7 +130,7 @@ def snapshots(case: DatabaseContext) -> Iterator[Finding]:
     )
     for row in found:
         who = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
-        what = f"{who} has been in a transaction for {span(row.seconds)} ({row.age:,} transactions)"
+        what = f"{who} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
         yield SNAPSHOT.seen(what, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
@@ -144,7 +144,7 @@ PREPARED = ProblemType(
 )  # fmt: skip
 
 
-def prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
+def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
     found = case.rows(
         """
         SELECT gid, quote_literal(gid) AS quoted, owner,
@@ -156,7 +156,7 @@ def prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
         seconds=case.limits.held_seconds,
     )
     for row in found:
-        yield PREPARED.seen(f"{row.gid!r} of {row.owner}, prepared {span(row.seconds)} ago", name=row.quoted)
+        yield PREPARED.seen(f"{row.gid!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted)
 
 
 STANDBY = ProblemType(
@@ -179,7 +179,7 @@ SLOT = ProblemType(
 )  # fmt: skip
 
 
-def replication(case: DatabaseContext) -> Iterator[Finding]:
+def check_replication(case: DatabaseContext) -> Iterator[Finding]:
     """Standbys and replication slots that have an old snapshot or keep WAL."""
     for row in case.rows("SELECT application_name AS name, age(backend_xmin) AS age FROM pg_stat_replication"):
         if (row.age or 0) > case.limits.xmin_age:
@@ -192,7 +192,7 @@ def replication(case: DatabaseContext) -> Iterator[Finding]:
     for row in found:
         if row.bytes > case.limits.slot_bytes or (not row.active and row.age > case.limits.xmin_age):
             slot = f"{row.name} ({row.kind}, {'active' if row.active else 'inactive'})"
-            what = f"{slot} keeps {size(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
+            what = f"{slot} keeps {format_bytes(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
             yield SLOT.seen(what, name=row.name, quoted=row.quoted)
 
 
@@ -225,11 +225,11 @@ ORDER BY pid, is_whole, granted DESC
 """
 
 
-def locks(case: DatabaseContext) -> Iterator[Finding]:
+def check_locks(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_LOCKS, light=["RowShareLock", "RowExclusiveLock"]):
         who = f"process {row.pid} ({row.user}, {row.name or 'no application_name'})"
         has = "has held" if row.granted else "has waited for"
-        what = f"{who} {has} {row.mode} on {row.table} for {span(row.age or 0.0)}"
+        what = f"{who} {has} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
         if row.is_whole and (row.age or 0) > case.limits.table_lock_seconds:
             yield TABLE_LOCK.seen(what, pid=row.pid)
         elif row.granted and not row.is_whole and (row.age or 0) > case.limits.held_seconds:

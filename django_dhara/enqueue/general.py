@@ -24,21 +24,21 @@ from django.db.models import Q
 from django_dhara import results
 from django_dhara.compat import task_enqueued
 from django_dhara.database import notify, sql
-from django_dhara.database.isolation import isolation_explained
-from django_dhara.database.times import utc
-from django_dhara.enqueue.rows import check, check_all
+from django_dhara.database.isolation import explain_isolation_errors
+from django_dhara.database.times import to_utc
+from django_dhara.enqueue.rows import build_row, build_rows
 from django_dhara.errors import IdempotencyConflict
-from django_dhara.flows.link_tasks import connect
-from django_dhara.lifecycle.insert import insert, insert_alike
+from django_dhara.flows.link_tasks import link_new_tasks
+from django_dhara.lifecycle.insert import insert, insert_similar
 from django_dhara.models import Task as TaskRow
 from django_dhara.results import TaskResult, read_results
-from django_dhara.signals import announce, current_task, is_heard, task_committed
+from django_dhara.signals import current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.states import State
 from django_dhara.tasks import Call
-from django_dhara.tasks.after import After, of_ids
+from django_dhara.tasks.after import After, after_from_ids
 from django_dhara.tasks.rows import Row, new_task
 from django_dhara.telemetry import counters, tracing
-from django_dhara.unique.deduplicate import duplicate, extend_new, rows_to_insert
+from django_dhara.unique.deduplicate import copy_as_duplicate, extend_new_expiries, rows_to_insert
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -75,8 +75,8 @@ class Enqueued(Sequence[TaskResult]):
 
     def __getitem__(self, index: int | slice) -> TaskResult | list[TaskResult]:
         if isinstance(index, slice):
-            return [self._result(row) for row in self._rows[index]]
-        return self._result(self._rows[index])
+            return [self._get_result(row) for row in self._rows[index]]
+        return self._get_result(self._rows[index])
 
     def __repr__(self) -> str:
         return f"<Enqueued: {len(self)} tasks>"
@@ -84,11 +84,11 @@ class Enqueued(Sequence[TaskResult]):
     @cached_property
     def upstreams(self) -> After:
         """These tasks as a value for `after`. Cached, so that all tasks that wait for them share one set."""
-        return of_ids(row.result.id if row.result else row.id for row in self._rows)
+        return after_from_ids(row.result.id if row.result else row.id for row in self._rows)
 
-    def _result(self, row: Row) -> TaskResult:
+    def _get_result(self, row: Row) -> TaskResult:
         if row.result is None:
-            row.result = _result(self._backend, row)
+            row.result = _build_result(self._backend, row)
         return row.result
 
 
@@ -101,15 +101,15 @@ def enqueue(backend: DharaBackend, calls: Sequence[Call]) -> Sequence[TaskResult
         IsolationError: the transaction is above READ COMMITTED and conflicts with a concurrent one.
         TaskResultDoesNotExist: a task to wait for is missing; none of the calls is enqueued.
     """
-    rows = [check(backend, calls[0])] if len(calls) == 1 else check_all(backend, calls)
+    rows = [build_row(backend, calls[0])] if len(calls) == 1 else build_rows(backend, calls)
     if rows:
-        _write(backend, rows)
+        _insert_and_announce(backend, rows)
     return Enqueued(backend, rows)
 
 
-def _write(backend: DharaBackend, rows: list[Row]) -> None:
+def _insert_and_announce(backend: DharaBackend, rows: list[Row]) -> None:
     connection = connections[backend.settings.database]
-    warn_of_other_alias(connection)
+    warn_if_other_transaction(connection)
     if tracing.tracer is None:
         _insert_all(connection, backend, rows)
     else:
@@ -117,24 +117,24 @@ def _write(backend: DharaBackend, rows: list[Row]) -> None:
             for row in rows:
                 row.metadata = tracing.with_carrier(row.metadata, carrier)
             _insert_all(connection, backend, rows)
-    _announce(connection, backend, rows)
+    _announce_enqueued(connection, backend, rows)
 
 
 def _insert_all(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
     if not any(map(_needs_transaction, rows)):
         _insert_rows(connection, backend, rows)
         return
-    with isolation_explained(), transaction.atomic(using=connection.alias):
+    with explain_isolation_errors(), transaction.atomic(using=connection.alias):
         new = rows_to_insert(connection.alias, rows)
         if new:
             _insert_rows(connection, backend, new)
-            extend_new(sql.on(connection.alias), rows)
+            extend_new_expiries(sql.on(connection.alias), rows)
         if waiting := [row for row in new if row.awaits and row.enqueued_at]:
-            connect(connection.alias, waiting)
+            link_new_tasks(connection.alias, waiting)
     first = {row.twin_key: row for row in new}
     for row in rows:
         if row.enqueued_at is None and row.result is None:  # a duplicate of another call in this bulk enqueue
-            row.result = duplicate(_result(backend, first[row.twin_key]))
+            row.result = copy_as_duplicate(_build_result(backend, first[row.twin_key]))
 
 
 def _needs_transaction(row: Row) -> bool:
@@ -164,7 +164,7 @@ def explain_bulk_conflict(error: IdempotencyConflict, rows: Sequence[Row]) -> Id
     [other, *_] = [row for row in rows if (row.function, row.key) == (one.function, one.key) and row.hash != one.hash]
     return IdempotencyConflict(
         f"idempotency_key {one.key!r} of {one.function} appears twice in this bulk enqueue, with different arguments: "
-        f"{_shortened(one.encoded.text)}, and {_shortened(other.encoded.text)}. {_ADVICE}",
+        f"{_truncate(one.encoded.text)}, and {_truncate(other.encoded.text)}. {_ADVICE}",
         function=one.function,
         key=one.key or "",
         position=position,
@@ -177,7 +177,7 @@ _ADVICE = (
 )
 
 
-def warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
+def warn_if_other_transaction(connection: BaseDatabaseWrapper) -> None:
     if connection.in_atomic_block or len(connections.settings) == 1:
         return
     for other in connections.all(initialized_only=True):
@@ -186,7 +186,7 @@ def warn_of_other_alias(connection: BaseDatabaseWrapper) -> None:
                 f"A transaction is open on {other.alias!r}, but this task is enqueued on {connection.alias!r}: "
                 f"a rollback will not undo the enqueue. Use atomic(using={connection.alias!r}).",
                 AliasWarning,
-                stacklevel=_level_of_caller(),
+                stacklevel=_caller_stacklevel(),
             )
 
 
@@ -196,7 +196,7 @@ _SKIPPED_PACKAGES = frozenset(
 )
 
 
-def _level_of_caller() -> int:
+def _caller_stacklevel() -> int:
     """Return the `stacklevel` of the code that enqueues. Python shows a warning once for each place in the code."""
     level, frame = 0, currentframe()
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED_PACKAGES:
@@ -246,7 +246,7 @@ def _insert_chunks(connection: BaseDatabaseWrapper, backend: DharaBackend, rows:
         chunk = rows[start : start + CHUNK]
         _insert(connection, backend, chunk, now)
         if is_sorted and now is None:
-            now = next((utc(row.enqueued_at) for row in chunk if row.enqueued_at), None)
+            now = next((to_utc(row.enqueued_at) for row in chunk if row.enqueued_at), None)
 
 
 def _insert(
@@ -275,19 +275,19 @@ def _insert_fresh(
     place = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
     try:
-        if len(rows) > 1 and now is None and _are_alike(rows):
+        if len(rows) > 1 and now is None and _differ_only_in_payload(rows):
             payloads = {row.id: row.encoded.text for row in rows}
-            times = dict.fromkeys(payloads, insert_alike(*place, new_task(rows[0]), payloads))
+            times = dict.fromkeys(payloads, insert_similar(*place, new_task(rows[0]), payloads))
         else:
             times = insert(*place, [new_task(row) for row in rows], now=now)
     except OperationalError:
-        with isolation_explained():
+        with explain_isolation_errors():
             raise
     for row in rows:
         row.enqueued_at, row.result = times.get(row.id), None
 
 
-def _are_alike(rows: list[Row]) -> bool:
+def _differ_only_in_payload(rows: list[Row]) -> bool:
     first = rows[0]
     is_plain = first.key is None and first.line is None and first.expires is None and not first.replaces
     return is_plain and all(row.task is first.task and row.awaits is None for row in rows)
@@ -300,7 +300,7 @@ def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
     if not keys:
         return
     wanted = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
-    with isolation_explained():
+    with explain_isolation_errors():
         found = list(read_results(TaskRow.objects.using(connection.alias).filter(wanted)))
     existing = {(row.function, row.idempotency_key): (row, result) for row, result in found}
     for row in rows:
@@ -317,34 +317,34 @@ def as_duplicate(row: Row, existing: Any, result: TaskResult) -> TaskResult:
     if bytes(existing.payload_hash or b"") != row.hash:
         raise IdempotencyConflict(
             f"idempotency_key {row.key!r} of {row.function} belongs to task {existing.id} with different arguments: "
-            f"it has {_shortened(existing.text)}, this call has {_shortened(row.encoded.text)}. {_ADVICE}",
+            f"it has {_truncate(existing.text)}, this call has {_truncate(row.encoded.text)}. {_ADVICE}",
             task_id=existing.id,
             function=row.function,
             key=row.key or "",
         )
     # Calls with the same key in one bulk enqueue share a row, but each gets its own result object.
-    return duplicate(result)
+    return copy_as_duplicate(result)
 
 
-def _shortened(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def _result(backend: DharaBackend, row: Row) -> TaskResult:
+def _build_result(backend: DharaBackend, row: Row) -> TaskResult:
     now = row.enqueued_at
     assert now is not None
     task = results.enqueued_task(row.task, run_after=now + timedelta(0, row.delay_seconds or 0))
-    result = results.of_new_task(task, row.id, now, row.encoded, backend.alias, row.state)
+    result = results.new_task_result(task, row.id, now, row.encoded, backend.alias, row.state)
     object.__setattr__(result, "committed", row.committed)
     return result
 
 
-def _announce(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
-    if is_heard(task_enqueued, logging.DEBUG):
+def _announce_enqueued(connection: BaseDatabaseWrapper, backend: DharaBackend, rows: list[Row]) -> None:
+    if has_active_receivers(task_enqueued, logging.DEBUG):
         for result in Enqueued(backend, rows):
             if not result.duplicate:
-                announce(task_enqueued, type(backend), task_result=result)
-    on_commit(connection, len(rows), partial(_committed, backend, rows))
+                send_signal(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 
 #: An attribute on Django's connection: the number of tasks enqueued since its last commit, including rolled-back ones.
@@ -368,7 +368,7 @@ def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[
 _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
 
 
-def _committed(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
+def _after_commit(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
     """Mark the rows as committed, send the signals and wake the workers.
 
     This is an `on_commit` callback, because leaving an `atomic()` block without an error does not guarantee a commit.
@@ -382,7 +382,7 @@ def _committed(backend: DharaBackend, rows: list[Row], is_alone: bool) -> None:
         counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(alike)))
     if task_committed.receivers:
         for result in Enqueued(backend, new):
-            announce(task_committed, type(backend), task_result=result)
+            send_signal(task_committed, type(backend), task_result=result)
     if new and backend.settings.notify:
         notify.send(
             backend.settings.database,

@@ -16,14 +16,14 @@ from django.db import OperationalError, connections
 
 from django_dhara.compat import DjangoTask, task_enqueued
 from django_dhara.database import notify, sql
-from django_dhara.database.isolation import isolation_explained
+from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.encoding import payload
 from django_dhara.encoding.ids import new_id_as_text
-from django_dhara.enqueue.general import on_commit, warn_of_other_alias
+from django_dhara.enqueue.general import on_commit, warn_if_other_transaction
 from django_dhara.errors import PayloadError
 from django_dhara.lifecycle.insert import INSERT_PLAIN
-from django_dhara.results import TaskResult, of_new_task
-from django_dhara.signals import announce, current_task, is_heard, task_committed
+from django_dhara.results import TaskResult, new_task_result
+from django_dhara.signals import current_task, has_active_receivers, send_signal, task_committed
 from django_dhara.tasks import Task
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.options import NoDelay
@@ -32,9 +32,9 @@ from django_dhara.telemetry import counters, tracing
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
-_STORED = {"func", "stored_name", "backend", "queue_name", "priority", "max_attempts", "timeout"}
-_NOT_IN_THE_ROW = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed"}
-_other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED - _NOT_IN_THE_ROW)
+_STORED_FIELDS = {"func", "stored_name", "backend", "queue_name", "priority", "max_attempts", "timeout"}
+_UNSTORED_FIELDS = {"takes_context", "backoff", "atomic", "schedule", "aliases", "_is_routed"}
+_other_options = attrgetter(*{field.name for field in fields(Task)} - _STORED_FIELDS - _UNSTORED_FIELDS)
 
 
 def enqueue_plain(
@@ -64,25 +64,25 @@ def enqueue_plain(
         "max_attempts": task.max_attempts or options.max_attempts,
         "timeout": task.timeout,
     }
-    warn_of_other_alias(connection)
+    warn_if_other_transaction(connection)
     try:
         [[now]] = sql.run(connection, INSERT_PLAIN, values, prepare=options.prepared_enqueues)
     except OperationalError:
-        with isolation_explained():
+        with explain_isolation_errors():
             raise
-    result = of_new_task(task, id_, now, encoded, backend.alias)
-    if is_heard(task_enqueued, DEBUG):
-        announce(task_enqueued, type(backend), task_result=result)
-    on_commit(connection, 1, partial(_committed, backend, function, result))
+    result = new_task_result(task, id_, now, encoded, backend.alias)
+    if has_active_receivers(task_enqueued, DEBUG):
+        send_signal(task_enqueued, type(backend), task_result=result)
+    on_commit(connection, 1, partial(_after_commit, backend, function, result))
     return result
 
 
-def _committed(backend: DharaBackend, function: str, result: TaskResult, is_alone: bool) -> None:
+def _after_commit(backend: DharaBackend, function: str, result: TaskResult, is_alone: bool) -> None:
     options, queue = backend.settings, result.task.queue_name
     object.__setattr__(result, "committed", True)
     counters.ENQUEUED.add(backend.alias, queue, function)
     if task_committed.receivers:
-        announce(task_committed, type(backend), task_result=result)
+        send_signal(task_committed, type(backend), task_result=result)
     if options.notify:
         only_task = result.id if is_alone else ""
         notify.send(options.database, backend.alias, [queue], prepare=options.prepared_enqueues, only_task=only_task)

@@ -17,28 +17,28 @@ if TYPE_CHECKING:
     from django_dhara.backend import QueueBackend
 
 
-def check(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
+def build_row(backend: QueueBackend, call: Call, *, has_caller: bool = True) -> Row:
     """Validate a call and return its row. If `has_caller` is False, hooks add no metadata.
 
     Raises:
         InvalidTask, ArgumentsError, PayloadError: it cannot be enqueued.
     """
-    return _row(call, _builder(backend, call.task, has_caller=has_caller), backend.settings)
+    return _encode_and_build(call, _make_builder(backend, call.task, has_caller=has_caller), backend.settings)
 
 
-def check_all(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
-    """Like `check`, for many calls. Work that depends only on the task is done once per task."""
+def build_rows(backend: QueueBackend, calls: Sequence[Call]) -> list[Row]:
+    """Like `build_row`, for many calls. Work that depends only on the task is done once per task."""
     tasks, options = {id(call.task): call.task for call in calls}, backend.settings
-    builders = {key: _builder(backend, task) for key, task in tasks.items()}
-    return [_row(call, builders[id(call.task)], options) for call in calls]
+    builders = {key: _make_builder(backend, task) for key, task in tasks.items()}
+    return [_encode_and_build(call, builders[id(call.task)], options) for call in calls]
 
 
-def _builder(backend: QueueBackend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
+def _make_builder(backend: QueueBackend, task: DjangoTask, *, has_caller: bool = True) -> RowBuilder:
     backend.validate_task(task)
     return RowBuilder(task, backend.settings, has_caller=has_caller)
 
 
-def _row(call: Call, builder: RowBuilder, options: Options) -> Row:
+def _encode_and_build(call: Call, builder: RowBuilder, options: Options) -> Row:
     bind_arguments(call.task, call.args, call.kwargs)
     try:
         encoded, input_ids = inputs.encode(call, options)

@@ -28,14 +28,14 @@ from django.utils.module_loading import autodiscover_modules
 
 from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database import sql
-from django_dhara.durations import length_of, to_seconds, to_timedelta
+from django_dhara.durations import parse_duration, to_seconds, to_timedelta
 from django_dhara.encoding import payload
 from django_dhara.encoding.ids import new_id
 from django_dhara.encoding.payload import check_text
 from django_dhara.signals import current_task
 from django_dhara.states import State
 from django_dhara.tasks import Call, Task, registry, task
-from django_dhara.tasks.backends import our_backend
+from django_dhara.tasks.backends import get_dhara_backend
 from django_dhara.tasks.calls import enqueue_many
 from django_dhara.telemetry import counters
 
@@ -83,7 +83,7 @@ class Topic:
 
     def __post_init__(self) -> None:
         check_text(self.name, "the name of a topic", max_length=MAX_TOPIC_LENGTH)
-        object.__setattr__(self, "keep", length_of(self.keep, "keep"))
+        object.__setattr__(self, "keep", parse_duration(self.keep, "keep"))
         if not timedelta() <= self.keep <= MAX_RETENTION:
             raise ValueError(f"topic {self.name!r}: keep must be a timedelta of up to ten years, not {self.keep!r}.")
         if self.keep:
@@ -108,7 +108,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
     def decorate(function: Callable[..., Any] | Task) -> Task:
         subscriber = function if isinstance(function, Task) else task(function)
         if isinstance(what, (str, Topic)):
-            _subscribers.setdefault(_topic(what).name, {})[subscriber.module_path] = subscriber
+            _subscribers.setdefault(_resolve_topic(what).name, {})[subscriber.module_path] = subscriber
             return subscriber
         if not hasattr(what, "module_path"):
             raise InvalidTask(f"on() takes a topic or a task, not {what!r}.")
@@ -130,7 +130,7 @@ def on(what: str | Topic | DjangoTask, when: End = "ended") -> Callable[[Callabl
 def subscribers(topic: str | Topic) -> list[Task]:
     """The subscribers of a topic in this project, sorted by their paths."""
     _discover()
-    return [subscriber for _, subscriber in sorted(_subscribers.get(_topic(topic).name, {}).items())]
+    return [subscriber for _, subscriber in sorted(_subscribers.get(_resolve_topic(topic).name, {}).items())]
 
 
 def names() -> list[str]:
@@ -139,7 +139,7 @@ def names() -> list[str]:
     return sorted(_subscribers)
 
 
-def declared(name: str) -> Topic | None:
+def get_declared_topic(name: str) -> Topic | None:
     """The topic with this name, if the project declares it with `keep`."""
     _discover()
     return _kept.get(name)
@@ -170,14 +170,14 @@ def publish(topic: str | Topic, /, **arguments: Any) -> Sequence[TaskResult]:
         PayloadError: they cannot be stored.
     """
     receivers = subscribers(topic)  # first, because it imports the modules that declare topics
-    topic = _topic(topic)
+    topic = _resolve_topic(topic)
     backend = task_backends[topic.backend]
     if hasattr(backend, "publish"):  # a test backend, which has no tables
         return list(backend.publish(topic.name, receivers, arguments))
     return write_event(topic.name, receivers, arguments, alias=topic.backend, keep=topic.keep)
 
 
-def _topic(given: str | Topic) -> Topic:
+def _resolve_topic(given: str | Topic) -> Topic:
     return given if isinstance(given, Topic) else _kept.get(given) or Topic(given)
 
 
@@ -185,22 +185,22 @@ def write_event(
     topic: str, receivers: Sequence[Task], arguments: dict[str, Any], *, alias: str, keep: timedelta
 ) -> Sequence[TaskResult]:
     """Store one event in the backend `alias`, and enqueue its tasks. `keep` applies to this event only."""
-    backend = our_backend(alias)
+    backend = get_dhara_backend(alias)
     database = backend.settings.database
     is_kept = keep or not receivers  # otherwise only the tasks store the arguments
     text = payload.encode((), arguments, max_bytes=backend.settings.max_payload_bytes).text if is_kept else None
     with transaction.atomic(using=database):
-        results = [result for calls in _by_backend(receivers, arguments) for result in enqueue_many(calls)]
+        results = [result for calls in _calls_by_backend(receivers, arguments) for result in enqueue_many(calls)]
         tasks = {result.task.module_path: result.id for result in results}
         given = {"backend": alias, "topic": topic, "payload": text, "parent": current_task.get()}
         kept = {"id": new_id(), "seconds": max(keep, MIN_RETENTION).total_seconds(), "tasks": json.dumps(tasks)}
         sql.on(database)(_INSERT_EVENT, {**given, **kept})
-    heard = "yes" if results else "no"
-    transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, heard), using=database)
+    has_subscribers = "yes" if results else "no"
+    transaction.on_commit(partial(counters.PUBLISHED.add, alias, topic, has_subscribers), using=database)
     return results
 
 
-def _by_backend(receivers: Sequence[Task], arguments: dict[str, Any]) -> Iterable[list[Call]]:
+def _calls_by_backend(receivers: Sequence[Task], arguments: dict[str, Any]) -> Iterable[list[Call]]:
     aliases = dict.fromkeys(receiver.backend for receiver in receivers)
     return ([each.bind(**arguments) for each in receivers if each.backend == alias] for alias in aliases)
 
@@ -217,10 +217,10 @@ BATCH = 500
 #: How often a replay checks whether the transactions that it waits for have ended.
 POLL_SECONDS = 0.2
 #: Gets a new transaction id. Every transaction that has already written something has an older one.
-_NEWEST = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
+_NEW_TRANSACTION_ID = "/* dhara:replay */ SELECT pg_current_xact_id()::xid::text"
 #: Whether an older transaction is still open. Each holds a lock on its own id until its changes are visible.
 #: Transactions in the server's other databases are ignored.
-_ARE_OPEN = """/* dhara:replay */
+_HAS_OLDER_TRANSACTION = """/* dhara:replay */
 SELECT EXISTS (
     SELECT FROM pg_locks AS lock JOIN pg_stat_activity AS session USING (pid)
     WHERE lock.locktype = 'transactionid' AND lock.mode = 'ExclusiveLock' AND session.datname = current_database()
@@ -251,7 +251,7 @@ def replay(
 
     if math.isnan(seconds := to_seconds(patience)):
         raise ValueError(f"patience must be seconds or a timedelta, not {patience!r}.")
-    database = our_backend(topic.backend).settings.database
+    database = get_dhara_backend(topic.backend).settings.database
     if connections[database].in_atomic_block:
         raise TransactionManagementError(
             "replay() cannot run inside a transaction: it waits for other transactions to end."
@@ -267,8 +267,8 @@ def replay(
 
 
 def _wait_for_others(execute: sql.Execute, until: float) -> None:
-    [[newest]] = execute(_NEWEST, {})
-    while execute(_ARE_OPEN, {"newest": newest})[0][0]:
+    [[newest]] = execute(_NEW_TRANSACTION_ID, {})
+    while execute(_HAS_OLDER_TRANSACTION, {"newest": newest})[0][0]:
         if monotonic() > until:
             raise TimeoutError("a transaction that was open before the replay has not ended; nothing was enqueued.")
         sleep(POLL_SECONDS)

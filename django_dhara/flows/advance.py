@@ -11,7 +11,7 @@ from django_dhara.database.sql import Execute
 from django_dhara.flows import links
 from django_dhara.flows.cycles import parts_in_cycles
 from django_dhara.flows.release import break_cycles, release
-from django_dhara.lifecycle.expire import Decided
+from django_dhara.lifecycle.expire import DecidedTask
 
 #: The maximum number of tasks per statement.
 BATCH = 1000
@@ -33,21 +33,21 @@ class Advance:
         #: Sets and tasks that have a newly succeeded part. Their status changes only if it was their last open part.
         self.progressed: set[UUID] = set()
         #: Released and canceled tasks that `run` has not returned yet, for example because a later statement failed.
-        self.decided: list[Decided] = []
+        self.decided: list[DecidedTask] = []
 
     def __bool__(self) -> bool:
         return bool(self.ended or self.progressed or self.waiters or self.decided)
 
-    def step(self, execute: Execute) -> list[Decided]:
+    def step(self, execute: Execute) -> list[DecidedTask]:
         """Run the next statement. If it fails, the sweep does the work later."""
         if self.waiters:
-            decided = release(execute, _pop(self.waiters))
+            decided = release(execute, _pop_batch(self.waiters))
             self.ended.update(task.id for task in decided if task.reason)
             return decided
         if self.ended:
-            self.mark(execute, _pop(self.ended))
+            self.mark(execute, _pop_batch(self.ended))
         else:
-            self.mark(execute, _pop(self.progressed), if_done=True)
+            self.mark(execute, _pop_batch(self.progressed), if_done=True)
         return []
 
     def mark(self, execute: Execute, ids: list[UUID], *, just_ended: bool = True, if_done: bool = False) -> None:
@@ -64,7 +64,7 @@ class Advance:
             self.decided += canceled
             self.ended.update(task.id for task in canceled)
 
-    def run(self, execute: Execute, seconds: float = float("inf")) -> list[Decided]:
+    def run(self, execute: Execute, seconds: float = float("inf")) -> list[DecidedTask]:
         """Run statements until nothing is left, or `seconds` have passed."""
         ends = monotonic() + seconds
         while (self.ended or self.progressed or self.waiters) and monotonic() < ends:
@@ -73,7 +73,7 @@ class Advance:
         return decided
 
 
-def _pop(ids: set[UUID]) -> list[UUID]:
+def _pop_batch(ids: set[UUID]) -> list[UUID]:
     batch = list(islice(ids, BATCH))
     ids.difference_update(batch)
     return batch

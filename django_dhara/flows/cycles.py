@@ -19,7 +19,7 @@ from django_dhara.models import AWAITING
 MAX_LINKS = 50_000
 
 #: The links that the row `node` is still waiting for.
-_UNMET = f"""LATERAL (
+_UNMET_LINKS = f"""LATERAL (
         SELECT upstream_id, kind FROM dhara_link
         WHERE {NOT_COMPLETED} AND owner_id = node.id
           AND (kind = 'PART' OR (SELECT {AWAITING} FROM dhara_task WHERE id = node.id)) OFFSET 0) AS link"""
@@ -31,21 +31,21 @@ WITH RECURSIVE node(id) AS (
                   AND EXISTS (SELECT FROM dhara_task WHERE id = link.owner_id OFFSET 0) OFFSET 0)
       AND (SELECT {AWAITING} FROM dhara_task WHERE id = given.id)
     UNION
-    SELECT link.upstream_id FROM node CROSS JOIN {_UNMET}
+    SELECT link.upstream_id FROM node CROSS JOIN {_UNMET_LINKS}
 )
-SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNMET} LIMIT {MAX_LINKS}
+SELECT node.id, link.upstream_id, link.kind = 'PART' FROM node CROSS JOIN {_UNMET_LINKS} LIMIT {MAX_LINKS}
 """
 
 
 def parts_in_cycles(execute: Execute, ids: Sequence[UUID]) -> list[UUID]:
     """Return the parts in every cycle that these tasks belong to or wait for."""
     rows = execute(_EDGES, {"id": array(ids)})
-    leading_in = _reaching_a_cycle([(owner, upstream) for owner, upstream, _ in rows])
-    cycles = set(_reaching_a_cycle([(upstream, owner) for owner, upstream in leading_in]))
+    leading_in = _remove_dead_ends([(owner, upstream) for owner, upstream, _ in rows])
+    cycles = set(_remove_dead_ends([(upstream, owner) for owner, upstream in leading_in]))
     return [upstream for owner, upstream, is_part in rows if is_part and (upstream, owner) in cycles]
 
 
-def _reaching_a_cycle(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
+def _remove_dead_ends(edges: list[tuple[UUID, UUID]]) -> list[tuple[UUID, UUID]]:
     """Return the edges that are in a cycle or lead to one, by removing all dead ends."""
     sorter: TopologicalSorter[UUID] = TopologicalSorter()
     for start, end in edges:

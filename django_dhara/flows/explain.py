@@ -10,8 +10,8 @@ from django.utils.translation import ngettext
 
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD
-from django_dhara.humanize import capped, grouped, isolated, span
-from django_dhara.limits.explain import obstacles
+from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
+from django_dhara.limits.explain import blocking_reasons
 from django_dhara.models import Queue, Task
 
 #: Counting stops after this many upstreams.
@@ -40,7 +40,7 @@ LEFT JOIN LATERAL (
 def waits_for(database: str, id_: UUID) -> str | None:
     """Describe why a task is waiting, such as "2 of 3 done, shop.tasks.charge is dead".
 
-    Returns None if the task is not HELD. Names in the text are wrapped with `humanize.isolated`.
+    Returns None if the task is not HELD. Names in the text are wrapped with `humanize.isolate_name`.
     """
     rows = Task.objects.using(database).held().filter(id=id_).annotate(now=Now())
     task = rows.values("backend", "function", "queue", "line", "awaits", "run_at", "now").first()
@@ -48,11 +48,13 @@ def waits_for(database: str, id_: UUID) -> str | None:
         return None
     if task["awaits"]:
         return _describe_upstreams(sql.on(database), id_)
-    found = obstacles(sql.on(database), task["backend"], task["function"], task["line"] or "")
+    found = blocking_reasons(sql.on(database), task["backend"], task["function"], task["line"] or "")
     if Queue.objects.using(database).filter(backend=task["backend"], name=task["queue"], paused_at__isnull=False):
-        found.insert(0, _("the queue %(name)s is paused") % {"name": isolated(task["queue"])})
+        found.insert(0, _("the queue %(name)s is paused") % {"name": isolate_name(task["queue"])})
     if task["run_at"] > task["now"]:
-        found.insert(0, _("due in %(time)s") % {"time": span((task["run_at"] - task["now"]).total_seconds())})
+        found.insert(
+            0, _("due in %(time)s") % {"time": format_duration((task["run_at"] - task["now"]).total_seconds())}
+        )
     return ", ".join(found) or _("waiting for its turn or a free worker")
 
 
@@ -63,11 +65,11 @@ def _describe_upstreams(execute: sql.Execute, id_: UUID) -> str:
 def describe_progress(total: int, done: int, dead: int, function: str) -> str:
     """Describe the progress of a task's upstreams. `function` is the function of one dead upstream."""
     if total < MAX_COUNTED:
-        text = _("%(done)s of %(total)s done") % {"done": grouped(done), "total": grouped(total)}
+        text = _("%(done)s of %(total)s done") % {"done": format_number(done), "total": format_number(total)}
     else:
-        text = _("%(total)s tasks") % {"total": capped(total, MAX_COUNTED)}
+        text = _("%(total)s tasks") % {"total": format_capped_count(total, MAX_COUNTED)}
     if dead == 1:
-        return f"{text}, " + _("%(function)s is dead") % {"function": isolated(function)}
+        return f"{text}, " + _("%(function)s is dead") % {"function": isolate_name(function)}
     if dead:
-        return f"{text}, " + ngettext("%(count)s is dead", "%(count)s are dead", dead) % {"count": grouped(dead)}
+        return f"{text}, " + ngettext("%(count)s is dead", "%(count)s are dead", dead) % {"count": format_number(dead)}
     return text

@@ -9,12 +9,12 @@ from uuid import UUID
 from django.dispatch import Signal
 
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.flows.advance import Advance
-from django_dhara.lifecycle.expire import Decided
+from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import Task
 from django_dhara.results import read_results
-from django_dhara.signals import announce, is_heard, task_canceled
+from django_dhara.signals import has_active_receivers, send_signal, task_canceled
 from django_dhara.states import NOT_NEEDED
 from django_dhara.tasks.backends import backend_class, wake
 
@@ -30,7 +30,7 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
         parts: newly added parts, which are checked for cycles.
     """
     advance = Advance(ended, waiters)
-    if (advance or parts) and can_hold(sql.on(database)):
+    if (advance or parts) and supports_held_tasks(sql.on(database)):
         advance.break_cycles(sql.on(database), list(parts))
         decided = advance.run(sql.on(database), FOLLOW_SECONDS)
         for alias, queue in {(task.backend, task.queue) for task in decided if not task.reason}:
@@ -38,17 +38,17 @@ def follow_up(database: str, ended: Iterable[UUID], waiters: Iterable[UUID] = ()
         announce_decided(database, decided)
 
 
-def announce_decided(database: str, decided: Iterable[Decided]) -> None:
+def announce_decided(database: str, decided: Iterable[DecidedTask]) -> None:
     """Send `task_canceled` for the canceled tasks, except for failure handlers that were not needed."""
     announce_canceled(database, [task.id for task in decided if task.reason not in (None, NOT_NEEDED)])
 
 
 def announce_canceled(database: str, ids: Sequence[UUID]) -> None:
     """Send `task_canceled` for tasks that were canceled while waiting, since no worker will send it for them."""
-    if ids and is_heard(task_canceled, logging.INFO):
+    if ids and has_active_receivers(task_canceled, logging.INFO):
         announce_all(task_canceled, database, ids)
 
 
 def announce_all(signal: Signal, database: str, ids: Sequence[UUID]) -> None:
     for _, result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
-        announce(signal, backend_class(), task_result=result)
+        send_signal(signal, backend_class(), task_result=result)

@@ -41,7 +41,7 @@ class Waiter(NamedTuple):
     inputs: tuple[str, ...] = ()
 
 
-def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
+def link_new_tasks(database: str, rows: Sequence[Row | Waiter]) -> None:
     """Insert the links of tasks that were just inserted. Call it in the same transaction.
 
     Raises:
@@ -54,7 +54,7 @@ def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
         if not id_ or not execute(_IS_LINKED, {"id": id_}):
             sets[each] = each.id = str(uuid4())  # use a new id: the sweep may be deleting the old id's links
             new += [NewLink(sets[each], member, "PART") for member in each.members]
-    new += [link for row in rows for link in _links_of(row, sets)]
+    new += [link for row in rows for link in _build_links(row, sets)]
     upstreams = list(dict.fromkeys(link.upstream for link in new if not link.is_set))
     pin(database, upstreams)
     for chunk in chunks(upstreams):
@@ -65,10 +65,10 @@ def connect(database: str, rows: Sequence[Row | Waiter]) -> None:
             )
     links.insert(execute, new)
     owners = {link.owner for link in new}
-    _look_at_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
+    _check_upstreams_on_commit(database, list(owners), [UUID(row.id) for row in rows if row.id not in owners])
 
 
-def _links_of(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
+def _build_links(row: Row | Waiter, sets: dict[TaskSet, str]) -> Iterator[NewLink]:
     """Yield a task's links. Inputs come first, because only the first of two links to the same task is kept."""
     yield from (NewLink(row.id, id_, "AFTER", argument=id_) for id_ in row.inputs)
     if row.after:
@@ -105,17 +105,19 @@ def add_parts(database: str, step: UUID, lease: int, parts: Sequence[str]) -> No
     if execute(_WAITS_FOR_STEP, {"id": step, "parts": sql.array(parts)}):
         raise InvalidTask(CYCLE)
     links.insert(execute, [NewLink(str(step), part, "PART") for part in parts])
-    _look_at_commit(database, [str(step)], [], [*map(UUID, parts)])
+    _check_upstreams_on_commit(database, [str(step)], [], [*map(UUID, parts)])
 
 
-_ENDED = f"""/* dhara:ended_upstreams */
+_ENDED_UPSTREAMS = f"""/* dhara:ended_upstreams */
 SELECT DISTINCT link.upstream_id FROM unnest(%(id)s::uuid[]) AS owner(id) CROSS JOIN LATERAL (
     SELECT upstream_id, is_set FROM dhara_link WHERE status = {OPEN} AND owner_id = owner.id OFFSET 0) AS link
 WHERE link.is_set OR (SELECT finished_at IS NOT NULL FROM dhara_task WHERE id = link.upstream_id)
 """
 
 
-def _look_at_commit(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()) -> None:
+def _check_upstreams_on_commit(
+    database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID] = ()
+) -> None:
     """Check for finished upstreams after the commit.
 
     An upstream that ends before the commit cannot see the new links, so it does not update them.
@@ -124,5 +126,5 @@ def _look_at_commit(database: str, owners: list[str], without_links: list[UUID],
 
 
 def _look(database: str, owners: list[str], without_links: list[UUID], parts: Sequence[UUID]) -> None:
-    ended = [id_ for (id_,) in sql.on(database)(_ENDED, {"id": sql.array(owners)})]
+    ended = [id_ for (id_,) in sql.on(database)(_ENDED_UPSTREAMS, {"id": sql.array(owners)})]
     follow_up(database, ended, without_links, parts)

@@ -50,7 +50,7 @@ def insert(execute: Execute, links: Sequence[NewLink]) -> None:
         execute(_INSERT, dict(zip(NewLink._fields, map(array, zip(*chunk, strict=True)), strict=True)))
 
 
-class Marked(NamedTuple):
+class MarkResult(NamedTuple):
     """The result of `mark`: what has to be checked next.
 
     Attributes:
@@ -123,7 +123,7 @@ WHERE %(just_ended)s AND judged.status IN ({DEAD}, {CANCELED}) AND NOT judged.ha
 """
 
 
-def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> Marked:
+def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_done: bool = False) -> MarkResult:
     """Update the links to these tasks or sets with their current status.
 
     Args:
@@ -132,7 +132,7 @@ def mark(execute: Execute, ids: Sequence[UUID], *, just_ended: bool = True, if_d
             each success.
     """
     rows = execute(_MARK, {"id": array(ids), "limit": CHUNK, "just_ended": just_ended, "if_done": if_done})
-    return Marked(
+    return MarkResult(
         {owner for owner, kind, _, has_succeeded in rows if kind == "PART" and not has_succeeded},
         {owner for owner, kind, _, _ in rows if kind == "AFTER"},
         has_more=sum(count for _, _, count, _ in rows) >= CHUNK,

@@ -17,15 +17,15 @@ from django.db import transaction
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS
-from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, locked
+from django_dhara.database.locking import PAUSES, RowsLocked, lock_more, lock_tasks
 from django_dhara.states import FINAL, REVIVABLE, State
 from django_dhara.tasks import Call
-from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, after_of
-from django_dhara.tasks.backends import backend_class, backend_of, our_backend
-from django_dhara.tasks.calls import checked_calls, enqueue_many, id_of, with_upstreams
+from django_dhara.tasks.after import LINKED_LATER, EmptyStage, When, to_after
+from django_dhara.tasks.backends import backend_class, backend_of, get_dhara_backend
+from django_dhara.tasks.calls import enqueue_many, to_task_id, validate_calls, with_upstreams
 
 if TYPE_CHECKING:
-    from django_dhara.lifecycle import Answer
+    from django_dhara.lifecycle import CancelAnswer
     from django_dhara.operate.tasks import Verb
     from django_dhara.results import TaskResult
 
@@ -41,7 +41,7 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
     Returns:
         The result of the last step, or a list of results if that step is a list.
     """
-    stages = [checked_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
+    stages = [validate_calls([step] if isinstance(step, Call) else step, "chain") for step in steps]
     calls = [call for stage in stages for call in stage]
     if not calls:
         return []
@@ -54,7 +54,7 @@ def chain(*steps: Call | Iterable[Call]) -> Any:
 
 def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskResult]:
     """Insert all tasks first and their links afterward, because a call with a key may resolve to an existing task."""
-    from django_dhara.flows.link_tasks import Waiter, connect
+    from django_dhara.flows.link_tasks import Waiter, link_new_tasks
 
     first, *others = filled = [stage for stage in stages if stage]
     later = with_upstreams([call for stage in others for call in stage], LINKED_LATER, None)
@@ -62,13 +62,13 @@ def _enqueue_at_once(stages: list[list[Call]], database: str) -> Sequence[TaskRe
     enqueued = [results[start:end] for start, end in pairwise(accumulate(map(len, filled), initial=0))]
     waiters = [
         Waiter(result.id, upstreams)
-        for upstreams, stage in zip(map(after_of, enqueued), enqueued[1:], strict=False)
+        for upstreams, stage in zip(map(to_after, enqueued), enqueued[1:], strict=False)
         for result in stage
         if not result.duplicate
     ]
     if waiters:
-        connect(database, waiters)
-    return enqueued[-1] if stages[-1] else EmptyStage(after_of(enqueued[-1]))
+        link_new_tasks(database, waiters)
+    return enqueued[-1] if stages[-1] else EmptyStage(to_after(enqueued[-1]))
 
 
 def _enqueue_one_by_one(stages: list[list[Call]]) -> Sequence[TaskResult]:
@@ -88,9 +88,9 @@ def batch(calls: Iterable[Call], *, then: Call, when: When | None = None) -> Tas
     Returns:
         The result of the closing task.
     """
-    [closing] = checked_calls([then], "batch")
+    [closing] = validate_calls([then], "batch")
     with backend_of(closing.task).atomic():
-        members = enqueue_many(checked_calls(calls, "batch"))
+        members = enqueue_many(validate_calls(calls, "batch"))
         return enqueue_many([closing], after=members, when=when)[0]
 
 
@@ -135,7 +135,7 @@ class Flow:
     """
 
     def __init__(self, member: TaskResult | str | UUID, *, backend: str = "default") -> None:
-        self.id = id_of(member)
+        self.id = to_task_id(member)
         self.backend: str = getattr(member, "backend", backend)
 
     def __repr__(self) -> str:
@@ -186,11 +186,11 @@ class Flow:
         Raises:
             ValueError: some have not ended, or another task needs one. Nothing was deleted.
         """
-        ids = self._ended(dict(self._states()))
-        with locked(self._database, ids, "UPDATE"):
+        ids = self._require_ended(dict(self._states()))
+        with lock_tasks(self._database, ids, "UPDATE"):
             # The flow may have changed before the lock.
             nodes: dict[UUID, str] = dict(sql.on(self._database)(_NODES, {"id": self.id}))
-            members = self._ended({id_: state for id_, state in nodes.items() if state})
+            members = self._require_ended({id_: state for id_, state in nodes.items() if state})
             if not members:
                 raise TaskResultDoesNotExist(str(self.id))
             if not (set(members) <= set(ids) and self._unlink(list(nodes)) and self._delete(members)):
@@ -201,7 +201,7 @@ class Flow:
         return len(members)
 
     @staticmethod
-    def _ended(states: dict[UUID, str]) -> list[UUID]:
+    def _require_ended(states: dict[UUID, str]) -> list[UUID]:
         if left := sum(state not in FINAL for state in states.values()):
             raise ValueError(f"{left} of the {len(states)} tasks of this flow have not ended: cancel it first.")
         return list(states)
@@ -222,25 +222,25 @@ class Flow:
 
     @property
     def _database(self) -> str:
-        return our_backend(self.backend).settings.database
+        return get_dhara_backend(self.backend).settings.database
 
     def _states(self) -> Sequence[Any]:
-        return _read(self._database, _STATES, self.id)
+        return _query_flow(self._database, _STATES, self.id)
 
 
-def count(database: str, member: UUID) -> dict[str, int]:
+def count_by_state(database: str, member: UUID) -> dict[str, int]:
     """Count a flow's tasks by state. States without tasks are omitted."""
-    return dict(_read(database, _COUNTS, member))
+    return dict(_query_flow(database, _COUNTS, member))
 
 
-def _read(database: str, statement: str, member: UUID) -> Sequence[Any]:
+def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:
     rows = sql.on(database)(statement, {"id": member})
     if not rows:
         raise TaskResultDoesNotExist(str(member))
     return rows
 
 
-def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, Answer]:
+def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, CancelAnswer]:
     """Change the tasks of a flow as an operator would."""
     from django_dhara.operate.tasks import change_each  # imported late: that module imports this package
 

@@ -9,13 +9,13 @@ from django_dhara.database.link_sql import CANCELED, DEAD, OPEN, has_link
 from django_dhara.database.sql import Execute, array
 from django_dhara.encoding.payload import OPTIONS_KEY
 from django_dhara.flows.links import ANY_FAILED, WILL_NEVER_SUCCEED
-from django_dhara.lifecycle.expire import Decided, decide
-from django_dhara.lifecycle.followers import MARK
+from django_dhara.lifecycle.expire import DecidedTask, execute_decision
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER
 from django_dhara.models import AWAITING
 from django_dhara.states import IN_CYCLE, NOT_NEEDED
 
 
-def _first(condition: str, statuses: str, answer: str = "true") -> str:
+def _first_match_sql(condition: str, statuses: str, answer: str = "true") -> str:
     """Return SQL that finds the first match among the row `failed` and its failed parts, using current states."""
     return f"""(
         WITH RECURSIVE node(id, is_set) AS (
@@ -30,17 +30,19 @@ def _first(condition: str, statuses: str, answer: str = "true") -> str:
 
 
 _FAILED = f"{DEAD}, {CANCELED}"
-_CAUSE = _first(
+_CAUSE = _first_match_sql(
     f"NOT node.is_set AND {WILL_NEVER_SUCCEED}",
     str(CANCELED),
     """'It waited for ' || coalesce(task.function, 'task') || ' ' || node.id || ', which was '
        || CASE task.state WHEN 'CANCELED' THEN 'canceled.' WHEN 'DEAD' THEN 'discarded.' ELSE 'deleted.' END""",
 )
-_HAS_DEAD = _first("task.state = 'DEAD'", _FAILED)
-_IS_UNFINISHED = _first(f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED)
+_HAS_DEAD = _first_match_sql("task.state = 'DEAD'", _FAILED)
+_IS_UNFINISHED = _first_match_sql(
+    f"task.state IN ('PENDING', 'HELD', 'RUNNING') OR {has_link('node.id', 'PART', OPEN)}", _FAILED
+)
 
 #: A release clears `awaits`, so a failure handler's `when="dead"` is saved in its metadata; see `wait_again`.
-_NOTE_DEAD = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
+_METADATA_WITH_WHEN = f"""coalesce(metadata, jsonb_build_object()) || jsonb_build_object(
             '{OPTIONS_KEY}', coalesce(metadata -> '{OPTIONS_KEY}', jsonb_build_object()) || '{{"when": "dead"}}')"""
 
 #: - `failed`: the upstreams whose links say DEAD or CANCELED. They may have been revived since, so `fact` checks
@@ -86,24 +88,24 @@ decided AS (
     UPDATE dhara_task AS task
     SET state = CASE WHEN NOT starts THEN 'CANCELED' WHEN line IS NULL THEN 'PENDING' ELSE 'HELD' END,
         awaits = CASE WHEN NOT starts THEN awaits END,
-        metadata = CASE WHEN starts AND task.awaits = 'dead' THEN {_NOTE_DEAD} ELSE metadata END,
+        metadata = CASE WHEN starts AND task.awaits = 'dead' THEN {_METADATA_WITH_WHEN} ELSE metadata END,
         run_at = CASE WHEN starts THEN greatest(run_at, statement_timestamp()) ELSE run_at END,
         finished_at = CASE WHEN NOT starts THEN statement_timestamp() END,
         reason = locked.reason
     FROM locked WHERE task.ctid = locked.place
     RETURNING task.id, task.backend, task.queue, task.function, task.reason, task.state
 )
-{MARK}
+{FOLLOWERS_PLACEHOLDER}
 SELECT * FROM decided
 """
 
 
-def release(execute: Execute, ids: Sequence[UUID]) -> list[Decided]:
+def release(execute: Execute, ids: Sequence[UUID]) -> list[DecidedTask]:
     """Release (HELD to PENDING) or cancel each of these tasks whose wait is over.
 
     A released task that has limits stays HELD until they allow it to start.
     """
-    return decide(execute, _RELEASE, id=array(ids))
+    return execute_decision(execute, _RELEASE, id=array(ids))
 
 
 _BREAK_CYCLE = f"""/* dhara:break_cycle */
@@ -114,11 +116,11 @@ WITH decided AS (
         FOR NO KEY UPDATE SKIP LOCKED))
     RETURNING id, backend, queue, function, reason, state
 )
-{MARK}
+{FOLLOWERS_PLACEHOLDER}
 SELECT * FROM decided
 """
 
 
-def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[Decided]:
+def break_cycles(execute: Execute, parts: Sequence[UUID]) -> list[DecidedTask]:
     """Cancel these HELD parts, which are waiting for their own step."""
-    return decide(execute, _BREAK_CYCLE, id=array(parts))
+    return execute_decision(execute, _BREAK_CYCLE, id=array(parts))

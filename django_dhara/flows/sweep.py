@@ -13,7 +13,7 @@ from uuid import UUID
 from django_dhara.database.link_sql import COMPLETED
 from django_dhara.database.sql import Execute
 from django_dhara.flows.advance import Advance
-from django_dhara.lifecycle.expire import Decided
+from django_dhara.lifecycle.expire import DecidedTask
 from django_dhara.models import AWAITING
 
 #: The number of rows per slice.
@@ -68,7 +68,7 @@ def sweep_slice(execute: Execute, place: SweepCursor, advance: Advance) -> Sweep
     return [COMPLETED, str(waiters[-1]), _NIL_ID] if len(waiters) == SLICE else None
 
 
-def sweep_all(execute: Execute) -> list[Decided]:
+def sweep_all(execute: Execute) -> list[DecidedTask]:
     """Run a complete sweep, and all the releases and cancellations that result from it."""
     advance = Advance()
     place: SweepCursor | None = START

@@ -17,7 +17,7 @@ from django.db import connections
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.database import notify, sql
 from django_dhara.database.link_sql import CANCELED, DEAD, NOT_COMPLETED
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.errors import NotCommitted, WaitTimeout
 from django_dhara.flows import links
@@ -46,7 +46,7 @@ _FIRST_PART = f"""(
     WHERE id <> %(id)s::uuid AND coalesce({{states}}, true) AND reason IS DISTINCT FROM '{NOT_NEEDED}' LIMIT 1)"""
 _FAILED_PART = _FIRST_PART.format(links=f"status IN ({DEAD}, {CANCELED})", states="state IN ('DEAD', 'CANCELED')")
 _OPEN_PART = _FIRST_PART.format(links=NOT_COMPLETED, states="state <> 'COMPLETED'")
-_UNDONE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART} LIMIT 1"
+_INCOMPLETE_PART = f"/* dhara:wait_parts */ {_FAILED_PART} UNION ALL {_OPEN_PART} LIMIT 1"
 
 
 class Part(NamedTuple):
@@ -93,7 +93,7 @@ class Watch:
     def undone_part(self, execute: sql.Execute | None = None) -> Part | None:
         """Return a failed part of the task, or else an unfinished one. Uses Django's connection by default."""
         execute = execute or sql.on(self._options.database)
-        rows = execute(_UNDONE_PART, {"id": self._task}) if can_hold(execute) else ()
+        rows = execute(_INCOMPLETE_PART, {"id": self._task}) if supports_held_tasks(execute) else ()
         return Part(*rows[0]) if rows else None
 
     def _has_ended(self) -> bool:
@@ -103,12 +103,12 @@ class Watch:
             if not self._session.is_open:
                 self._session.open()
                 self._subscribe()
-            return self._read()[0]
+            return self._read_status()[0]
         except (Busy, Disconnected) as error:
             self._last_seen = str(error)
             return False
 
-    def _read(self) -> tuple[bool, str]:
+    def _read_status(self) -> tuple[bool, str]:
         """Return whether the task has ended, and the name of its queue."""
         for state, has_ended, queue in self._session.execute(_STATE, {"id": self._task}):
             part = self.undone_part(self._session.execute) if state == State.COMPLETED else None
@@ -124,8 +124,8 @@ class Watch:
     def _subscribe(self) -> None:
         """Request a notification. Also wake the workers, because a claim is how they learn that links exist."""
         execute = self._session.execute
-        has_ended, queue = self._read()
-        if not has_ended and self._options.notify and not self._session.is_pooled and can_hold(execute):
+        has_ended, queue = self._read_status()
+        if not has_ended and self._options.notify and not self._session.is_pooled and supports_held_tasks(execute):
             execute(f'LISTEN "{links.CHANNEL}"')
             links.insert(execute, [links.NewLink(str(UUID(int=0)), self._task, "WATCH")])
             notify.send_on(execute, self._alias, [queue])

@@ -12,15 +12,15 @@ from typing import Any, Literal
 from uuid import UUID
 
 from django_dhara.database.link_sql import RELINK, REOPEN
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle.followers import MARK, with_followers
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.wait_again import wait_for_revived
 
 #: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
 #: will not be retried. `finished`: it had already finished, and nothing was changed.
-Answer = Literal["canceled", "requested", "finished"]
+CancelAnswer = Literal["canceled", "requested", "finished"]
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ _CHANGE_QUEUE = _MOVE.format(
 _CHANGE_PRIORITY = _MOVE.format(
     verb="change_priority", applies=_HAS_ANOTHER_PRIORITY, change="priority = %(priority)s", answer="moved"
 )
-_PUT_OFF = _MOVE.format(
+_SNOOZE = _MOVE.format(
     verb="put_off",
     applies=_IS_DUE_SOONER,
     change="run_at = statement_timestamp() + make_interval(secs => %(seconds)s)",
@@ -163,7 +163,7 @@ _WITH_HELD = {
 _WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
 
 
-def cancel(execute: Execute, id_: UUID) -> Answer | None:
+def cancel(execute: Execute, id_: UUID) -> CancelAnswer | None:
     """Cancel a pending or held task, or ask a running one to stop. Return None if the task does not exist."""
     tally = cancel_all(execute, [id_], wait=True)
     answer: Any = next(iter(tally.changed), "finished")
@@ -193,7 +193,7 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
             moment. Otherwise they are skipped and counted as `busy`. Wait for one row only: two calls that wait for
             many could deadlock.
     """
-    return _change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
+    return _apply_change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
 
 
 def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
@@ -202,15 +202,15 @@ def revive_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     A revived task that depends on another revived task waits for it again. Call this in a transaction, so that no
     worker claims the task in between.
     """
-    tally = _change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
-    if len(revived := tally.changed.get("revived", ())) > 1 and can_hold(execute):
+    tally = _apply_change(execute, _REVIVE, list(ids), "state IN ('DEAD', 'CANCELED')", wait=wait)
+    if len(revived := tally.changed.get("revived", ())) > 1 and supports_held_tasks(execute):
         wait_for_revived(execute, revived)
     return tally
 
 
 def run_now_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
     """Like `run_now`, but for many tasks. See `cancel_all` for `wait`."""
-    return _change(
+    return _apply_change(
         execute, _RUN_NOW, list(ids), "state IN ('PENDING', 'HELD') AND run_at > statement_timestamp()", wait=wait
     )
 
@@ -225,17 +225,17 @@ def change_queue_all(
         wait: as in `cancel_all`.
     """
     given = {"queue": queue, "without": list(without)}
-    return _change(execute, _CHANGE_QUEUE, list(ids), _IS_IN_ANOTHER_QUEUE, wait=wait, **given)
+    return _apply_change(execute, _CHANGE_QUEUE, list(ids), _IS_IN_ANOTHER_QUEUE, wait=wait, **given)
 
 
 def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int, wait: bool = False) -> Tally:
     """Change the priority of pending and held tasks. See `cancel_all` for `wait`."""
-    return _change(execute, _CHANGE_PRIORITY, list(ids), _HAS_ANOTHER_PRIORITY, wait=wait, priority=priority)
+    return _apply_change(execute, _CHANGE_PRIORITY, list(ids), _HAS_ANOTHER_PRIORITY, wait=wait, priority=priority)
 
 
-def put_off_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
+def snooze_all(execute: Execute, ids: Iterable[UUID], *, seconds: float, wait: bool = False) -> Tally:
     """Make waiting tasks due in `seconds`, unless they are already due later. See `cancel_all` for `wait`."""
-    return _change(execute, _PUT_OFF, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
+    return _apply_change(execute, _SNOOZE, list(ids), _IS_DUE_SOONER, wait=wait, seconds=seconds)
 
 
 def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> Tally:
@@ -243,7 +243,7 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
     A DEAD task that is still needed is "discarded": its row stays, but nothing waits for its success any longer.
     """
-    has_links, rest = can_hold(execute), set(ids)
+    has_links, rest = supports_held_tasks(execute), set(ids)
     applies = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
     locked = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
     deleted, discarded, *_ = remove(execute, "delete", locked, {"id": list(rest)}, has_links=has_links)
@@ -267,19 +267,21 @@ def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = Fals
         wait: as in `cancel_all`.
     """
     ids = list(copies)
-    tally = _change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
+    tally = _apply_change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
     tally.copies = {id_: copies[id_] for id_ in tally.changed.get("copied", ())}
     return tally
 
 
-def _change(
+def _apply_change(
     execute: Execute, statement: str, ids: Sequence[UUID], applies: str, *, wait: bool, **given: object
 ) -> Tally:
     tally = Tally({})
     done = set()
     parameters = {"id": ids, **given}
-    parts = _WITH_HELD if statement in (_REVIVE, _COPY) and can_hold(execute) else _WITHOUT_HELD
-    statement = statement.format(skip_locked="" if wait else "SKIP LOCKED", after_the_end=MARK, **parts)
+    parts = _WITH_HELD if statement in (_REVIVE, _COPY) and supports_held_tasks(execute) else _WITHOUT_HELD
+    statement = statement.format(
+        skip_locked="" if wait else "SKIP LOCKED", after_the_end=FOLLOWERS_PLACEHOLDER, **parts
+    )
     statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)
     for id_, answer, backend, queue in rows:

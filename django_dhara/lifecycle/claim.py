@@ -13,12 +13,18 @@ from functools import cache
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara.database.sql import Execute, FrequentStatement, array, compiled, condition, number, text
+from django_dhara.database.sql import Execute, FrequentStatement, array, compile_queryset, condition, number, text
 from django_dhara.encoding.rare_options import is_last_loss
 from django_dhara.lifecycle.contents import CONTENTS
 from django_dhara.lifecycle.held import ClaimNotes
-from django_dhara.lifecycle.lanes import IN_READY_INDEX, OF_ALL_QUEUES, OF_NAMED_QUEUES
-from django_dhara.lifecycle.suspicion import CLEARED, REPEATED, at_most_one_repeated, level, level_of
+from django_dhara.lifecycle.lanes import ALL_QUEUE_LANES, IN_READY_INDEX, NAMED_QUEUE_LANES
+from django_dhara.lifecycle.suspicion import (
+    CLEARED,
+    REPEATED,
+    at_most_one_repeated_sql,
+    get_suspicion_level,
+    suspicion_level_sql,
+)
 from django_dhara.models import MIN_PRIORITY, PAUSED, Task
 
 
@@ -51,8 +57,9 @@ class Claim:
     #: Earlier failed and lost runs, as JSON: [[error class, traceback, worker], ...]. None if there are none. Older
     #: tracebacks are empty if all of them together exceed `TRACEBACK_BYTES`.
     history: str | None
-    #: Whether the run must record its start with `lifecycle.start` before it calls the function. This is required if
-    #: losing the run would make the task DEAD, because such a loss only counts once the function has started.
+    #: Whether the run must record its start with `lifecycle.record_starts` before it calls the function. This is
+    #: required if losing the run would make the task DEAD, because such a loss only counts once the function has
+    #: started.
     tells_start: bool = False
     #: The limit keys under which the task was claimed, or None if it was PENDING rather than HELD.
     line: str | None = None
@@ -66,7 +73,7 @@ class Claim:
 
     @property
     def suspicion(self) -> int:
-        return level(self.lost, self.metadata, is_last_loss=self.tells_start)
+        return get_suspicion_level(self.lost, self.metadata, is_last_loss=self.tells_start)
 
     @property
     def is_suspect(self) -> bool:
@@ -101,7 +108,7 @@ class ClaimView(NamedTuple):
 FULL_SCAN = ClaimView()
 
 
-class Claimed(NamedTuple):
+class ClaimResult(NamedTuple):
     """The result of a claim.
 
     `claims` are the tasks, in the order to start them. `orders` are the commands to this worker. `due_in` is the number
@@ -116,7 +123,7 @@ class Claimed(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class QueueSelection:
     """The backend and queues that a worker serves: `queues` (all if empty), except those in `exclude`."""
 
     backend: str
@@ -130,7 +137,7 @@ class Wanted:
 def claim(
     execute: Execute,
     alias: str,
-    wanted: Wanted,
+    wanted: QueueSelection,
     worker: UUID,
     *,
     limit: int,
@@ -143,7 +150,7 @@ def claim(
     notes: ClaimNotes | None = None,
     durable: bool = True,
     suspicion: int = REPEATED,
-) -> Claimed:
+) -> ClaimResult:
     """Claim at most `limit` ready tasks for a worker, mark them as running, and read the worker's commands.
 
     Args:
@@ -162,17 +169,19 @@ def claim(
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
         suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
     """
-    parameters = _parameters(wanted, unknown, view, limit, suspects)
-    statement = _statement(alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None)
+    parameters = _build_parameters(wanted, unknown, view, limit, suspects)
+    statement = _build_claim_statement(
+        alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None
+    )
     parameters |= {"durable": durable, "suspicion": suspicion}
     if notes:
         parameters["lowest"] = notes.lowest_priority
     rows = execute(statement, {**parameters, "worker": worker, "lease": lease_seconds, "max_lost": max_lost})
-    claimed = _parsed(rows, notes)
+    claimed = _parse_claim_rows(rows, notes)
     return claimed if limit else claimed._replace(view=view)
 
 
-class Due(NamedTuple):
+class DueTask(NamedTuple):
     """A ready task, for display."""
 
     id: UUID
@@ -180,13 +189,17 @@ class Due(NamedTuple):
     queue: str
 
 
-def due(execute: Execute, alias: str, wanted: Wanted, *, limit: int, unknown: Collection[str] = ()) -> list[Due]:
+def get_due_tasks(
+    execute: Execute, alias: str, wanted: QueueSelection, *, limit: int, unknown: Collection[str] = ()
+) -> list[DueTask]:
     """Return the tasks that a claim would take if none were locked. It changes nothing and waits for no lock."""
-    parameters = _parameters(wanted, unknown, FULL_SCAN, limit, limit)
-    return [Due(*row) for row in execute(_due_statement(alias, named=bool(wanted.queues)), parameters)]
+    parameters = _build_parameters(wanted, unknown, FULL_SCAN, limit, limit)
+    return [DueTask(*row) for row in execute(_build_due_statement(alias, named=bool(wanted.queues)), parameters)]
 
 
-def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit: int, suspects: int) -> dict[str, Any]:
+def _build_parameters(
+    wanted: QueueSelection, unknown: Collection[str], view: ClaimView, limit: int, suspects: int
+) -> dict[str, Any]:
     return {
         "backend": wanted.backend,
         "queues": array(list(dict.fromkeys(wanted.queues))),  # a duplicate would get a second share
@@ -202,7 +215,7 @@ def _parameters(wanted: Wanted, unknown: Collection[str], view: ClaimView, limit
     }
 
 
-def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claimed:
+def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> ClaimResult:
     """Parse the rows: one for each claimed task, and one with everything else."""
     [(others, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
     claims: list[Any] = [Claim(*row[4:]) for row in rows if row[0] is None]
@@ -213,10 +226,10 @@ def _parsed(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> Claime
     if notes:
         notes.has_lower, notes.has_links = found["has_lower"], bool(found["has_links"])
     view = FULL_SCAN if places is None else ClaimView(since, places)
-    return Claimed(claims, [_command(*command) for command in found["commands"] or ()], found["due_in"], view)
+    return ClaimResult(claims, [_parse_command(*command) for command in found["commands"] or ()], found["due_in"], view)
 
 
-def _command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
+def _parse_command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
     """Other programs may write commands, too. An argument that Python's json module cannot read becomes None."""
     try:
         return WorkerCommand(id_, verb, None if argument is None else json.loads(argument))
@@ -306,7 +319,7 @@ chosen AS MATERIALIZED (
                     UNION ALL {suspects}) AS candidate
     ORDER BY priority DESC, is_rest, run_at, id LIMIT %(limit)s
 )"""
-_START_OF_RUN = """
+_START_RUN = """
     UPDATE dhara_task AS task
     SET state = 'RUNNING', lease = task.lease + 1, worker_id = %(worker)s,
         lease_until = statement_timestamp() + make_interval(secs => %(lease)s),
@@ -323,8 +336,8 @@ _START_OF_RUN = """
 """
 #: SQL for the `Claim` fields `run_at`, `started_at` and `attempted_at`.
 _TIMES = "task.run_at, coalesce(task.started_at, statement_timestamp()), statement_timestamp()"
-#: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever `_parsed` can
-#: derive them.
+#: psycopg parses a timestamp twenty times slower than a text value. So these columns are NULL whenever
+#: `_parse_claim_rows` can derive them.
 _TIMES_UNLESS_DERIVABLE = (
     "nullif(task.run_at, task.enqueued_at), nullif(task.started_at, statement_timestamp()), NULL::text"
 )
@@ -367,7 +380,7 @@ MUST_NOT_START = {
 _HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
 
 
-def start_of_run(*, with_contents: bool, times: str = _TIMES, **columns: str) -> str:
+def start_run_sql(*, with_contents: bool, times: str = _TIMES, **columns: str) -> str:
     """The UPDATE that gives the tasks of the CTE `chosen` to a worker, and returns the fields of `Claim`.
 
     Args:
@@ -375,19 +388,19 @@ def start_of_run(*, with_contents: bool, times: str = _TIMES, **columns: str) ->
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_OF_RUN.format(tells_start=_MUST_RECORD_START, times=times, **columns)
+    return _START_RUN.format(tells_start=_MUST_RECORD_START, times=times, **columns)
 
 
 @cache
-def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
+def _build_claim_statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
     """Build the claim statement. Like the admin and the metrics, it uses `Task.objects.ready()` to define "ready"."""
     statement = _STATEMENT.format(
-        **_parts(_ready().select_for_update(skip_locked=True), alias, named=named),
+        **_build_sql_fragments(_ready_queryset().select_for_update(skip_locked=True), alias, named=named),
         flush=FLUSH,
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
         most_lanes=MAX_LANES,
-        start_of_run=start_of_run(
+        start_of_run=start_run_sql(
             with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **(MUST_NOT_START if can_hold else {})
         ),
         has_links=_HAS_LINKS if can_hold else "false",
@@ -397,36 +410,38 @@ def _statement(alias: str, *, named: bool, with_contents: bool = True, can_hold:
 
 
 @cache
-def _due_statement(alias: str, *, named: bool) -> str:
+def _build_due_statement(alias: str, *, named: bool) -> str:
     """Build the statement for `due`, which selects the same tasks as a claim but locks nothing."""
-    return _DUE.format(**_parts(_ready(), alias, named=named))
+    return _DUE.format(**_build_sql_fragments(_ready_queryset(), alias, named=named))
 
 
-def _ready() -> Any:
-    ready = Task.objects.ready().filter(_exclude("function = ANY (%(unknown)s::text[])"), backend=text("%(backend)s"))
+def _ready_queryset() -> Any:
+    ready = Task.objects.ready().filter(
+        _opaque_exclude("function = ANY (%(unknown)s::text[])"), backend=text("%(backend)s")
+    )
     return ready.values_list("id", "queue", "priority", "run_at")
 
 
-def _parts(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
+def _build_sql_fragments(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
     suspect = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
-    suspicion = level_of("dhara_task")
-    suspect = suspect.annotate(suspicion=number(suspicion)).filter(_exclude(f"{suspicion} > %(suspicion)s::int"))
+    suspicion = suspicion_level_sql("dhara_task")
+    suspect = suspect.annotate(suspicion=number(suspicion)).filter(_opaque_exclude(f"{suspicion} > %(suspicion)s::int"))
     if named:
         suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
-        "lanes": OF_NAMED_QUEUES if named else OF_ALL_QUEUES,
+        "lanes": NAMED_QUEUE_LANES if named else ALL_QUEUE_LANES,
         "in_ready_index": IN_READY_INDEX,
         "lane_is_open": IS_OPEN.format(queue="lane.queue"),
-        "tasks_of_due": _tasks_of(ready, alias, "due", "(run_at, id) >= (due.run_at, due.id)", limit="due.share"),
-        "tasks_of_full_share": _tasks_of(
+        "tasks_of_due": _lane_tasks_sql(ready, alias, "due", "(run_at, id) >= (due.run_at, due.id)", limit="due.share"),
+        "tasks_of_full_share": _lane_tasks_sql(
             ready, alias, "full_share", "(run_at, id) > (full_share.run_at, full_share.id)", limit="full_share.room"
         ),
-        "suspect": compiled(suspect, alias, limit="%(suspects)s"),
-        "suspects": at_most_one_repeated("suspect", "id, priority, run_at, false"),
+        "suspect": compile_queryset(suspect, alias, limit="%(suspects)s"),
+        "suspects": at_most_one_repeated_sql("suspect", "id, priority, run_at, false"),
     }
 
 
-def _exclude(text_: str) -> Any:
+def _opaque_exclude(text_: str) -> Any:
     """Exclude rows by a condition that the planner cannot estimate, because of its `coalesce`.
 
     If the planner expected nearly all rows to be excluded, it would read and sort a whole lane. Its statistics or a
@@ -435,7 +450,7 @@ def _exclude(text_: str) -> Any:
     return condition(f"coalesce(NOT ({text_}), true)")
 
 
-def _tasks_of(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> str:
+def _lane_tasks_sql(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> str:
     """Return SQL that selects the ready tasks for the current row of the CTE `lane`, starting at `begins`."""
     tasks = ready.trusted().filter(condition(begins), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority"))
-    return compiled(tasks.order_by("run_at", "id"), alias, limit=limit)
+    return compile_queryset(tasks.order_by("run_at", "id"), alias, limit=limit)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, FrequentStatement, array
-from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, Wanted, start_of_run
+from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, QueueSelection, start_run_sql
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
 from django_dhara.lifecycle.suspicion import REPEATED
 
@@ -23,13 +23,13 @@ _CLAIM_ONE = FrequentStatement(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED
         AND (%(queues)s::text[] = '{{}}' OR queue = ANY (%(queues)s::text[]))
         AND {IS_OPEN.format(queue="queue")}, false)
     FOR UPDATE SKIP LOCKED
-){start_of_run(with_contents=True, history="NULL::text", **MUST_NOT_START)}""")
+){start_run_sql(with_contents=True, history="NULL::text", **MUST_NOT_START)}""")
 
 
 def claim_one(
     execute: Execute,
     task: UUID,
-    wanted: Wanted,
+    wanted: QueueSelection,
     terms: ClaimSettings,
     *,
     unknown: Collection[str] = (),

@@ -6,11 +6,11 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle.followers import MARK, with_followers
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
 from django_dhara.states import EXPIRED
 
 
-class Decided(NamedTuple):
+class DecidedTask(NamedTuple):
     """A task that was released, or canceled for `reason`."""
 
     id: UUID
@@ -30,16 +30,16 @@ WITH decided AS (
     WHERE id = ANY (ARRAY({OVERDUE} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED))
     RETURNING id, backend, queue, function, reason, state
 )
-{MARK}
+{FOLLOWERS_PLACEHOLDER}
 SELECT * FROM decided
 """
 
 
-def expire(execute: Execute, backend: str, *, limit: int) -> list[Decided]:
+def expire(execute: Execute, backend: str, *, limit: int) -> list[DecidedTask]:
     """Cancel at most `limit` pending or held tasks that have not started by their `expires_at`."""
-    return decide(execute, _EXPIRE, backend=backend, limit=limit)
+    return execute_decision(execute, _EXPIRE, backend=backend, limit=limit)
 
 
-def decide(execute: Execute, statement: str, **parameters: object) -> list[Decided]:
+def execute_decision(execute: Execute, statement: str, **parameters: object) -> list[DecidedTask]:
     statement, followers = with_followers(statement, "SELECT id, state FROM decided")
-    return [Decided(*row) for row in execute(statement, parameters | followers)]
+    return [DecidedTask(*row) for row in execute(statement, parameters | followers)]

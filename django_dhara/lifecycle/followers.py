@@ -17,12 +17,12 @@ from django_dhara.conf import Options
 from django_dhara.database.sql import array
 from django_dhara.encoding.payload import Encoded, encode_metadata
 from django_dhara.errors import PayloadError
-from django_dhara.lifecycle.insert import arrays, columns, insert_from
+from django_dhara.lifecycle.insert import column_parameters, insert_from_sql, unnest_arguments_sql
 from django_dhara.tasks import Task, registry
 from django_dhara.tasks.rows import NewTask, Row, RowBuilder, new_task, one_time_options, without_options
 
 #: The placeholder in a statement that ends tasks. It is replaced with the CTE that inserts their followers.
-MARK = "/* after the end */"
+FOLLOWERS_PLACEHOLDER = "/* after the end */"
 
 #: A UUIDv7 like those of `new_id`: a random UUID with a 48-bit millisecond timestamp and the version set to 7.
 _NEW_ID = """encode(set_bit(set_bit(overlay(
@@ -43,7 +43,7 @@ _FOLLOWERS = f"""
     SELECT follower.backend, task.id AS parent,
            {_COLUMNS}
     FROM ({{ended}}) AS ended JOIN dhara_task AS task ON task.id = ended.id
-    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {arrays("follower_")})
+    JOIN unnest(%(followed)s::text[], %(at)s::text[], %(follower_backend)s::text[], {unnest_arguments_sql("follower_")})
          AS follower(followed, state, backend, {", ".join(NewTask._fields)})
     ON follower.followed = task.function AND follower.state = ended.state
 """
@@ -53,10 +53,10 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     """Return the statement to run, and its additional parameters.
 
     Args:
-        statement: a statement that ends tasks, with `MARK` after its CTEs.
+        statement: a statement that ends tasks, with `FOLLOWERS_PLACEHOLDER` after its CTEs.
         ended: a query of the CTEs with the columns `id` and `state`.
     """
-    if MARK not in statement:
+    if FOLLOWERS_PLACEHOLDER not in statement:
         return statement, {}
     with suppress(Exception):  # a site that cancels a task, or a reaper, may not have imported the subscribers yet
         registry.discover()
@@ -68,7 +68,11 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
         for each in followers.values()
         if (options := getattr(each.get_backend(), "settings", None))  # a system check reports the others
     )
-    return (_extended(statement, ended), _parameters(subscriptions)) if subscriptions else (statement, {})
+    return (
+        (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
+        if subscriptions
+        else (statement, {})
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +88,13 @@ class _Subscription:
 
 
 @lru_cache(maxsize=4)
-def _parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
+def _follower_parameters(subscriptions: tuple[_Subscription, ...]) -> dict[str, Any]:
     """Return the followers' SQL parameters. They are cached, because every statement that ends tasks needs them."""
     return {
         "followed": array([each.path for each in subscriptions]),
         "at": array([each.state for each in subscriptions]),
         "follower_backend": array([each.follower.backend for each in subscriptions]),
-        **columns([new_task(follower_row(each.follower)) for each in subscriptions], "follower_"),
+        **column_parameters([new_task(follower_row(each.follower)) for each in subscriptions], "follower_"),
     }
 
 
@@ -119,5 +123,7 @@ def _has_valid_metadata(follower: Task) -> bool:
 
 
 @cache
-def _extended(statement: str, ended: str) -> str:
-    return statement.replace(MARK, f", followed AS ({insert_from(_FOLLOWERS.format(ended=ended))})")
+def _add_followers_cte(statement: str, ended: str) -> str:
+    return statement.replace(
+        FOLLOWERS_PLACEHOLDER, f", followed AS ({insert_from_sql(_FOLLOWERS.format(ended=ended))})"
+    )

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django_dhara.database.schema import if_present
+from django_dhara.database.schema import optional_column
 
 #: The state in which the row `task` waits for its next run.
-WAITS_AS = f"CASE WHEN {if_present('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
+WAITING_STATE = f"CASE WHEN {optional_column('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
 
 @dataclass(slots=True)

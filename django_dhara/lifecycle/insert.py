@@ -52,7 +52,7 @@ _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
 #: For plain calls of one task. The payloads are sent as one newline-separated string, which needs no escaping because
 #: the JSON contains no newlines.
-_INSERT_ALIKE = f"""WITH inserted AS ({_INSERT_INTO}
+_INSERT_SIMILAR = f"""WITH inserted AS ({_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(queue)s, %(priority)s,
        coalesce(%(run_at)s::timestamptz,
                 statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
@@ -65,12 +65,13 @@ _TYPES = (
 )
 
 
-def arrays(prefix: str = "") -> str:
-    """SQL for the arguments of `unnest`: one parameter for each field of `NewTask`, with the values of `columns`."""
+def unnest_arguments_sql(prefix: str = "") -> str:
+    """SQL for the arguments of `unnest`: one parameter for each field of `NewTask`, with the values of
+    `column_parameters`."""
     return ", ".join(f"%({prefix}{name})s::{type_}" for name, type_ in zip(NewTask._fields, _TYPES, strict=True))
 
 
-def insert_from(source: str, now: str = "statement_timestamp()") -> str:
+def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
     """The INSERT for tasks with any options.
 
     Args:
@@ -86,10 +87,10 @@ SELECT backend, parent, id, function, queue, priority,
 FROM ({source}) AS new_task"""
 
 
-#: A source for `insert_from`. Its parameters are `backend`, `parent` and those of `columns`.
+#: A source for `insert_from_sql`. Its parameters are `backend`, `parent` and those of `column_parameters`.
 CALLS = f"""SELECT %(backend)s::text AS backend, %(parent)s::uuid AS parent, call.*
-FROM unnest({arrays()}) AS call({", ".join(NewTask._fields)})"""
-_INSERT_ANY = insert_from(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _UNLESS_KEY_IS_TAKEN
+FROM unnest({unnest_arguments_sql()}) AS call({", ".join(NewTask._fields)})"""
+_INSERT_ANY = insert_from_sql(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _UNLESS_KEY_IS_TAKEN
 
 
 _RARE_FIELDS = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
@@ -109,25 +110,25 @@ def insert(
     if now is None and len(tasks) == 1 and _RARE_FIELDS(task := tasks[0]) == _NONE:
         return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
     if now is not None or any(task[-4:] != (None, None, None, None) for task in tasks):
-        return dict(execute(_INSERT_ANY, {**common, **columns(tasks), "now": now}))
+        return dict(execute(_INSERT_ANY, {**common, **column_parameters(tasks), "now": now}))
     if len(tasks) == 1:
         return dict(execute(_INSERT_ONE, common | tasks[0]._asdict()))
     if any(task.key is not None for task in tasks):
-        return dict(execute(_INSERT_KEYED, {**common, **columns(tasks)}))
-    [[inserted_at]] = execute(_INSERT_KEYLESS, {**common, **columns(tasks)})
+        return dict(execute(_INSERT_KEYED, {**common, **column_parameters(tasks)}))
+    [[inserted_at]] = execute(_INSERT_KEYLESS, {**common, **column_parameters(tasks)})
     return {task.id: inserted_at for task in tasks}
 
 
-def insert_alike(
+def insert_similar(
     execute: Execute, backend: str, parent: UUID | None, like: NewTask, payloads: Mapping[str, str]
 ) -> datetime:
     """Insert pending tasks that differ only in id and payload, and have no idempotency key, limit or expiry."""
     own = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
-    now: datetime = execute(_INSERT_ALIKE, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
+    now: datetime = execute(_INSERT_SIMILAR, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
     return now
 
 
-def columns(tasks: Sequence[NewTask], prefix: str = "") -> dict[str, Any]:
-    """The parameters of `INSERT_CALLS` and of `arrays` for these tasks."""
+def column_parameters(tasks: Sequence[NewTask], prefix: str = "") -> dict[str, Any]:
+    """The parameters of `INSERT_CALLS` and of `unnest_arguments_sql` for these tasks."""
     values = zip(*tasks, strict=True) if tasks else [()] * len(NewTask._fields)
     return {prefix + name: array(column) for name, column in zip(NewTask._fields, values, strict=True)}

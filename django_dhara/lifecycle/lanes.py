@@ -10,7 +10,7 @@ IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
 #: not slow down a claim. The known lanes come from `place`, and this query searches the gaps between them for new ones.
 #: Before version 18, PostgreSQL does not stop at the end of a gap that is written as `(queue, priority) < (...)`, and
 #: reads the whole lane behind it. So queue and priority are compared one by one.
-OF_NAMED_QUEUES = f"""gap AS MATERIALIZED (
+NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
     SELECT queue, priority, lead(priority, 1, 101::smallint) OVER (PARTITION BY queue ORDER BY priority) AS until
     FROM (SELECT queue, priority FROM place
           UNION ALL SELECT unnest(%(queues)s::text[]), (-101)::smallint) AS edge
@@ -25,7 +25,7 @@ lane(queue, priority, run_at, id, until) AS (
               AND run_at >= %(since)s::timestamptz
         ORDER BY priority, run_at, id LIMIT 1) AS next
 )"""
-OF_ALL_QUEUES = f"""gap AS MATERIALIZED (
+ALL_QUEUE_LANES = f"""gap AS MATERIALIZED (
     SELECT queue, priority, lead(queue) OVER edges AS until_queue, lead(priority) OVER edges AS until
     FROM (SELECT queue, priority FROM place UNION ALL SELECT '', 0::smallint) AS edge
     WINDOW edges AS (ORDER BY queue, priority)

@@ -21,9 +21,9 @@ from django_dhara.database import sql
 NAMESPACE = int.from_bytes(b"dhar")
 #: Tasks are pinned individually only if neither their number nor the number of the transaction's on-commit callbacks
 #: exceeds this.
-MAX_SINGLE = 12
+MAX_INDIVIDUAL_PINS = 12
 
-_OF_TASK, _OF_MINUTE = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
+_TASK_PIN_KEY, _MINUTE_PIN_KEY = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
 #: The transaction that wrote a row. `xmin` has only the lower 32 bits of its id, so that id must be a recent one.
 _WRITER = """(pg_current_xact_id()::text::bigint
     + ((xmin::text::bigint - pg_current_xact_id()::text::bigint + 2147483648) & 4294967295) - 2147483648)::text::xid8"""
@@ -32,12 +32,12 @@ _IS_OWN = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statemen
     THEN pg_xact_status({_WRITER}) = 'in progress' END"""
 _PIN = f"""/* dhara:pin */
 SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key) FROM (
-    SELECT DISTINCT CASE WHEN count(*) OVER () <= %(max_single)s THEN {_OF_TASK} ELSE {_OF_MINUTE} END AS key
+    SELECT DISTINCT CASE WHEN count(*) OVER () <= %(max_single)s THEN {_TASK_PIN_KEY} ELSE {_MINUTE_PIN_KEY} END AS key
     FROM unnest(%(id)s::uuid[]) AS given(id)
     WHERE (SELECT {_IS_OWN} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
 """
 #: SQL: has another transaction pinned the task `id`? A transaction ignores its own pins, since it sees its own links.
-IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
+IS_PINNED = f"""ARRAY[{_TASK_PIN_KEY}, {_MINUTE_PIN_KEY}] && ARRAY(
     SELECT objid::int FROM pg_locks
     WHERE locktype = 'advisory' AND classid = {NAMESPACE} AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"""
@@ -46,6 +46,6 @@ IS_PINNED = f"""ARRAY[{_OF_TASK}, {_OF_MINUTE}] && ARRAY(
 def pin(database: str, ids: Sequence[str]) -> None:
     """Pin tasks until the end of the transaction. Check afterwards that they exist."""
     # Each enqueue registers a callback, and Django empties that list at the end of the transaction.
-    max_single = MAX_SINGLE if len(connections[database].run_on_commit) <= MAX_SINGLE else 0
+    max_single = MAX_INDIVIDUAL_PINS if len(connections[database].run_on_commit) <= MAX_INDIVIDUAL_PINS else 0
     if ids:
         sql.on(database)(_PIN, {"id": sql.array(ids), "max_single": max_single})

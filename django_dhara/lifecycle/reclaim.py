@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle.claim import start_of_run
+from django_dhara.lifecycle.claim import start_run_sql
 
 #: Unique tasks are not reclaimed: an enqueue may have been deduplicated against the task meanwhile, and relies on it
 #: starting after that enqueue commits. Tasks that were postponed are not reclaimed either. In both cases the lease
@@ -33,7 +33,7 @@ chosen AS MATERIALIZED (
     FOR UPDATE SKIP LOCKED
 ),
 skipped AS (UPDATE dhara_task SET lease = lease + 2 WHERE id = ANY (ARRAY(TABLE undone EXCEPT TABLE chosen))),
-claimed AS ({start_of_run(with_contents=False)})
+claimed AS ({start_run_sql(with_contents=False)})
 SELECT mine.id, mine.lease FROM mine JOIN dhara_task AS task USING (id)
 WHERE mine.id NOT IN (SELECT id FROM chosen) AND task.worker_id IS DISTINCT FROM %(worker)s
 """

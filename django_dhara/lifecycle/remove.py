@@ -27,7 +27,7 @@ from django_dhara.states import DISCARDED
 IS_REMOVABLE = f"((dhara_task.state = 'DEAD' AND dhara_task.reason IS NULL) OR NOT {IS_NEEDED})"
 
 
-class Removed(NamedTuple):
+class RemovalResult(NamedTuple):
     """The tasks that were deleted, and the DEAD ones that were discarded but are still needed."""
 
     deleted: list[UUID]
@@ -73,7 +73,9 @@ SELECT id, true FROM deleted UNION ALL SELECT id, false FROM discarded
 _REMOVE_WITHOUT_LINKS = f"{_STILL_HELD}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
 
 
-def remove(execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool) -> Removed:
+def remove(
+    execute: Execute, verb: str, locked: str, parameters: Mapping[str, Any], *, has_links: bool
+) -> RemovalResult:
     """Delete finished tasks with their attempts and links, unless other tasks need them.
 
     Args:
@@ -83,8 +85,8 @@ def remove(execute: Execute, verb: str, locked: str, parameters: Mapping[str, An
     """
     rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
     if not rows:
-        return Removed([], [])
+        return RemovalResult([], [])
     ids, lockers, ends = zip(*rows, strict=True)
     rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": array(ids), "locker": array(lockers)})
     deleted, discarded = [id_ for id_, is_gone in rows if is_gone], [id_ for id_, is_gone in rows if not is_gone]
-    return Removed(deleted, discarded, len(ids), max(ends))
+    return RemovalResult(deleted, discarded, len(ids), max(ends))

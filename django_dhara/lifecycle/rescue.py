@@ -8,19 +8,19 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_dhara.database.link_sql import IS_NEEDED
-from django_dhara.database.schema import can_hold
-from django_dhara.database.sql import Execute, compiled, condition, text
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.database.sql import Execute, compile_queryset, condition, text
 from django_dhara.encoding.rare_options import is_last_loss
-from django_dhara.lifecycle.followers import MARK, with_followers
-from django_dhara.lifecycle.held import WAITS_AS
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
+from django_dhara.lifecycle.held import WAITING_STATE
 from django_dhara.lifecycle.pins import IS_PINNED
-from django_dhara.lifecycle.remove import IS_REMOVABLE, Removed, remove
+from django_dhara.lifecycle.remove import IS_REMOVABLE, RemovalResult, remove
 from django_dhara.lifecycle.suspicion import METADATA_AFTER_LOSS
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.states import State
 
 
-class Rescued(NamedTuple):
+class RescuedTask(NamedTuple):
     """A task that was taken back from a lost run, and its new state."""
 
     id: UUID
@@ -86,26 +86,30 @@ FROM moment
 """
 
 
-def meet(execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float) -> ReaperCheckIn:
+def check_in_reaper(
+    execute: Execute, alias: str, backend: str, *, lease_seconds: float, longest_gap: float
+) -> ReaperCheckIn:
     """Record that a reaper has reached the database. While no lease has expired, this is its only statement.
 
     Args:
         lease_seconds: length of the grace period after an outage.
         longest_gap: the longest time without contact from any reaper of this backend that does not count as an outage.
     """
-    statement = _CHECK_IN.format(abandoned=_any_abandoned(alias))
+    statement = _CHECK_IN.format(abandoned=_any_abandoned_sql(alias))
     [row] = execute(statement, {"backend": backend, "lease": lease_seconds, "gap": longest_gap})
     return ReaperCheckIn(*row)
 
 
 def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
     """Return whether there are runs whose lease has ended."""
-    return bool(execute(_any_abandoned(alias), {"backend": backend}))
+    return bool(execute(_any_abandoned_sql(alias), {"backend": backend}))
 
 
 @cache
-def _any_abandoned(alias: str) -> str:
-    return compiled(Task.objects.abandoned().filter(backend=text("%(backend)s")).values_list("id"), alias, limit="1")
+def _any_abandoned_sql(alias: str) -> str:
+    return compile_queryset(
+        Task.objects.abandoned().filter(backend=text("%(backend)s")).values_list("id"), alias, limit="1"
+    )
 
 
 #: A lost run that had not started does not count as an attempt. After this many interruptions it does count, since the
@@ -170,7 +174,7 @@ def rescue(
     grace_seconds: float,
     limit: int = 500,
     until: float = inf,
-) -> list[Rescued]:
+) -> list[RescuedTask]:
     """Take back running tasks whose lease has expired. Each becomes pending, held, dead or canceled.
 
     A worker that still writes heartbeats has one more lease to renew them.
@@ -182,9 +186,9 @@ def rescue(
         until: Unix time in seconds. If the statement reaches the server later, it does nothing.
     """
     parameters = {"backend": backend, "max_lost": max_lost, "grace": grace_seconds, "limit": limit, "until": until}
-    statement, followers = with_followers(_rescue(alias), "SELECT id, state FROM rescued")
+    statement, followers = with_followers(_build_rescue_statement(alias), "SELECT id, state FROM rescued")
     return [
-        Rescued(id_, function, queue, State(state))
+        RescuedTask(id_, function, queue, State(state))
         for id_, function, queue, state in execute(statement, parameters | followers)
     ]
 
@@ -198,7 +202,7 @@ RETURNING task.id
 """
 
 
-def spare(execute: Execute, alias: str, backend: str, *, lease_seconds: float, limit: int = 500) -> int:
+def extend_expired_leases(execute: Execute, alias: str, backend: str, *, lease_seconds: float, limit: int = 500) -> int:
     """Extend the expired leases of all workers, and return how many there were.
 
     Args:
@@ -206,12 +210,12 @@ def spare(execute: Execute, alias: str, backend: str, *, lease_seconds: float, l
         limit: the maximum number of leases to extend. Call again if it was reached.
     """
     parameters = {"backend": backend, "seconds": lease_seconds, "limit": limit}
-    return len(execute(_spare(alias), parameters))
+    return len(execute(_build_extend_statement(alias), parameters))
 
 
 @cache
-def _spare(alias: str) -> str:
-    return _EXTEND_EXPIRED_LEASES.format(abandoned=_abandoned(alias, Task.objects.abandoned()))
+def _build_extend_statement(alias: str) -> str:
+    return _EXTEND_EXPIRED_LEASES.format(abandoned=_lock_abandoned_sql(alias, Task.objects.abandoned()))
 
 
 #: On a slow server a live worker may renew late. If it still writes heartbeats, it has one more lease for that. This
@@ -228,27 +232,27 @@ NOT EXISTS (
 
 
 @cache
-def _rescue(alias: str) -> str:
+def _build_rescue_statement(alias: str) -> str:
     up_long_enough = condition("statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)")
     in_time = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
     tasks = Task.objects.abandoned().filter(up_long_enough, in_time, condition(_HAS_NO_HEARTBEAT))
     budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at", "metadata")
-    abandoned = _abandoned(alias, tasks, *budget)
+    abandoned = _lock_abandoned_sql(alias, tasks, *budget)
     return _RESCUE.format(
         abandoned=abandoned,
         is_last=is_last_loss("held"),
         most_unstarted=MAX_UNSTARTED,
         metadata=METADATA_AFTER_LOSS,
-        waits_as=WAITS_AS,
-        after_the_end=MARK,
+        waits_as=WAITING_STATE,
+        after_the_end=FOLLOWERS_PLACEHOLDER,
     )
 
 
-def _abandoned(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
+def _lock_abandoned_sql(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
     """Select and lock the `tasks` of one backend in the order of their ids. SQL parameters: `backend`, `limit`."""
     mine = tasks.filter(backend=text("%(backend)s")).order_by("id")
     held = mine.values_list("id", "worker_id", "lease_until", *columns)
-    return compiled(held.select_for_update(skip_locked=True, no_key=True), alias, limit="%(limit)s")
+    return compile_queryset(held.select_for_update(skip_locked=True, no_key=True), alias, limit="%(limit)s")
 
 
 def prune(
@@ -282,41 +286,43 @@ def prune_batch(
     keyed_older_than: float,
     limit: int,
     since: float = -inf,
-) -> Removed:
+) -> RemovalResult:
     """Like `prune`, but return the full result instead of a count. The oldest tasks are pruned first.
 
     Args:
         since: Unix time in seconds. Tasks that ended before it are left out.
     """
-    parameters = {**_ages(backend, older_than, keyed_older_than), "limit": limit, "since": since}
-    has_links = can_hold(execute)
-    return remove(execute, "prune", _prune(alias, state, has_links=has_links), parameters, has_links=has_links)
+    parameters = {**_retention_parameters(backend, older_than, keyed_older_than), "limit": limit, "since": since}
+    has_links = supports_held_tasks(execute)
+    return remove(
+        execute, "prune", _lock_prunable_sql(alias, state, has_links=has_links), parameters, has_links=has_links
+    )
 
 
 def count_expired(
     execute: Execute, alias: str, backend: str, state: State, *, older_than: float, keyed_older_than: float
 ) -> int:
     """Count the tasks that `prune` would delete without its limit."""
-    expired = _expired(state, f"NOT {IS_NEEDED}" if can_hold(execute) else "true")
-    statement = f"SELECT count(*) FROM ({compiled(expired.values_list('id'), alias)}) AS expired"
-    [[count]] = execute(statement, _ages(backend, older_than, keyed_older_than))
+    expired = _tasks_past_retention(state, f"NOT {IS_NEEDED}" if supports_held_tasks(execute) else "true")
+    statement = f"SELECT count(*) FROM ({compile_queryset(expired.values_list('id'), alias)}) AS expired"
+    [[count]] = execute(statement, _retention_parameters(backend, older_than, keyed_older_than))
     return int(count)
 
 
-def _ages(backend: str, older_than: float, keyed_older_than: float) -> dict[str, Any]:
+def _retention_parameters(backend: str, older_than: float, keyed_older_than: float) -> dict[str, Any]:
     return {"backend": backend, "age": older_than, "keyed_age": max(older_than, keyed_older_than)}
 
 
 @cache
-def _prune(alias: str, state: State, *, has_links: bool = True) -> str:
+def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True) -> str:
     """Return SQL that locks the tasks to prune. It excludes pinned tasks before the limit is applied, because they
     could otherwise fill every batch."""
-    expired = _expired(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
+    expired = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
     rest = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
-    return compiled(rest.select_for_update(skip_locked=True), alias, limit="%(limit)s")
+    return compile_queryset(rest.select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
 
-def _expired(state: State, applies: str) -> TaskQuerySet:
+def _tasks_past_retention(state: State, applies: str) -> TaskQuerySet:
     """Tasks of a backend whose retention in `state` is over. SQL parameters: `backend`, `age`, `keyed_age`."""
     old = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
     unkeyed_or_older = condition(

@@ -11,12 +11,12 @@ from time import monotonic
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
 from django_dhara.errors import LeaseLost
-from django_dhara.lifecycle.followers import MARK, with_followers
-from django_dhara.lifecycle.held import WAITS_AS
-from django_dhara.lifecycle.suspicion import metadata_after_run
+from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followers
+from django_dhara.lifecycle.held import WAITING_STATE
+from django_dhara.lifecycle.suspicion import metadata_after_run_sql
 from django_dhara.lifecycle.wake import IS_FLAGGED, WITHOUT_FLAG
 from django_dhara.states import (
     STORED_AS_NULL,
@@ -66,7 +66,7 @@ class Ending(NamedTuple):
         return self._replace(outcome=outcome)
 
 
-class Settled(NamedTuple):
+class SettleResult(NamedTuple):
     """The result of settling one run: the new state of the task, or None if it was not settled.
 
     `refused` means that the run has lost its lease. If `state` is None and `refused` is false, another transaction has
@@ -77,7 +77,7 @@ class Settled(NamedTuple):
     refused: bool = False
 
 
-_NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITS_AS} ELSE held.next END"
+_NEXT_STATE = f"state = CASE held.next WHEN 'PENDING' THEN {WAITING_STATE} ELSE held.next END"
 #: Replaces `_NEXT_STATE` if an ending carries limit keys or a reason in its `message`. Older schemas lack the columns
 #: `line` and `reason`.
 _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
@@ -120,7 +120,7 @@ settled AS (
         lease_until = NULL,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN held.ended_at END,
-        metadata = {metadata_after_run(f"CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END")},
+        metadata = {metadata_after_run_sql(f"CASE WHEN held.is_woken THEN {WITHOUT_FLAG} ELSE task.metadata END")},
         run_at = CASE WHEN held.next = 'PENDING' AND held.is_woken THEN statement_timestamp()
                       WHEN held.next = 'PENDING' AND held.delay IS NOT NULL
                       THEN statement_timestamp() + make_interval(secs => held.delay) ELSE task.run_at END,
@@ -149,7 +149,7 @@ history AS (
            class, coalesce(message, ''), coalesce(traceback, '')
     FROM settled WHERE failed OR (verb = 'interrupt' AND state = 'DEAD')
 )
-{MARK}
+{FOLLOWERS_PLACEHOLDER}
 SELECT nr, state FROM settled
 """
 #: A cheaper version of `_SETTLE` for the common case that all runs have succeeded.
@@ -174,12 +174,12 @@ settled AS (
     FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.state, held.nr
 )
-{MARK}
+{FOLLOWERS_PLACEHOLDER}
 SELECT nr, state FROM settled
 """
 
 
-def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[Settled]:
+def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_interrupted: int) -> list[SettleResult]:
     """Write the outcomes of many runs, and return the results in the order of `endings`.
 
     Each task becomes completed, pending, held, dead or canceled. The same statement counts the failure, interruption or
@@ -191,11 +191,11 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     statement, parameters = _statement_for_successes(endings) or _statement_for_any_outcomes(execute, endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
-    answers: list[Settled | None] = [None] * len(endings)
+    answers: list[SettleResult | None] = [None] * len(endings)
     for number, state in rows:
         answers[number - 1] = _SETTLED[state]
     if len(rows) < len(endings):
-        return _read_back(execute, worker, endings, answers)
+        return _resolve_unsettled(execute, worker, endings, answers)
     return [answer for answer in answers if answer is not None]
 
 
@@ -216,11 +216,11 @@ def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, 
 
 def _statement_for_any_outcomes(execute: Execute, endings: Sequence[Ending]) -> tuple[str, dict[str, Any]]:
     now = monotonic()
-    columns = zip(*[_columns(ending, now) for ending in endings], strict=True)
+    columns = zip(*[_ending_to_row(ending, now) for ending in endings], strict=True)
     parameters: dict[str, Any] = dict(zip(_COLUMNS, map(array, columns), strict=True))
     lacks_result = any(isinstance(each.outcome, Completed) and each.outcome.reason for each in endings)
     if lacks_result or "hold" in parameters["verb"] or "call off" in parameters["verb"]:
-        if can_hold(execute):
+        if supports_held_tasks(execute):
             return _SETTLE.replace(_NEXT_STATE, _WITH_NEW_COLUMNS), parameters
         if "hold" in parameters["verb"]:
             return _statement_for_any_outcomes(execute, [*map(_postpone_if_held, endings)])
@@ -236,11 +236,11 @@ def _postpone_if_held(ending: Ending) -> Ending:
     return ending._replace(outcome=HandedBack(UNMIGRATED_SECONDS)) if is_held else ending
 
 
-_SETTLED = {state.value: Settled(state) for state in State}
+_SETTLED = {state.value: SettleResult(state) for state in State}
 _COLUMNS = ("id", "lease", "verb", "seconds", "ago", "delay", "result", "class", "message", "traceback", "fingerprint")
 
 
-def _columns(ending: Ending, now: float) -> tuple[Any, ...]:
+def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
     outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
     if isinstance(outcome, Completed):  # the usual outcome, so it skips the rest
         times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than all 17 digits
@@ -291,9 +291,9 @@ WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
 """
 
 
-def _read_back(
-    execute: Execute, worker: UUID, endings: Sequence[Ending], known: Sequence[Settled | None]
-) -> list[Settled]:
+def _resolve_unsettled(
+    execute: Execute, worker: UUID, endings: Sequence[Ending], known: Sequence[SettleResult | None]
+) -> list[SettleResult]:
     """Find out what happened to the endings that changed no row.
 
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
@@ -302,11 +302,11 @@ def _read_back(
     missing = [ending for ending, answer in zip(endings, known, strict=True) if answer is None]
     parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing], "worker": worker}
     found = {
-        (id_, lease): Settled(None if state == State.RUNNING else State(state))
+        (id_, lease): SettleResult(None if state == State.RUNNING else State(state))
         for id_, lease, state in execute(_READ_BACK, parameters)
     }
     return [
-        answer or found.get((ending.id, ending.lease), Settled(None, refused=True))
+        answer or found.get((ending.id, ending.lease), SettleResult(None, refused=True))
         for ending, answer in zip(endings, known, strict=True)
     ]
 
@@ -326,7 +326,7 @@ RETURNING task.id, task.lease
 """
 
 
-def start(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
+def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
     """Record that the functions of these runs are about to be called, and return the runs that may start.
 
     Only claims with `tells_start` need it. If such a run is lost before this, it does not count as an attempt.
@@ -350,7 +350,7 @@ class Renewal(NamedTuple):
 
 
 #: If another transaction has the worker's row locked, it is skipped: waiting for it could cost the worker its leases.
-_BEAT = """
+_HEARTBEAT = """
     UPDATE dhara_worker SET heartbeat_at = statement_timestamp()
     WHERE id = (SELECT id FROM dhara_worker WHERE id = %(worker)s FOR NO KEY UPDATE SKIP LOCKED)
 """
@@ -367,7 +367,7 @@ renewed AS (
     FROM held WHERE task.id = held.id AND task.lease = held.lease AND task.state = held.state
     RETURNING task.id, task.lease
 ),
-beat AS ({_BEAT})
+beat AS ({_HEARTBEAT})
 SELECT mine.id, mine.lease, (mine.id, mine.lease) IN (SELECT id, lease FROM renewed),
        coalesce(task.state IN ('RUNNING', 'COMPLETED'), false)
 FROM mine LEFT JOIN dhara_task AS task ON task.id = mine.id AND task.lease = mine.lease
@@ -400,9 +400,9 @@ def renew(execute: Execute, worker: UUID, leases: Sequence[tuple[UUID, int]], *,
     return Renewal(renewed, refused, registered)
 
 
-def beat(execute: Execute, worker: UUID) -> None:
+def write_heartbeat(execute: Execute, worker: UUID) -> None:
     """Write the worker's heartbeat. This touches no task, so it works even if the tasks are locked or slow to write."""
-    execute(f"/* dhara:beat */ {_BEAT}", {"worker": worker})
+    execute(f"/* dhara:beat */ {_HEARTBEAT}", {"worker": worker})
 
 
 class Report(NamedTuple):
@@ -431,7 +431,7 @@ RETURNING task.id, task.lease
 """
 
 
-def report(execute: Execute, reports: Sequence[Report]) -> set[tuple[UUID, int]]:
+def store_reports(execute: Execute, reports: Sequence[Report]) -> set[tuple[UUID, int]]:
     """Store the progress and checkpoints of running tasks. Return the runs whose report was stored."""
     parameters = {
         "id": [r.id for r in reports],
@@ -447,6 +447,6 @@ SELECT id, lease FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %(worke
 """
 
 
-def owned(execute: Execute, worker: UUID) -> set[tuple[UUID, int]]:
+def get_owned_runs(execute: Execute, worker: UUID) -> set[tuple[UUID, int]]:
     """Return all runs that the worker has in the database, even those of a claim that got no response."""
     return {(id_, lease) for id_, lease in execute(_OWNED, {"worker": worker})}

@@ -16,7 +16,7 @@ _NAME = "cleared_losses"
 _PATH = f"ARRAY['{OPTIONS_KEY}', '{_NAME}']"
 
 
-def level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
+def get_suspicion_level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
     """Return a task's suspicion level, given the JSON text of its metadata."""
     cleared = rare_options.read(metadata, _NAME) if lost else 0
     if lost == cleared:
@@ -24,27 +24,27 @@ def level(lost: int, metadata: str | None, *, is_last_loss: bool) -> int:
     return REPEATED if is_last_loss or (lost > 1 and lost - 1 != cleared) else FIRST
 
 
-def level_of(row: str) -> str:
-    """The SQL version of `level`, for a row with a lost run. It compares jsonb, since a cast could fail. Parameter:
-    `max_lost`."""
-    return f"""CASE WHEN {is_cleared(row)} THEN {CLEARED}
+def suspicion_level_sql(row: str) -> str:
+    """The SQL version of `get_suspicion_level`, for a row with a lost run. It compares jsonb, since a cast could fail.
+    Parameter: `max_lost`."""
+    return f"""CASE WHEN {is_cleared_sql(row)} THEN {CLEARED}
         WHEN (%(max_lost)s::int IS NOT NULL AND {rare_options.is_last_loss(row)})
              OR ({row}.lost > 1 AND to_jsonb({row}.lost - 1) IS DISTINCT FROM {row}.metadata #> {_PATH}) THEN {REPEATED}
         ELSE {FIRST} END"""
 
 
-def is_cleared(row: str) -> str:
+def is_cleared_sql(row: str) -> str:
     """SQL: has a run of this task ended normally since its last lost run?"""
     return f"coalesce(to_jsonb({row}.lost) = {row}.metadata #> {_PATH}, false)"
 
 
-def at_most_one_repeated(rows: str, columns: str) -> str:
+def at_most_one_repeated_sql(rows: str, columns: str) -> str:
     """SQL that selects from the CTE `rows`, keeping at most one row whose column `suspicion` is REPEATED."""
     select = f"SELECT {columns} FROM {rows} WHERE suspicion"
     return f"{select} < {REPEATED} UNION ALL ({select} = {REPEATED} LIMIT 1)"
 
 
-def metadata_after_run(metadata: str) -> str:
+def metadata_after_run_sql(metadata: str) -> str:
     """SQL for the settle statement: `metadata`, with the task's losses marked as cleared if the run ended normally.
 
     A run ends normally if its function snoozes or raises an exception of its own. Other programs may have written

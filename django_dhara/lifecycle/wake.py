@@ -17,7 +17,7 @@ IS_FLAGGED = f"coalesce(task.metadata #> ARRAY['{OPTIONS_KEY}', '{RUN_NOW}'] = '
 WITHOUT_FLAG = f"task.metadata #- ARRAY['{OPTIONS_KEY}', '{RUN_NOW}']"
 
 #: A task that is not due yet needs no flag. But it is locked, too, since it may become due before the caller commits.
-_FLAG = f"""/* dhara:wake */
+_SET_FLAG = f"""/* dhara:wake */
 WITH held AS MATERIALIZED (
     SELECT id, run_at, state, coalesce(nullif(metadata, 'null'), '{{}}') AS metadata FROM dhara_task
     WHERE id = %(id)s AND finished_at IS NULL FOR NO KEY UPDATE
@@ -30,6 +30,6 @@ FROM held WHERE task.id = held.id AND jsonb_typeof(held.metadata) = 'object'
 """
 
 
-def flag(execute: Execute, id_: UUID) -> None:
+def set_run_now_flag(execute: Execute, id_: UUID) -> None:
     """Make the next snooze or retry of a task due at once, if the task is due or running."""
-    execute(_FLAG, {"id": id_})
+    execute(_SET_FLAG, {"id": id_})

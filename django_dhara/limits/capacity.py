@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.limits.keys import key_of, keys_of, split
+from django_dhara.limits.keys import make_limit_key, split_key, split_line
 from django_dhara.limits.rules import Rule
 from django_dhara.models import LIMITED, PAUSED
 
@@ -136,7 +136,7 @@ class Capacities(dict[str, KeyCapacity]):
         self, execute: Execute, backend: str, rules: Mapping[str, Rule], keys: Collection[str], function: str = ""
     ) -> None:
         super().__init__()
-        names = {key: name for key in keys if (name := split(key)[0]) in rules}
+        names = {key: name for key in keys if (name := split_key(key)[0]) in rules}
         self._asked = {"backend": backend, "function": function, "asked": array([*{*names, *names.values()}])}
         [[self._now, self._overrides, holders, rows]] = execute(_READ, self._asked)
         #: The pause of the function.
@@ -144,11 +144,11 @@ class Capacities(dict[str, KeyCapacity]):
         #: Keys whose `counted_at` is in the future, because the server's clock was set back.
         self._ahead: list[str] = []
         numbers, pauses = self._read_overrides()
-        counts, rows = Counter(keys_of(holders or "")), json.loads(rows or "{}")
+        counts, rows = Counter(split_line(holders or "")), json.loads(rows or "{}")
         for key, name in names.items():
             number = numbers.get(key) or numbers.get(name) or rules[name].number
             self[key] = KeyCapacity(rules[name], number, counts.get(key, 0), pauses.get(key) or pauses.get(name))
-            self._fill(key, *rows.get(key, (None, None, self._now, None)))
+            self._load_bucket(key, *rows.get(key, (None, None, self._now, None)))
 
     def _read_overrides(self) -> tuple[dict[str, int], dict[str, Pause | None]]:
         numbers, pauses = {}, {}
@@ -157,10 +157,12 @@ class Capacities(dict[str, KeyCapacity]):
             if is_function:
                 self.pause = pause
             else:
-                numbers[key_of(name, value)], pauses[key_of(name, value)] = number, pause
+                numbers[make_limit_key(name, value)], pauses[make_limit_key(name, value)] = number, pause
         return numbers, pauses
 
-    def _fill(self, key: str, stamp: str | None, tokens: float | None, counted: float, throttled: float | None) -> None:
+    def _load_bucket(
+        self, key: str, stamp: str | None, tokens: float | None, counted: float, throttled: float | None
+    ) -> None:
         room = self[key]
         room.stamp, room.throttled_seconds = stamp, max((throttled or 0.0) - self._now, 0.0)
         if room.per_second and room.capacity:
@@ -173,7 +175,7 @@ class Capacities(dict[str, KeyCapacity]):
         """Distribute up to `most` starts among the lines, round-robin, until their keys run out of capacity."""
         free = {key: room.free for key, room in self.items()}
         shares: dict[str, int] = {}
-        waiting = [] if self.pause else [(line, [key for key in keys_of(line) if key in free]) for line in lines]
+        waiting = [] if self.pause else [(line, [key for key in split_line(line) if key in free]) for line in lines]
         for line, keys in waiting:  # a line that gets a start is appended again for the next round
             if most and all(free[key] >= 1 for key in keys):
                 shares[line], most = shares.get(line, 0) + 1, most - 1
@@ -187,13 +189,13 @@ class Capacities(dict[str, KeyCapacity]):
 
     def use(self, line: str, count: int) -> None:
         """Subtract `count` claimed tasks from the capacity of the line's keys."""
-        for room in filter(None, map(self.get, keys_of(line))):
+        for room in filter(None, map(self.get, split_line(line))):
             room.running += count
             room.tokens -= count
 
     def full_keys(self, line: str) -> list[str]:
         """Return the line's keys that have no capacity left."""
-        return [key for key in keys_of(line) if key in self and not self[key].free]
+        return [key for key in split_line(line) if key in self and not self[key].free]
 
     def is_counted(self, key: str) -> bool:
         return key in self and self[key].number is not None

@@ -14,11 +14,11 @@ from dataclasses import fields
 from typing import NamedTuple
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.lifecycle.claim import Claim, start_of_run
+from django_dhara.lifecycle.claim import Claim, start_run_sql
 from django_dhara.lifecycle.claim_one import ClaimSettings
-from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated, level_of
+from django_dhara.lifecycle.suspicion import CLEARED, at_most_one_repeated_sql, suspicion_level_sql
 from django_dhara.limits.capacity import KEPT_UNTIL, OVERRIDES, TOKENS, Capacities
-from django_dhara.limits.keys import Lane, keys_of
+from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 
 #: How long the capacity that a worker has read stays valid. It must be shorter than the lifetime of an unused key's
@@ -26,9 +26,9 @@ from django_dhara.models import FIRST_KEY, IN_LINE, LIMITED
 VALID_SECONDS = 60
 
 #: A task's suspicion level, or NULL if the task is not a suspect.
-_SUSPICION = f"CASE WHEN lost > 0 THEN nullif({level_of('dhara_task')}, {CLEARED}) END"
+_SUSPICION = f"CASE WHEN lost > 0 THEN nullif({suspicion_level_sql('dhara_task')}, {CLEARED}) END"
 _MAY_START = f"""run_at <= statement_timestamp()
-        AND (lost = 0 OR (%(suspects)s > 0 AND {level_of("dhara_task")} <= %(suspicion)s::int))
+        AND (lost = 0 OR (%(suspects)s > 0 AND {suspicion_level_sql("dhara_task")} <= %(suspicion)s::int))
         AND coalesce(started_at IS NOT NULL OR expires_at > statement_timestamp(), true)
         AND NOT EXISTS (SELECT FROM dhara_queue
                         WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NOT NULL)"""
@@ -80,7 +80,7 @@ candidate AS MATERIALIZED (
 ),
 chosen AS MATERIALIZED (
     SELECT id, line FROM candidate WHERE suspicion IS NULL
-    UNION ALL ({at_most_one_repeated("candidate", "id, line")} LIMIT %(suspects)s)
+    UNION ALL ({at_most_one_repeated_sql("candidate", "id, line")} LIMIT %(suspects)s)
 ),
 used AS MATERIALIZED (
     SELECT key, sum(count) AS count, max(per_second) AS per_second, max(capacity) AS capacity
@@ -93,7 +93,7 @@ stamped AS (
     SET stamp = %(new_stamp)s, tokens = {TOKENS} - count, counted_at = statement_timestamp(), kept_until = {KEPT_UNTIL}
     FROM used WHERE known.key = used.key AND known.backend = %(backend)s
 ),
-claimed AS ({start_of_run(with_contents=False, line="task.line")})
+claimed AS ({start_run_sql(with_contents=False, line="task.line")})
 SELECT NULL::text[], claimed.* FROM claimed
 UNION ALL
 SELECT ARRAY(SELECT unnest(%(line)s::text[]) EXCEPT SELECT line FROM share), {", ".join(["NULL"] * len(fields(Claim)))}
@@ -107,7 +107,7 @@ class ClaimOutcome(NamedTuple):
     missed: set[str]
 
 
-def take(
+def claim_limited(
     execute: Execute, lane: Lane, shares: Mapping[str, int], rooms: Capacities, terms: ClaimSettings
 ) -> ClaimOutcome:
     """Claim the first tasks of the given lines, changing them from HELD to RUNNING.
@@ -115,7 +115,7 @@ def take(
     Args:
         shares: the maximum number of tasks to claim from each line, from `share_out()`.
     """
-    used = sorted({key for line in shares for key in keys_of(line) if rooms.is_counted(key)})
+    used = sorted({key for line in shares for key in split_line(line) if rooms.is_counted(key)})
     rooms.create_missing(execute, used)
     parameters = {
         **rooms.parameters(used),

@@ -13,13 +13,13 @@ from math import inf
 from time import monotonic
 
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle.claim import Claim, Wanted
+from django_dhara.lifecycle.claim import Claim, QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities
-from django_dhara.limits.claim import ClaimOutcome, take
+from django_dhara.limits.claim import ClaimOutcome, claim_limited
 from django_dhara.limits.fairness import SLICE, RoundRobin
-from django_dhara.limits.keys import Lane, keys_of, split
+from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.tasks import registry
 
@@ -32,31 +32,32 @@ MAX_COST_SECONDS = 0.2
 #: A search that finds no task stops after this many seconds, so that the worker can do its other work.
 SEARCH_SECONDS = 0.02
 
-_FIRST = f"""(SELECT queue, function, priority FROM dhara_task WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
+_FIRST_LANE_WHERE = f"""(SELECT queue, function, priority FROM dhara_task
+    WHERE {IN_LINE} AND backend = %(backend)s AND {{}}
          ORDER BY queue, function, priority LIMIT 1)"""
 #: The first lane of a backend.
-FIRST_LANE = _FIRST.format("true")
+FIRST_LANE = _FIRST_LANE_WHERE.format("true")
 #: Lists the lanes with a loose index scan. The columns are compared one by one; `lifecycle/lanes.py` explains why.
 _LANES = f"""/* dhara:held_lanes */
 WITH RECURSIVE lane AS (
     {FIRST_LANE}
     UNION ALL
     SELECT next.* FROM lane CROSS JOIN LATERAL (
-        {_FIRST.format("queue = lane.queue AND function = lane.function AND priority > lane.priority")}
-        UNION ALL {_FIRST.format("queue = lane.queue AND function > lane.function")}
-        UNION ALL {_FIRST.format("queue > lane.queue")}
+        {_FIRST_LANE_WHERE.format("queue = lane.queue AND function = lane.function AND priority > lane.priority")}
+        UNION ALL {_FIRST_LANE_WHERE.format("queue = lane.queue AND function > lane.function")}
+        UNION ALL {_FIRST_LANE_WHERE.format("queue > lane.queue")}
         LIMIT 1) AS next
 )
 SELECT *, queue IN (SELECT name FROM dhara_queue WHERE backend = %(backend)s AND paused_at IS NOT NULL) FROM lane
 """
 #: Ids grow with time, so these are the lines of the newest tasks.
-_NEWEST = f"""/* dhara:newest_lines */
+_NEWEST_LINES = f"""/* dhara:newest_lines */
 SELECT queue, function, priority, line FROM (SELECT * FROM dhara_task ORDER BY id DESC LIMIT 100) AS task
 WHERE {IN_LINE} AND backend = %(backend)s AND run_at <= statement_timestamp() AND line IS NOT NULL ORDER BY id
 """
 
 
-def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
+def waiting_lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
     """Return the lanes that have waiting tasks, each mapped to whether its queue is paused."""
     return {Lane(*row[:3]): row[3] for row in execute(_LANES, {"backend": backend})}
 
@@ -64,7 +65,7 @@ def lanes(execute: Execute, backend: str) -> dict[Lane, bool]:
 class LimitClaimer:
     """Tracks the limited tasks that wait in one worker's queues, and claims them. Times use the monotonic clock."""
 
-    def __init__(self, wanted: Wanted, poll_seconds: float) -> None:
+    def __init__(self, wanted: QueueSelection, poll_seconds: float) -> None:
         self._wanted, self._poll_seconds = wanted, poll_seconds
         #: Whether limited tasks were waiting at the last scan, or have been reported since.
         self.has_lines = False
@@ -113,20 +114,22 @@ class LimitClaimer:
 
     def free(self, line: str) -> None:
         """Unblock the lines that share a key with `line`, after one of its runs has been settled."""
-        for key in keys_of(line):
+        for key in split_line(line):
             for turns in self._turns.values():
                 turns.free(key)
-            if (rule := self._rules.get(split(key)[0])) and rule.fifo:
+            if (rule := self._rules.get(split_key(key)[0])) and rule.fifo:
                 self.wake()  # the key's next task may be in a line that was dropped because it could not start one
 
     def look(self, execute: Execute) -> None:
         """Scan for lanes with waiting tasks, and reload the rules."""
         if self._seeks_newest:
-            self._add_newest(execute)
+            self._add_newest_lines(execute)
             if monotonic() < self.look_at:
                 return
         began = monotonic()
-        found = {lane: shut for lane, shut in lanes(execute, self._wanted.backend).items() if self._serves(lane)}
+        found = {
+            lane: shut for lane, shut in waiting_lanes(execute, self._wanted.backend).items() if self._serves(lane)
+        }
         kept = self._rules if began < self._keeps_rules_until else {}
         self._rules = {**(rules.current_rules(execute, self._wanted.backend) if found else {}), **kept}
         self._turns = {
@@ -137,9 +140,9 @@ class LimitClaimer:
         self.has_lines = bool(found)
         self._looked_at, self._cost, self._wakes_at = began, monotonic() - began, inf
 
-    def _add_newest(self, execute: Execute) -> None:
+    def _add_newest_lines(self, execute: Execute) -> None:
         self._seeks_newest = False
-        for *lane, line in execute(_NEWEST, {"backend": self._wanted.backend}):
+        for *lane, line in execute(_NEWEST_LINES, {"backend": self._wanted.backend}):
             if turns := self._turns.get(Lane(*lane)):
                 turns.add(line)
 
@@ -150,7 +153,7 @@ class LimitClaimer:
         """The lane to try next."""
         now = monotonic()
         due = [lane for lane, turns in self._turns.items() if turns.due_at <= now and lane.function not in left_out]
-        return min(due, key=lambda lane: _rank(self._turns[lane]), default=None)
+        return min(due, key=lambda lane: _lane_sort_key(self._turns[lane]), default=None)
 
     def take(self, execute: Execute, terms: ClaimSettings, most: int, left_out: Collection[str] = ()) -> list[Claim]:
         """Claim at most `most` tasks of one lane, without their contents. Only the highest priority is tried."""
@@ -176,39 +179,39 @@ class LimitClaimer:
     def _serve(
         self, execute: Execute, turns: RoundRobin, lines: list[str], terms: ClaimSettings, most: int
     ) -> list[Claim]:
-        rooms = self._rooms(execute, turns.lane, {key for line in lines for key in keys_of(line)})
+        rooms = self._rooms(execute, turns.lane, {key for line in lines for key in split_line(line)})
         rooms.rewind(execute)
-        shares = {} if self._gives_way(turns, rooms) else rooms.share_out(lines, most)
-        taken = take(execute, turns.lane, shares, rooms, terms) if shares else ClaimOutcome([], set())
+        shares = {} if self._unblock_higher_lanes(turns, rooms) else rooms.share_out(lines, most)
+        taken = claim_limited(execute, turns.lane, shares, rooms, terms) if shares else ClaimOutcome([], set())
         counts = Counter(claim.line or "" for claim in taken.claims)
         for line, count in counts.items():
             rooms.use(line, count)
         # A line that returned fewer tasks than requested is assumed to be empty, and is dropped.
         waiting = [line for line in lines if line not in shares or line in taken.missed]
         served = [line for line in turns.served([*filter(counts.get, shares)]) if counts[line] == shares[line]]
-        _put_back(turns, rooms, waiting + served)
+        _requeue_lines(turns, rooms, waiting + served)
         if taken.missed:
             turns.skip_ahead()
         # A key has no rule if its module is not imported yet. Drop such keys, so that `admit` sees they are missing.
         for claim in taken.claims:
-            claim.line = "".join(f"{key}\n" for key in keys_of(claim.line or "") if key in rooms)
+            claim.line = "".join(f"{key}\n" for key in split_line(claim.line or "") if key in rooms)
         return taken.claims
 
-    def _gives_way(self, turns: RoundRobin, rooms: Capacities) -> bool:
+    def _unblock_higher_lanes(self, turns: RoundRobin, rooms: Capacities) -> bool:
         """Unblock higher-ranked lanes that wait for keys which now have capacity. Returns whether there were any."""
-        before = [other for other in self._turns.values() if _rank(other) < _rank(turns)]
+        before = [other for other in self._turns.values() if _lane_sort_key(other) < _lane_sort_key(turns)]
         return sum(other.free(key) for other in before for key, room in rooms.items() if room.free) > 0
 
     def _rooms(self, execute: Execute, lane: Lane, keys: set[str]) -> Capacities:
         return Capacities(execute, self._wanted.backend, self._rules, keys, lane.function)
 
 
-def _rank(turns: RoundRobin) -> tuple[int, float]:
+def _lane_sort_key(turns: RoundRobin) -> tuple[int, float]:
     """The sort key for lanes: highest priority first, then the lane that has waited longest."""
     return -turns.lane.priority, turns.served_at
 
 
-def _put_back(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
+def _requeue_lines(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
     """Return lines to the rotation.
 
     A full key with a `per` value blocks only the lines that use it. A full key without one blocks the whole lane.
@@ -217,7 +220,7 @@ def _put_back(turns: RoundRobin, rooms: Capacities, lines: list[str]) -> None:
         turns.close("", rooms.pause.seconds)
     for line in lines:
         full = rooms.full_keys(line)
-        if common := next((key for key in full if not split(key)[1]), None):
+        if common := next((key for key in full if not split_key(key)[1]), None):
             turns.close(common, rooms[common].opens_in)
         if full and not common:
             turns.set_aside(line, full[0], rooms[full[0]].opens_in)

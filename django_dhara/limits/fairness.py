@@ -14,7 +14,7 @@ from math import inf
 from time import monotonic
 
 from django_dhara.database.sql import Execute
-from django_dhara.limits.keys import Lane, keys_of
+from django_dhara.limits.keys import Lane, split_line
 from django_dhara.models import IN_LINE
 
 #: How many lines one query returns, and roughly how many are kept in memory. A later index scan finds the rest.
@@ -22,15 +22,15 @@ SLICE, MAX_LINES = 2500, 20_000
 #: If more than `SLICE` keys are blocked, they are retried one slice at a time, at this interval.
 RETRY_SECONDS = 2.5
 
-_FIRST = f"""SELECT line, run_at FROM dhara_task
+_FIRST_IN_LINE = f"""SELECT line, run_at FROM dhara_task
     WHERE {IN_LINE} AND backend = %(backend)s AND queue = %(queue)s AND function = %(function)s
           AND priority = %(priority)s AND line {{}} ORDER BY line, run_at LIMIT 1"""
 #: A loose index scan: it reads the first task of each line and skips all the others.
 _SCAN_LINES = f"""/* dhara:lines */
 WITH RECURSIVE head AS (
-    ({_FIRST.format(">= %(start)s")})
+    ({_FIRST_IN_LINE.format(">= %(start)s")})
     UNION ALL
-    SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST.format("> head.line")}) AS next
+    SELECT next.* FROM head CROSS JOIN LATERAL ({_FIRST_IN_LINE.format("> head.line")}) AS next
 )
 SELECT date_part('epoch', run_at - statement_timestamp()), line FROM head LIMIT %(limit)s
 """
@@ -78,7 +78,7 @@ class RoundRobin:
         self._closed_until, self._walks_again, self._start = 0.0, bool(self._start), self._start or ""
         self._retry_at = 0.0 if len(self._aside) <= SLICE else min(self._retry_at, monotonic() + RETRY_SECONDS)
 
-    def _free_what_is_due(self) -> None:
+    def _unblock_due_keys(self) -> None:
         now = monotonic()
         if self._retry_at <= now:
             for key in list(self._aside)[:SLICE]:
@@ -116,19 +116,19 @@ class RoundRobin:
     def add(self, line: str) -> None:
         """Add a new line at the back. A line returned by `pop` keeps its position unless it was served."""
         if line not in self._known:
-            heappush(self._next, (self._remember(line), line))
+            heappush(self._next, (self._assign_position(line), line))
 
-    def _remember(self, line: str) -> int:
+    def _assign_position(self, line: str) -> int:
         self._known[line] = self._popped.pop(line, 0) or next(self._tickets)
         return self._known[line]
 
     def pop(self, most: int) -> list[str]:
         """Remove and return the next lines. Unless added or set aside again, they are dropped until the next scan."""
-        self._free_what_is_due()
+        self._unblock_due_keys()
         self._popped = {}
         while self._next and len(self._popped) < most:
             _, line = heappop(self._next)
-            if self._aside and (full := next((key for key in keys_of(line) if key in self._aside), None)):
+            if self._aside and (full := next((key for key in split_line(line) if key in self._aside), None)):
                 self._aside[full].append(line)
             else:
                 self._popped[line] = self._known.pop(line)
@@ -146,7 +146,7 @@ class RoundRobin:
             if key not in self._aside and seconds < inf:
                 heappush(self._openings, (monotonic() + seconds, key))
             self._aside.setdefault(key, []).append(line)
-            self._remember(line)
+            self._assign_position(line)
 
     def close(self, key: str, seconds: float) -> None:
         """Block the whole lane until `key` has capacity again, which is expected in `seconds`."""
@@ -156,4 +156,4 @@ class RoundRobin:
         """Skip a random number of lines, to avoid colliding with another worker that is serving the same ones."""
         for _ in range(random.randint(0, len(self._next))):
             _, line = heappop(self._next)
-            heappush(self._next, (self._remember(line), line))
+            heappush(self._next, (self._assign_position(line), line))

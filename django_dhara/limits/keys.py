@@ -31,21 +31,21 @@ class Lane(NamedTuple):
     priority: int
 
 
-def key_of(name: str, value: str = "") -> str:
+def make_limit_key(name: str, value: str = "") -> str:
     return f"{name}\t{value}" if value else name
 
 
-def split(key: str) -> tuple[str, str]:
+def split_key(key: str) -> tuple[str, str]:
     """Split a key into the name of its limit and its `per` value."""
     name, _, value = key.partition("\t")
     return name, value
 
 
-def keys_of(line: str) -> list[str]:
+def split_line(line: str) -> list[str]:
     return line.split("\n")[:-1]
 
 
-def value_of(given: object) -> str:
+def format_key_value(given: object) -> str:
     """Convert a `per` value to its text in a key. 7 and "7" give the same text. The conversion is idempotent."""
     text = json.dumps(given, sort_keys=True, default=str) if isinstance(given, (list, tuple, dict)) else str(given)
     if not text or not text.isprintable() or text != text.strip():
@@ -63,28 +63,28 @@ def line_of(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, befor
         before: the task's current `line`. Keys of limits that this process does not know are kept, because other
             workers may have those limits and would add the keys again.
     """
-    keys = {limit.name: key_of(limit.name, _value(task, limit, args, kwargs)) for limit in task.limits}
-    others = [key for key in keys_of(before) if split(key)[0] not in keys]
+    keys = {limit.name: make_limit_key(limit.name, _get_per_value(task, limit, args, kwargs)) for limit in task.limits}
+    others = [key for key in split_line(before) if split_key(key)[0] not in keys]
     return "".join(f"{key}\n" for key in [*keys.values(), *others])
 
 
 _signature: Callable[[Any], Any] = lru_cache(maxsize=1000)(signature)
 
 
-def _value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+def _get_per_value(task: Task, limit: AnyLimit, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     if limit.per is None:
         return ""
     if callable(limit.per):
-        return value_of(limit.per(*args, **kwargs))
+        return format_key_value(limit.per(*args, **kwargs))
     bound = _signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
     bound.apply_defaults()
-    return value_of(bound.arguments[limit.per])
+    return format_key_value(bound.arguments[limit.per])
 
 
-def covers(line: str | None, limits: Sequence[AnyLimit]) -> bool:
+def has_all_limit_keys(line: str | None, limits: Sequence[AnyLimit]) -> bool:
     """Return whether `line` has a key for each limit. The key of a `fifo` limit, always `limits[0]`, must be first."""
     if not line:
         return False
-    found = [(name, bool(value)) for name, value in map(split, keys_of(line))]
+    found = [(name, bool(value)) for name, value in map(split_key, split_line(line))]
     wanted = [(limit.name, limit.per is not None) for limit in limits]
     return all(each in found for each in wanted) and (not limits[0].fifo or found[0] == wanted[0])

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from django_dhara.compat import DjangoTask
 from django_dhara.database import sql
 from django_dhara.limits import rules
-from django_dhara.limits.keys import value_of
+from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.options import AnyLimit, check_number
 from django_dhara.tasks import registry
-from django_dhara.tasks.backends import our_backend
+from django_dhara.tasks.backends import get_dhara_backend
 
 if TYPE_CHECKING:
     from django_dhara.limits.overrides import Subject
@@ -85,18 +85,18 @@ def _subject(what: DjangoTask | AnyLimit | str, key: object, alias: str) -> Subj
     if key is not None:
         raise ValueError(f"{what.module_path} is a function, which has no keys: pass the limit or its name.")
     alias = what.backend if alias == "default" else alias
-    return Subject(our_backend(alias).settings.database, alias, what.module_path, is_function=True)
+    return Subject(get_dhara_backend(alias).settings.database, alias, what.module_path, is_function=True)
 
 
 def _limit_subject(limit: object, key: object, alias: str) -> Subject:
     from django_dhara.limits.overrides import Subject
 
-    database = our_backend(alias).settings.database
+    database = get_dhara_backend(alias).settings.database
     if isinstance(limit, AnyLimit) and limit.name:
-        name, rule = limit.name, rules.rule_of(limit)
+        name, rule = limit.name, rules.make_rule(limit)
     else:
         registry.discover()
-        known = rules.in_code(alias) | rules.declared(sql.on(database), alias)
+        known = rules.limits_in_code(alias) | rules.read_declared_limits(sql.on(database), alias)
         if not isinstance(limit, str) or limit not in known:
             shown = getattr(limit, "module_path", limit)
             raise ValueError(
@@ -105,4 +105,4 @@ def _limit_subject(limit: object, key: object, alias: str) -> Subject:
         name, rule = limit, known[limit].rule
     if key is not None and not rule.per:
         raise ValueError(f"The limit {name!r} has no per=..., so it has no key {key!r}.")
-    return Subject(database, alias, name, "" if key is None else value_of(key))
+    return Subject(database, alias, name, "" if key is None else format_key_value(key))

@@ -23,7 +23,7 @@ from asgiref.sync import sync_to_async
 from django_dhara.compat import DjangoTask
 from django_dhara.durations import to_seconds
 from django_dhara.encoding.payload import check_text
-from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, key_of, line_of, value_of
+from django_dhara.limits.keys import MAX_LINE_BYTES, MAX_VALUE_BYTES, format_key_value, line_of, make_limit_key
 from django_dhara.tasks.options import LimitOption, TaskLimits
 
 MAX_NUMBER, MAX_NAME_LENGTH, MAX_SECONDS = 10**9, 255, 366 * 86_400
@@ -71,14 +71,14 @@ class AnyLimit(LimitOption):
         """
         from django_dhara.limits import rate_tokens
 
-        rate_tokens.throttle(backend, [self._key(key)], seconds)
+        rate_tokens.throttle(backend, [self._make_key(key)], seconds)
 
-    def _key(self, value: object) -> str:
+    def _make_key(self, value: object) -> str:
         if not self.name:
             raise ValueError(f"{self!r} needs a name to be used outside of @task: add name=...")
         if (value is None) != (self.per is None):
             raise ValueError(f"{self!r} needs a key." if self.per else f"{self!r} has no per=..., so it takes no key.")
-        return key_of(self.name, "" if value is None else value_of(value))
+        return make_limit_key(self.name, "" if value is None else format_key_value(value))
 
 
 class Limit(AnyLimit):
@@ -136,7 +136,7 @@ class Rate(AnyLimit):
         Raises:
             TimeoutError: there will be no token within `timeout`.
         """
-        with closing(self._waits(key, timeout, backend)) as waits:
+        with closing(self._token_delays(key, timeout, backend)) as waits:
             for seconds in waits:
                 time.sleep(seconds)
 
@@ -148,7 +148,7 @@ class Rate(AnyLimit):
         backend: str = "default",
     ) -> None:
         """See `take()`."""
-        waits = self._waits(key, timeout, backend)
+        waits = self._token_delays(key, timeout, backend)
         try:
             while (seconds := await sync_to_async(lambda: next(waits, None))()) is not None:  # noqa: ASYNC110
                 await asyncio.sleep(seconds)
@@ -156,13 +156,15 @@ class Rate(AnyLimit):
             await sync_to_async(waits.close)()  # runs on the same thread, so it waits for a `next()` in progress
             raise
 
-    def _waits(self, key: object, timeout: float | timedelta | None, backend: str) -> Generator[float, None, None]:
+    def _token_delays(
+        self, key: object, timeout: float | timedelta | None, backend: str
+    ) -> Generator[float, None, None]:
         from django_dhara.limits import rate_tokens
 
         seconds = None if timeout is None else to_seconds(timeout)
         if seconds is not None and isnan(seconds):
             raise ValueError(f"timeout must be seconds, a timedelta or None, not {timeout!r}.")
-        return rate_tokens.waits(backend, self, self._key(key), seconds)
+        return rate_tokens.waits(backend, self, self._make_key(key), seconds)
 
 
 def check_number(number: object, label: str = "the number of a limit") -> int:
@@ -178,7 +180,7 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     Raises:
         ValueError: the limits conflict with each other or with the function's parameters.
     """
-    limits = [_named(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
+    limits = [_copy_with_name(task, each) for each in (given if isinstance(given, (list, tuple)) else [given])]
     names = [limit.name for limit in limits]
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ValueError(f"two limits are called {twice!r}: give one of them another name=...")
@@ -191,7 +193,7 @@ def of_task(task: DjangoTask, given: Any) -> TaskLimits:
     return TaskLimits(sorted(limits, key=lambda limit: not limit.fifo))
 
 
-def _named(task: DjangoTask, given: AnyLimit) -> AnyLimit:
+def _copy_with_name(task: DjangoTask, given: AnyLimit) -> AnyLimit:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
     names = [each.name for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     if isinstance(given.per, str) and given.per not in names:

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_dhara.database import sql
 from django_dhara.durations import to_timedelta
 from django_dhara.encoding.payload import check_text
-from django_dhara.limits.claimer import lanes
+from django_dhara.limits.claimer import waiting_lanes
 from django_dhara.models import PAUSED
 from django_dhara.tasks.backends import wake_at_commit
 from django_dhara.tasks.options import MAX_DELAY
@@ -87,6 +87,6 @@ def resume(subject: Subject) -> bool:
 def _write(subject: Subject, statement: str, **given: object) -> bool:
     execute = sql.on(subject.database)
     rows = execute(statement, {**subject._asdict(), **given})
-    for queue in {lane.queue for lane in lanes(execute, subject.backend)} if rows else ():
+    for queue in {lane.queue for lane in waiting_lanes(execute, subject.backend)} if rows else ():
         wake_at_commit(subject.database, subject.backend, queue)
     return any(is_changed for (is_changed,) in rows)

@@ -24,7 +24,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.durations import to_seconds
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import Capacities
-from django_dhara.limits.keys import keys_of, split
+from django_dhara.limits.keys import split_key, split_line
 from django_dhara.limits.token_waiter import Waiter
 from django_dhara.tasks.backends import backend_class
 from django_dhara.tasks.options import MAX_DELAY
@@ -55,30 +55,30 @@ def waits(alias: str, rate: Rate, key: str, timeout: float | None) -> Generator[
         return
     waiter = Waiter(alias, key)
     try:
-        yield from _waits(backend, rate, waiter, timeout)
+        yield from _poll_for_token(backend, rate, waiter, timeout)
     except BaseException:
-        _give_back(backend, rate, waiter)
+        _return_token(backend, rate, waiter)
         raise
 
 
-def _waits(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
+def _poll_for_token(backend: DharaBackend, rate: Rate, waiter: Waiter, timeout: float | None) -> Iterator[float]:
     ends = monotonic() + (inf if timeout is None else timeout)
     while True:
-        patience = max(ends - monotonic(), 0.0)
+        time_left = max(ends - monotonic(), 0.0)
         with _outside_transaction(backend) as execute:
-            rooms = Capacities(execute, backend.alias, _rules(execute, backend.alias, rate), [waiter.key])
+            rooms = Capacities(execute, backend.alias, _load_rate_rules(execute, backend.alias, rate), [waiter.key])
             if closed := rooms[waiter.key].closed_seconds:  # paused or throttled, perhaps after a token was reserved
                 seconds, waiter.token = min(closed, POLL_SECONDS), None
             else:
-                seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, patience)
+                seconds = 0.0 if waiter.token else waiter.reserve(execute, rooms, time_left)
         if not seconds:
             return
-        if seconds > patience:
+        if seconds > time_left:
             raise TimeoutError(f"The rate {rate.name!r} will not have a token available within {timeout:g} s.")
         yield seconds
 
 
-def _give_back(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
+def _return_token(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
     """Return the reserved token. A database error is only logged, so that it does not hide the original exception."""
     if waiter.token is None:
         return
@@ -89,10 +89,10 @@ def _give_back(backend: DharaBackend, rate: Rate, waiter: Waiter) -> None:
         log_lines.TOKEN_LOST.log_throttled(rate.name, rate=rate.name, reason=error)
 
 
-def _rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule]:
-    own = rules.rule_of(rate)
+def _load_rate_rules(execute: sql.Execute, alias: str, rate: Rate) -> dict[str, rules.Rule]:
+    own = rules.make_rule(rate)
     if monotonic() > _declared_at.get((alias, rate.name), -inf) + DECLARE_SECONDS:
-        rules.declare(execute, alias, {rate.name: rules.Declared(own, [])})
+        rules.declare(execute, alias, {rate.name: rules.DeclaredLimit(own, [])})
         _declared_at[alias, rate.name] = monotonic()
     rule = rules.current_rules(execute, alias).get(rate.name, own)
     if rule.seconds is None:
@@ -125,7 +125,7 @@ def throttle_seconds(delay: object) -> float:
     Raises:
         ValueError: `delay` is none of these.
     """
-    seconds = _retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
+    seconds = _parse_retry_after(delay) if isinstance(delay, str) else to_seconds(delay)
     if not 0 <= seconds <= MAX_DELAY.total_seconds():
         raise ValueError(
             f"throttle() needs zero or more seconds, a timedelta or the value of a Retry-After header, not {delay!r}."
@@ -133,7 +133,7 @@ def throttle_seconds(delay: object) -> float:
     return seconds
 
 
-def _retry_after(header: str) -> float:
+def _parse_retry_after(header: str) -> float:
     """Parse a Retry-After header: seconds, or an HTTP date (always in UTC). Returns NaN for any other text."""
     with suppress(ValueError):
         return float(header)
@@ -150,7 +150,7 @@ def keys_to_throttle(limits: Sequence[AnyLimit], line: str) -> list[str]:
     """
     chosen = [limit for limit in limits if limit.seconds] or limits
     names = {limit.name for limit in [limit for limit in chosen if limit.per] or chosen}
-    return [key for key in keys_of(line) if split(key)[0] in names]
+    return [key for key in split_line(line) if split_key(key)[0] in names]
 
 
 @contextmanager

@@ -32,7 +32,7 @@ class Rule(NamedTuple):
     per: str = ""
 
 
-class Declared(NamedTuple):
+class DeclaredLimit(NamedTuple):
     """A rule, the functions that use it, and whether a live worker has declared it."""
 
     rule: Rule
@@ -40,16 +40,16 @@ class Declared(NamedTuple):
     is_live: bool = True
 
 
-def rule_of(limit: AnyLimit) -> Rule:
+def make_rule(limit: AnyLimit) -> Rule:
     return Rule(limit.number, limit.seconds, limit.burst, limit.fifo, limit.per_name)
 
 
-def in_code(backend: str) -> dict[str, Declared]:
+def limits_in_code(backend: str) -> dict[str, DeclaredLimit]:
     """The limits of the functions that this process has imported, by name."""
-    found: dict[str, Declared] = {}
+    found: dict[str, DeclaredLimit] = {}
     for path, task in sorted(registry.limited.copy().items()):
         for limit in task.limits if task.backend == backend else ():
-            found.setdefault(limit.name, Declared(rule_of(limit), [])).functions.append(path)
+            found.setdefault(limit.name, DeclaredLimit(make_rule(limit), [])).functions.append(path)
     return found
 
 
@@ -72,27 +72,27 @@ SET since = CASE WHEN known.workers @> excluded.workers OR EXISTS ({_LIVE_WORKER
 """
 
 
-def declare(execute: Execute, backend: str, limits: Mapping[str, Declared], workers: Iterable[UUID] = ()) -> None:
+def declare(execute: Execute, backend: str, limits: Mapping[str, DeclaredLimit], workers: Iterable[UUID] = ()) -> None:
     """Record that `workers` declare these limits. The rows are kept for a day from now."""
     rows = [{"name": name, "rule": each.rule._asdict(), "functions": each.functions} for name, each in limits.items()]
     execute(_DECLARE, {"backend": backend, "limits": json.dumps(rows), "workers": json.dumps([*map(str, workers)])})
 
 
-_NEWEST = f"""/* dhara:limits */
+_NEWEST_RULES = f"""/* dhara:limits */
 SELECT DISTINCT ON (name) name, rule::text, functions::text, EXISTS ({_LIVE_WORKERS}) AS is_live
 FROM dhara_limit AS known WHERE backend = %(backend)s ORDER BY name, is_live DESC, since DESC, id DESC
 """
 
 
-def declared(execute: Execute, backend: str) -> dict[str, Declared]:
+def read_declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     """Return all declared limits by name, each with its current rule, or its last one if no live worker declares it."""
     return {
-        name: Declared(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
-        for name, rule, functions, is_live in execute(_NEWEST, {"backend": backend})
+        name: DeclaredLimit(Rule(*map(json.loads(rule).get, Rule._fields)), json.loads(functions), is_live)
+        for name, rule, functions, is_live in execute(_NEWEST_RULES, {"backend": backend})
     }
 
 
 def current_rules(execute: Execute, backend: str) -> dict[str, Rule]:
     """Return the current rules by name. If no live worker has declared a limit, this process's own rule is used."""
-    own = {limit.name: rule_of(limit) for task in list(registry.limited.values()) for limit in task.limits}
-    return own | {name: each.rule for name, each in declared(execute, backend).items() if each.is_live}
+    own = {limit.name: make_rule(limit) for task in list(registry.limited.values()) for limit in task.limits}
+    return own | {name: each.rule for name, each in read_declared_limits(execute, backend).items() if each.is_live}

@@ -46,7 +46,7 @@ class Token(NamedTuple):
 
 
 #: Unused tokens that could not be returned to their buckets yet, earliest first.
-_spare: list[Token] = []
+_spare_tokens: list[Token] = []
 _lock = threading.Lock()
 
 #: When the last reserved token of the row `known` is due.
@@ -72,7 +72,7 @@ class Waiter:
     def __init__(self, backend: str, key: str) -> None:
         self._backend, self.key = backend, key
         self.token: Token | None = None
-        self._factor = _draw_factor()
+        self._factor = _random_factor()
 
     def reserve(self, execute: Execute, rooms: Capacities, patience: float) -> float:
         """Try to reserve a token. Returns the seconds until it is due, or else until the next attempt.
@@ -84,12 +84,12 @@ class Waiter:
         bound = max(AHEAD_SECONDS, AHEAD_TOKENS / room.per_second)
         left_in_run = _seconds_left_in_run()
         most = min(patience, left_in_run)
-        self.token = self._take_spare(most) or self._take_next(execute, rooms, min(bound * self._factor, most))
+        self.token = self._take_spare(most) or self._reserve_next(execute, rooms, min(bound * self._factor, most))
         if self.token:
             return max(self.token.due_here - monotonic(), 0.0)
         if room.opens_in > patience:
             return room.opens_in
-        self._factor = _draw_factor()
+        self._factor = _random_factor()
         if room.opens_in > left_in_run:
             # Sleep until the run's timeout. If that has already passed, sleep until a token is available.
             return max(left_in_run or room.opens_in, PAUSE_SECONDS)
@@ -101,24 +101,24 @@ class Waiter:
         token, self.token = self.token, None
         assert token is not None
         with _lock:
-            _spare[:] = sorted([token, *(each for each in _spare if each.due_here > monotonic())])
-            for last in reversed([*filter(self._is_of_key, _spare)]):
+            _spare_tokens[:] = sorted([token, *(each for each in _spare_tokens if each.due_here > monotonic())])
+            for last in reversed([*filter(self._has_same_key, _spare_tokens)]):
                 if not execute(_RETURN, last._asdict()):
                     break
-                _spare.remove(last)
+                _spare_tokens.remove(last)
 
-    def _is_of_key(self, token: Token) -> bool:
+    def _has_same_key(self, token: Token) -> bool:
         return (token.backend, token.key) == (self._backend, self.key)
 
     def _take_spare(self, within: float) -> Token | None:
         with _lock:
-            for token in filter(self._is_of_key, _spare):
+            for token in filter(self._has_same_key, _spare_tokens):
                 if 0 < token.due_here - monotonic() <= within:
-                    _spare.remove(token)
+                    _spare_tokens.remove(token)
                     return token
         return None
 
-    def _take_next(self, execute: Execute, rooms: Capacities, within: float) -> Token | None:
+    def _reserve_next(self, execute: Execute, rooms: Capacities, within: float) -> Token | None:
         room = rooms[self.key]
         rooms.create_missing(execute, [self.key])
         given = {"key": self.key, "backend": self._backend, "per_second": room.per_second, "capacity": room.capacity}
@@ -127,7 +127,7 @@ class Waiter:
         return None
 
 
-def _draw_factor() -> float:
+def _random_factor() -> float:
     return random.uniform(1, 2)
 
 

@@ -12,14 +12,14 @@ from django.conf import settings
 from django_dhara.formatters import FORMATTERS, LineFormatter
 
 #: The environment variable for `--log-format`. Child processes read it, too.
-VARIABLE = "DHARA_LOG_FORMAT"
+LOG_FORMAT_ENV_VAR = "DHARA_LOG_FORMAT"
 
 
 class _OwnHandler(logging.StreamHandler):  # type: ignore[type-arg]
     """The type of the handlers that this module adds."""
 
 
-def log_here(format_: str | None = None) -> None:
+def setup_logging(format_: str | None = None) -> None:
     """Print the records of `django_dhara` from INFO up to stderr, unless a handler exists already.
 
     Without a handler, Python shows only warnings, so drains, failed attempts and retries would not be visible.
@@ -28,7 +28,7 @@ def log_here(format_: str | None = None) -> None:
         format_: "text" or "json", for every handler that prints to the terminal, including the project's. If None, the
             environment variable is used. If that is not set either, only our own handler is formatted, as text.
     """
-    format_ = format_ or os.environ.get(VARIABLE)
+    format_ = format_ or os.environ.get(LOG_FORMAT_ENV_VAR)
     logger = logging.getLogger("django_dhara")
     if not logger.hasHandlers():
         logger.addHandler(_new_handler())
@@ -38,9 +38,9 @@ def log_here(format_: str | None = None) -> None:
         if logger.level == logging.NOTSET:
             logger.setLevel(logging.INFO)
     if format_ in FORMATTERS:
-        os.environ[VARIABLE] = format_
-        for printing in _terminal_handlers():
-            printing.setFormatter(FORMATTERS[format_]())
+        os.environ[LOG_FORMAT_ENV_VAR] = format_
+        for terminal_handler in _terminal_handlers():
+            terminal_handler.setFormatter(FORMATTERS[format_]())
 
 
 def _new_handler() -> _OwnHandler:
@@ -69,10 +69,10 @@ def _log_ended_tasks(tasks: logging.Logger) -> None:
 
 def is_json() -> bool:
     """Whether the log in the terminal is JSON. Then nothing else may be printed."""
-    return os.environ.get(VARIABLE) == "json"
+    return os.environ.get(LOG_FORMAT_ENV_VAR) == "json"
 
 
-def is_here() -> bool:
+def has_own_handler() -> bool:
     """Whether a handler from this module prints the log."""
     return any(isinstance(handler, _OwnHandler) for handler in logging.getLogger("django_dhara").handlers)
 

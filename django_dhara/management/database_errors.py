@@ -18,11 +18,11 @@ from django_dhara.telemetry.log_lines import one_line
 NOT_ALLOWED = "42501"
 #: SQLSTATE prefixes which mean that the server is reachable but cannot do the work, because of a lack of resources, a
 #: lock, an operator's intervention or a system error.
-_BUSY = ("40", "53", "54", "55", "57014", "58")
+_BUSY_SQLSTATES = ("40", "53", "54", "55", "57014", "58")
 
 
 @contextmanager
-def in_one_line() -> Iterator[None]:
+def as_command_errors() -> Iterator[None]:
     """Turn database errors into one-line command errors.
 
     Raises:
@@ -31,29 +31,29 @@ def in_one_line() -> Iterator[None]:
     try:
         yield
     except Error as error:
-        raise CommandError(_sentence(error)) from error
+        raise CommandError(_format_error(error)) from error
 
 
-def _sentence(error: Error) -> str:
+def _format_error(error: Error) -> str:
     state = getattr(error.__cause__, "sqlstate", None) or ""
-    database, reason = f"DATABASES[{_alias()!r}]", _reason(error)
+    database, reason = f"DATABASES[{_failed_alias()!r}]", _error_reason(error)
     if state in NOT_MIGRATED:
         return f"{database} lacks tables of this version ({reason}): run `manage.py migrate` or `dhara_migrate`."
     if state == NOT_ALLOWED:
         return f"{database} refuses access: {reason}. Grant its USER the privilege, or use another USER."
-    if isinstance(error, (OperationalError, InterfaceError)) and not state.startswith(_BUSY):
+    if isinstance(error, (OperationalError, InterfaceError)) and not state.startswith(_BUSY_SQLSTATES):
         return f"{database} cannot be reached: {reason}. Is the server up, and are HOST, PORT and USER right?"
     return f"{database} reports an error: {reason}. Nothing more was done; --traceback shows the statement."
 
 
-def _reason(error: Error) -> str:
+def _error_reason(error: Error) -> str:
     """Return the server's message without the statement, or libpq's without the hints that it words as questions."""
     message = getattr(getattr(error.__cause__, "diag", None), "message_primary", None)
     lines = [line for line in str(message or error).splitlines() if not line.rstrip().endswith("?")]
     return one_line(" ".join(lines) or error).rstrip(".")
 
 
-def _alias() -> str:
+def _failed_alias() -> str:
     """The alias of the connection that Django has marked as failed. The exception does not contain it."""
     opened = [connection for connection in connections.all(initialized_only=True) if connection.errors_occurred]
     return opened[-1].alias if opened else DEFAULT_DB_ALIAS

@@ -39,12 +39,12 @@ class Command(BaseCommand):
 
     def execute(self, *args: Any, **given: Any) -> str | None:
         try:
-            with _exit_on_broken_pipe(), database_errors.in_one_line() if self.tells_outages else nullcontext():
+            with _exit_on_broken_pipe(), database_errors.as_command_errors() if self.tells_outages else nullcontext():
                 return super().execute(*args, **given)
         except SystemCheckError:
             raise
         except CommandError as error:
-            raise CommandError(one_line(str(error)), returncode=error.returncode) from error
+            raise CommandError(to_one_line(str(error)), returncode=error.returncode) from error
 
 
 @contextmanager
@@ -61,14 +61,14 @@ def _exit_on_broken_pipe() -> Iterator[None]:
         sys.exit(BROKEN_PIPE_EXIT_CODE)
 
 
-def one_line_errors(parser: CommandParser) -> None:
+def use_one_line_errors(parser: CommandParser) -> None:
     """Report usage errors in one line, without the list of options that `--help` shows."""
     parser.print_usage = lambda file=None: None  # type: ignore[method-assign]
-    say: Callable[[str], NoReturn] = parser.error
-    parser.error = lambda message: say(one_line(message))  # type: ignore[method-assign]
+    report_error: Callable[[str], NoReturn] = parser.error
+    parser.error = lambda message: report_error(to_one_line(message))  # type: ignore[method-assign]
 
 
-def one_line(message: str) -> str:
+def to_one_line(message: str) -> str:
     """Escape control characters, and keep only the beginning and the end of a long message."""
     text = plain(message)
     half = MAX_CHARACTERS // 2
@@ -85,7 +85,7 @@ def add(
     **options: Any,
 ) -> None:
     """Add an option that can also be set by the environment variable `variable`. `read` converts both."""
-    if value := conf.variable(variable):
+    if value := conf.get_env(variable):
         try:
             options["default"] = read(value)
         except argparse.ArgumentTypeError as error:
@@ -97,7 +97,7 @@ def add(
 
 def add_switch(parser: CommandParser, flag: str, variable: str, help: str, default: bool | None = False) -> None:
     """Add `--flag` and `--no-flag`."""
-    add(parser, flag, variable, help, read=boolean, action=argparse.BooleanOptionalAction, default=default)
+    add(parser, flag, variable, help, read=parse_bool, action=argparse.BooleanOptionalAction, default=default)
 
 
 def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None:
@@ -108,7 +108,7 @@ def add_option(parser: CommandParser, flag: str, option: str, help: str) -> None
         flag,
         f"DHARA_{option.upper()}",
         f"{help} Default: {option.upper()} of the backend's OPTIONS, or {default:g}.",
-        read=number(option),
+        read=option_parser(option),
         dest=option,
         metavar="SECONDS" if option.endswith("seconds") else "N",
     )
@@ -118,7 +118,7 @@ def add_backend(parser: CommandParser) -> None:
     add(parser, "--backend", "DHARA_BACKEND", "Alias in TASKS.", default="default", metavar="ALIAS")
 
 
-def number(option: str) -> Callable[[str], Any]:
+def option_parser(option: str) -> Callable[[str], Any]:
     def parse(raw: str) -> Any:
         try:
             return conf.parse(option, raw)
@@ -128,24 +128,24 @@ def number(option: str) -> Callable[[str], Any]:
     return parse
 
 
-def count(raw: str) -> int:
-    if not _is_whole(raw) or not 1 <= int(raw) <= 10**9:
+def parse_count(raw: str) -> int:
+    if not _is_integer(raw) or not 1 <= int(raw) <= 10**9:
         raise argparse.ArgumentTypeError(f"must be a whole number of 1 or more, not {raw!r}")
     return int(raw)
 
 
-def port(raw: str) -> int:
-    if not _is_whole(raw) or not 0 <= int(raw) <= 65_535:
+def parse_port(raw: str) -> int:
+    if not _is_integer(raw) or not 0 <= int(raw) <= 65_535:
         raise argparse.ArgumentTypeError(f"must be a port from 0 to 65535, not {raw!r}")
     return int(raw)
 
 
-def _is_whole(raw: str) -> bool:
+def _is_integer(raw: str) -> bool:
     """Whether the text consists only of digits, and is short enough for `int()`."""
     return raw.isdecimal() and len(raw) <= 20
 
 
-def span(unit: str, most: int) -> Callable[[str], float]:
+def duration_parser(unit: str, most: int) -> Callable[[str], float]:
     """Return a parser for a number of `unit` from 0 to `most`."""
 
     def parse(raw: str) -> float:
@@ -171,7 +171,7 @@ def one_of(*words: str) -> Callable[[str], str]:
     return parse
 
 
-def boolean(raw: str) -> bool:
+def parse_bool(raw: str) -> bool:
     if raw.lower() not in ("1", "true", "yes", "on", "0", "false", "no", "off"):
         raise argparse.ArgumentTypeError(f"must be true or false, not {raw!r}")
     return raw.lower() in ("1", "true", "yes", "on")
@@ -181,7 +181,7 @@ def boolean(raw: str) -> bool:
 choice = one_of
 
 
-def name(raw: str) -> str:
+def parse_name(raw: str) -> str:
     """Parse a name. It must be storable in PostgreSQL, which rejects some characters that a shell allows."""
     try:
         return check_text(raw, "the name", max_length=255) if raw else ""
@@ -189,14 +189,14 @@ def name(raw: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def names(raw: str) -> tuple[str, ...]:
-    found = tuple(dict.fromkeys(name(part.strip()) for part in raw.split(",")))
+def parse_names(raw: str) -> tuple[str, ...]:
+    found = tuple(dict.fromkeys(parse_name(part.strip()) for part in raw.split(",")))
     if not all(found):
         raise argparse.ArgumentTypeError(f"must be names separated by commas, not {raw!r}")
     return found
 
 
-def backend(alias: str) -> DharaBackend:
+def get_backend(alias: str) -> DharaBackend:
     """The backend with this alias.
 
     Raises:

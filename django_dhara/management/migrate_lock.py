@@ -24,41 +24,41 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 
 #: The key of the lock, "dhara_mg" in ASCII, which must be the same in every version. Each database has its own lock.
-LOCK = int.from_bytes(b"dhara_mg", "big")
+LOCK_KEY = int.from_bytes(b"dhara_mg", "big")
 #: Pause between two attempts to take the lock.
 PAUSE_SECONDS = 0.5
 #: Exit code if another process still held the lock at the end of `--wait`.
-STILL_LOCKED = 3
+LOCKED_EXIT_CODE = 3
 
-_HOLDER = """/* dhara:migrating */
+_LOCK_HOLDER_SQL = """/* dhara:migrating */
 SELECT lock.pid, coalesce(session.application_name, ''), lock.pid = pg_backend_pid()
 FROM pg_locks AS lock LEFT JOIN pg_stat_activity AS session USING (pid)
 WHERE lock.locktype = 'advisory' AND lock.granted AND lock.objsubid = 1
   AND lock.database = (SELECT oid FROM pg_database WHERE datname = current_database())
   AND lock.classid::bigint << 32 | lock.objid::bigint = %s
 """
-_POOLER = (
+_POOLER_MESSAGE = (
     "The connection to DATABASES[{alias!r}] goes through a pooler (process {there} on the server, {here} for the "
     "pooler), which would leave the lock in a session that it shares with others. Give the server's own address with "
     "--dsn or DHARA_MIGRATE_DSN, such as 'host=db.internal port=5432'. DATABASES supplies everything else."
 )
-_LOST = (
+_LOCK_LOST_MESSAGE = (
     "The session that migrates DATABASES[{alias!r}] has lost its lock{reason}. Another dhara_migrate may hold it now. "
     "Run this command again: it continues with the migrations that are not applied."
 )
 
 
 @contextmanager
-def direct(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None]:
+def connect_directly(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None]:
     """Point Django's connection at the address `dsn`. Parameters that it lacks are taken from DATABASES.
 
     Raises:
         CommandError: the address is not valid, or the server cannot be reached.
     """
     if dsn:
-        _reopen_at(connection, dsn)
+        _redirect_connection(connection, dsn)
     try:
-        _ensure(connection)
+        _ensure_connection(connection)
         yield
     finally:
         if dsn:
@@ -66,14 +66,14 @@ def direct(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None]:
             _close(connection)
 
 
-def _ensure(connection: BaseDatabaseWrapper) -> None:
+def _ensure_connection(connection: BaseDatabaseWrapper) -> None:
     try:
         connection.ensure_connection()
     except OperationalError as error:
         raise CommandError(f"DATABASES[{connection.alias!r}] cannot be reached: {_one_line(error)}") from error
 
 
-def _reopen_at(connection: Any, dsn: str) -> None:
+def _redirect_connection(connection: Any, dsn: str) -> None:
     try:
         address = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeEncodeError) as error:
@@ -96,17 +96,17 @@ class Lock:
 
     def take(self) -> bool:
         """Try to take the lock, and return whether that succeeded."""
-        [[taken]] = self._ask("SELECT pg_try_advisory_lock(%s)")
+        [[taken]] = self._query("SELECT pg_try_advisory_lock(%s)")
         return bool(taken)
 
     def holder(self) -> str:
         """Describe the session that holds the lock; empty if there is none."""
-        return "".join(f"session {pid}, {name!r}" for pid, name, _ in self._ask(_HOLDER))
+        return "".join(f"session {pid}, {name!r}" for pid, name, _ in self._query(_LOCK_HOLDER_SQL))
 
     def is_held(self) -> bool:
         """Whether this session still holds the lock. A migration may have closed the connection."""
         try:
-            return [ours for *_, ours in self._ask(_HOLDER)] == [True]
+            return [ours for *_, ours in self._query(_LOCK_HOLDER_SQL)] == [True]
         except Error:
             return False
 
@@ -118,17 +118,17 @@ class Lock:
         """
         if not self.is_held():
             reason = f" ({_one_line(error)})" if error else ""
-            raise CommandError(_LOST.format(alias=self._connection.alias, reason=reason)) from error
+            raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
         """Release the lock and reset the session's name. The end of the session has the same effect."""
         with suppress(Error), self._connection.cursor() as cursor:
-            cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK])
+            cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK_KEY])
             cursor.execute("RESET application_name")
 
-    def _ask(self, statement: str) -> list[tuple[Any, ...]]:
+    def _query(self, statement: str) -> list[tuple[Any, ...]]:
         with self._connection.cursor() as cursor:
-            cursor.execute(statement, [LOCK])
+            cursor.execute(statement, [LOCK_KEY])
             return list(cursor.fetchall())
 
 
@@ -145,7 +145,7 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callab
     """
     _name_session(connection)
     lock = Lock(connection)
-    _wait_for(lock, wait_seconds, tell)
+    _wait_for_lock(lock, wait_seconds, tell)
     try:
         yield lock
     finally:
@@ -154,28 +154,28 @@ def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callab
 
 def _name_session(connection: Any) -> None:
     """Check that no pooler shares the session, and name it, so that waiting processes can show who holds the lock."""
-    here = connection.connection.info.backend_pid
+    client_pid = connection.connection.info.backend_pid
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
-        [there] = cursor.fetchone()
-        if there != here:  # a pooler reports process ids of its own
-            raise CommandError(_POOLER.format(alias=connection.alias, there=there, here=here))
+        [server_pid] = cursor.fetchone()
+        if server_pid != client_pid:  # a pooler reports process ids of its own
+            raise CommandError(_POOLER_MESSAGE.format(alias=connection.alias, there=server_pid, here=client_pid))
         name = f"dhara migrate {socket.gethostname()}:{os.getpid()}"
         cursor.execute("SELECT set_config('application_name', %s, false)", [name[:63]])
 
 
-def _wait_for(lock: Lock, seconds: float, tell: Callable[[str], None]) -> None:
-    until, told = monotonic() + seconds, False
+def _wait_for_lock(lock: Lock, seconds: float, tell: Callable[[str], None]) -> None:
+    until, reported = monotonic() + seconds, False
     while not lock.take():
         who = lock.holder() or "which has just ended"
         left = until - monotonic()
         if left <= 0:
             raise CommandError(
-                f"Another dhara_migrate is running ({who}); waited {seconds:g} s for it.", returncode=STILL_LOCKED
+                f"Another dhara_migrate is running ({who}); waited {seconds:g} s for it.", returncode=LOCKED_EXIT_CODE
             )
-        if not told:
+        if not reported:
             tell(f"Another dhara_migrate is running ({who}): waiting up to {seconds:g} s.")
-        told = True
+        reported = True
         sleep(min(PAUSE_SECONDS, left))
 
 

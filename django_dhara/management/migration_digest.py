@@ -16,8 +16,8 @@ from typing import Any
 #: The version of this algorithm. Digests of different versions cannot be compared.
 SCHEME = "1"
 
-_PLACE = {"dependencies", "run_before", "replaces"}
-_FORM = {"ctx", "kind", "type_comment"}
+_GRAPH_ATTRIBUTES = {"dependencies", "run_before", "replaces"}
+_IGNORED_FIELDS = {"ctx", "kind", "type_comment"}
 
 
 def digest(source: str) -> str:
@@ -25,7 +25,7 @@ def digest(source: str) -> str:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Python reported invalid escapes when it imported the file
         tree = ast.parse(source)
-    return f"{SCHEME}:{sha256(ascii(_module(tree)).encode()).hexdigest()}"
+    return f"{SCHEME}:{sha256(ascii(_normalize_module(tree)).encode()).hexdigest()}"
 
 
 def is_comparable(digest: str) -> bool:
@@ -33,12 +33,14 @@ def is_comparable(digest: str) -> bool:
     return digest.startswith(f"{SCHEME}:")
 
 
-def _module(tree: ast.Module) -> Any:
-    imports = {ascii(_written(one)) for statement in tree.body for one in _imports(statement)}
-    return sorted(imports), _written([one for one in tree.body if not isinstance(one, (ast.Import, ast.ImportFrom))])
+def _normalize_module(tree: ast.Module) -> Any:
+    imports = {ascii(_serialize_node(one)) for statement in tree.body for one in _split_imports(statement)}
+    return sorted(imports), _serialize_node(
+        [one for one in tree.body if not isinstance(one, (ast.Import, ast.ImportFrom))]
+    )
 
 
-def _imports(statement: ast.stmt) -> Iterator[ast.stmt]:
+def _split_imports(statement: ast.stmt) -> Iterator[ast.stmt]:
     """Split an import statement into one for each name."""
     match statement:
         case ast.Import(names=names):
@@ -47,27 +49,29 @@ def _imports(statement: ast.stmt) -> Iterator[ast.stmt]:
             yield from (ast.ImportFrom(module, [name], level) for name in names)
 
 
-def _written(node: Any) -> Any:
+def _serialize_node(node: Any) -> Any:
     match node:
         case ast.Constant(value=value):
             return type(value).__name__, repr(value)
         case ast.AST():
-            fields = [(name, _written(value)) for name, value in ast.iter_fields(node) if name not in _FORM]
+            fields = [
+                (name, _serialize_node(value)) for name, value in ast.iter_fields(node) if name not in _IGNORED_FIELDS
+            ]
             # Some versions of Python omit empty fields.
             return type(node).__name__, *(field for field in fields if field[1] not in (None, []))
         case list():
-            return [_written(one) for one in node if not _does_nothing(one)]
+            return [_serialize_node(one) for one in node if not _is_ignored(one)]
         case _:
             return node
 
 
-def _does_nothing(node: Any) -> bool:
+def _is_ignored(node: Any) -> bool:
     match node:
         case ast.Pass() | ast.Expr(value=ast.Constant()):
             return True
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-            return name in _PLACE
+            return name in _GRAPH_ATTRIBUTES
         case ast.AugAssign(target=ast.Name(id=name)):
-            return name in _PLACE
+            return name in _GRAPH_ATTRIBUTES
         case _:
             return False

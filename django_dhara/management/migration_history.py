@@ -41,7 +41,7 @@ REWRITTEN = {
 }  # fmt: skip
 
 
-class Name(NamedTuple):
+class MigrationName(NamedTuple):
     """The name of a migration as Django prints it: `shop.0001_initial`."""
 
     app: str
@@ -61,36 +61,36 @@ class History:
         files: dict[tuple[str, str], Any] = loader.disk_migrations
         rows = MigrationRecorder(connection).applied_migrations()
         #: In the order in which they were applied.
-        self.applied = {Name(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
-        self.files = {Name(*key) for key in files}
-        self._squashed = {Name(*key) for migration in files.values() for key in migration.replaces}
+        self.applied = {MigrationName(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
+        self.files = {MigrationName(*key) for key in files}
+        self._squashed = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
         kept = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
-        self._kept = {Name(row.app, row.name): row for row in kept}
-        self._digests: dict[Name, str] = {}
+        self._kept = {MigrationName(row.app, row.name): row for row in kept}
+        self._digests: dict[MigrationName, str] = {}
 
     @property
-    def changed(self) -> list[Name]:
+    def changed(self) -> list[MigrationName]:
         """Applied migrations whose file now has another digest."""
         return sorted(name for name in self.applied.keys() & self.files & self._kept.keys() if self._is_changed(name))
 
-    def _is_changed(self, name: Name) -> bool:
-        kept, now = self._kept[name].digest, self._digest_of(name)
+    def _is_changed(self, name: MigrationName) -> bool:
+        kept, now = self._kept[name].digest, self._get_digest(name)
         return bool(now) and migration_digest.is_comparable(kept) and kept != now
 
-    def _digest_of(self, name: Name) -> str:
+    def _get_digest(self, name: MigrationName) -> str:
         if name not in self._digests:
-            self._digests[name] = _read(name)
+            self._digests[name] = _read_digest(name)
         return self._digests[name]
 
     @property
-    def missing(self) -> list[Name]:
+    def missing(self) -> list[MigrationName]:
         """Applied migrations whose file is gone, unless another one replaces them or their app has been removed."""
         known = self.files | self._squashed | {name for name, row in self._kept.items() if row.file_may_go}
         return sorted(name for name in self.applied.keys() - known if _has_migrations(name.app))
 
     @property
-    def newer(self) -> list[Name]:
+    def newer(self) -> list[MigrationName]:
         """Missing migrations that were applied after all those in the code. Probably newer code has applied them.
 
         The newest files may also have been deleted; the two cases look the same.
@@ -98,13 +98,13 @@ class History:
         last = max((place for name, place in self.applied.items() if name in self.files), default=0)
         return [name for name in self.missing if self.applied[name] > last]
 
-    def new_name(self, missing: Name) -> Name | None:
+    def new_name(self, missing: MigrationName) -> MigrationName | None:
         """The unapplied migration that has the same digest as a missing one, if there is one."""
         kept = self._kept[missing].digest if missing in self._kept else ""
-        news = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
-        return next((name for name in news if kept and self._digest_of(name) == kept), None)
+        candidates = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
+        return next((name for name in candidates if kept and self._get_digest(name) == kept), None)
 
-    def troubles(self, accepted: Collection[Name] = ()) -> list[str]:
+    def troubles(self, accepted: Collection[MigrationName] = ()) -> list[str]:
         """Return the reasons to refuse to migrate, as text. Migrations in `accepted` are ignored."""
         lines = [f"{name} was changed since it was applied" for name in self.changed if name not in accepted]
         for name in self.missing:
@@ -113,7 +113,7 @@ class History:
                 lines.append(f"{name} was applied and is now " + (f"called {new.name}" if new else "gone"))
         return lines
 
-    def keep(self, accepted: Collection[Name] = ()) -> None:
+    def keep(self, accepted: Collection[MigrationName] = ()) -> None:
         """Store new migrations and those in `accepted`, and delete the rows of unapplied ones."""
         if not self.has_table:
             return
@@ -126,27 +126,27 @@ class History:
         )
         rows.filter(pk__in=[row.pk for name, row in self._kept.items() if name not in self.applied]).delete()
 
-    def _new_rows(self, accepted: Iterable[Name]) -> Iterator[AppliedMigration]:
+    def _new_rows(self, accepted: Iterable[MigrationName]) -> Iterator[AppliedMigration]:
         """The rows that differ from the stored ones."""
         accepted = (set(self.changed) | set(self.missing)) & set(accepted)
         for name in sorted(self.applied):
             kept, is_gone, is_accepted = self._kept.get(name), name not in self.files, name in accepted
             row = AppliedMigration(app=name.app, name=name.name, digest=kept.digest if kept else "")
             if not is_gone and (is_accepted or not migration_digest.is_comparable(row.digest)):
-                row.digest = self._digest_of(name)
+                row.digest = self._get_digest(name)
             may_go = is_accepted or (kept is not None and kept.file_may_go)
             row.file_may_go = name in self._squashed or (is_gone and may_go)
             row.accepted_at = Now() if is_accepted else kept.accepted_at if kept else None
             # There is nothing to store for a missing file that has not been accepted.
-            if (row.digest or row.file_may_go) and (kept is None or _values(kept) != _values(row)):
+            if (row.digest or row.file_may_go) and (kept is None or _stored_values(kept) != _stored_values(row)):
                 yield row
 
 
-def _values(row: AppliedMigration) -> tuple[object, ...]:
+def _stored_values(row: AppliedMigration) -> tuple[object, ...]:
     return row.digest, row.file_may_go, row.accepted_at
 
 
-def unapplied(connection: BaseDatabaseWrapper, app: str | None = None) -> list[Name]:
+def unapplied_migrations(connection: BaseDatabaseWrapper, app: str | None = None) -> list[MigrationName]:
     """Migrations in the code that are not applied, in the order in which they would run.
 
     Raises:
@@ -158,7 +158,7 @@ def unapplied(connection: BaseDatabaseWrapper, app: str | None = None) -> list[N
     for label, names in executor.loader.detect_conflicts().items():
         raise CommandError(f"{label} has several newest migrations, {', '.join(names)}: run makemigrations --merge.")
     targets = executor.loader.graph.leaf_nodes(app)
-    return [Name(migration.app_label, migration.name) for migration, _ in executor.migration_plan(targets)]
+    return [MigrationName(migration.app_label, migration.name) for migration, _ in executor.migration_plan(targets)]
 
 
 def _has_migrations(app: str) -> bool:
@@ -167,7 +167,7 @@ def _has_migrations(app: str) -> bool:
     return app in labels and MigrationLoader.migrations_module(app)[0] is not None
 
 
-def _read(name: Name) -> str:
+def _read_digest(name: MigrationName) -> str:
     """The digest of a migration's file; empty if there is only bytecode."""
     module, _ = MigrationLoader.migrations_module(name.app)
     spec = find_spec(f"{module}.{name.name}")

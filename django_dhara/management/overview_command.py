@@ -12,24 +12,24 @@ from django_dhara import stats
 from django_dhara.management import flags
 from django_dhara.stats import Overview
 
-KEYS = "q quits, r range"
+KEY_HELP = "q quits, r range"
 
 
 def add_range(parser: CommandParser, *, default: str) -> None:
     """Add the option --range."""
     names = ", ".join(stats.RANGES)
     about = f"Period to show: {names}. Default: {default}."
-    flags.add(parser, "--range", "DHARA_RANGE", about, read=_range, default=default, metavar="RANGE")
+    flags.add(parser, "--range", "DHARA_RANGE", about, read=_parse_range, default=default, metavar="RANGE")
 
 
-def _range(raw: str) -> stats.Range:
+def _parse_range(raw: str) -> stats.Range:
     if raw not in stats.RANGES:
         raise argparse.ArgumentTypeError(f"must be one of {', '.join(stats.RANGES)}, not {raw!r}")
     return stats.RANGES[raw]
 
 
-def title(backend: str, overview: Overview) -> str:
+def format_title(backend: str, overview: Overview) -> str:
     """The first line: the backend, the period and the time."""
     now = timezone.localtime(overview.now) if timezone.is_aware(overview.now) else overview.now
-    when = _("in %s") % stats.in_words(overview.range)
+    when = _("in %s") % stats.describe_range(overview.range)
     return f"dhara {backend}  {when}  {now:%Y-%m-%d %H:%M:%S}"

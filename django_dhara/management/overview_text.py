@@ -10,16 +10,25 @@ from typing import NamedTuple
 from django.utils.translation import gettext as _
 
 from django_dhara import stats
-from django_dhara.humanize import capped, clipped, grouped, localize_decimal, plain, rate, short_time, span
-from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerSeen
+from django_dhara.humanize import (
+    format_capped_count,
+    format_duration,
+    format_number,
+    format_rate,
+    format_short_time,
+    localize_decimal,
+    strip_isolates,
+    truncate_name,
+)
+from django_dhara.stats import COUNT_LIMIT, DEPTH_LIMIT, Overview, Point, Tally, WorkerInfo
 from django_dhara.stats.limits import LimitState, PausedFunction
 from django_dhara.stats.schedules import ScheduleOverview
 
-_SIGNS = {"harm": "!", "warning": "^", "notice": "-"}
+_LEVEL_MARKERS = {"harm": "!", "warning": "^", "notice": "-"}
 #: The maximum number of rows in a table.
-ROWS = 30
+MAX_TABLE_ROWS = 30
 #: The smallest width of a column of names.
-_NAME = 12
+_MIN_NAME_WIDTH = 12
 
 
 class Line(NamedTuple):
@@ -29,27 +38,32 @@ class Line(NamedTuple):
     kind: str = ""
 
 
-def lines(overview: Overview, title: str, *, width: int, height: int | None = None) -> list[Line]:
+def format_overview(overview: Overview, title: str, *, width: int, height: int | None = None) -> list[Line]:
     """Format the overview as lines, with the most important information first.
 
     Args:
         width: in terminal cells.
         height: the maximum number of lines. Rows of the longest tables are left out first.
     """
-    found = [Line(text) for text in (title, *_numbers(overview))]
-    needs = _attention(overview)
-    tables = [_queues(overview), _functions(overview), *filter(None, [_limits(overview)]), _workers(overview)]
+    found = [Line(text) for text in (title, *_summary_lines(overview))]
+    alerts = _attention_lines(overview)
+    tables = [
+        _queue_table(overview),
+        _function_table(overview),
+        *filter(None, [_limit_table(overview)]),
+        _worker_table(overview),
+    ]
     if height is not None:
-        needs = _first(needs, max(height // 4, 2))
-        tables = _fit_tables(tables, height - len(found) - len(needs) - 1)
-    found += [Line(""), *needs]
+        alerts = _truncate_lines(alerts, max(height // 4, 2))
+        tables = _fit_tables(tables, height - len(found) - len(alerts) - 1)
+    found += [Line(""), *alerts]
     for table in tables:
         if table:
             found += [Line(""), *(Line(row, "head" if not number else "") for number, row in enumerate(table))]
-    return [Line(fit(line.text, width), line.kind) for line in found[:height]]
+    return [Line(truncate(line.text, width), line.kind) for line in found[:height]]
 
 
-def _first(needs: list[Line], most: int) -> list[Line]:
+def _truncate_lines(needs: list[Line], most: int) -> list[Line]:
     if len(needs) <= most:
         return needs
     return [*needs[: most - 1], Line(_("  and %s more") % (len(needs) - most + 1))]
@@ -64,191 +78,200 @@ def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
     return [table[:length] if length > 1 else [] for table, length in zip(tables, lengths, strict=True)]
 
 
-def _numbers(overview: Overview) -> Iterator[str]:
+def _summary_lines(overview: Overview) -> Iterator[str]:
     standing, past = overview.standing, overview.past
     if standing:
         busy, slots = overview.slots
-        oldest = f" ({_age(overview, overview.ready_since)})" if overview.ready_since else ""
+        oldest = f" ({_format_age(overview, overview.ready_since)})" if overview.ready_since else ""
         yield _("Ready %(ready)s  Running %(running)s  Scheduled %(scheduled)s  Dead %(dead)s  Workers %(workers)s") % {
-            "ready": capped(standing.ready, COUNT_LIMIT) + oldest,
-            "running": f"{capped(standing.running, COUNT_LIMIT)} ({busy}/{slots})",
-            "scheduled": capped(standing.scheduled, COUNT_LIMIT),
-            "dead": capped(standing.dead, COUNT_LIMIT),
+            "ready": format_capped_count(standing.ready, COUNT_LIMIT) + oldest,
+            "running": f"{format_capped_count(standing.running, COUNT_LIMIT)} ({busy}/{slots})",
+            "scheduled": format_capped_count(standing.scheduled, COUNT_LIMIT),
+            "dead": format_capped_count(standing.dead, COUNT_LIMIT),
             "workers": len(overview.alive),
         }
     if standing and (standing.in_line or standing.awaiting):
         yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
-            "in_line": capped(standing.in_line, COUNT_LIMIT),
-            "awaiting": capped(standing.awaiting, COUNT_LIMIT),
+            "in_line": format_capped_count(standing.in_line, COUNT_LIMIT),
+            "awaiting": format_capped_count(standing.awaiting, COUNT_LIMIT),
         }
     if past:
         total = past.total
         yield _("Runs %(rate)s/min  Failed %(failed)s  Latency %(wait)s, p95 %(waits)s  Run %(run)s, p95 %(runs)s") % {
-            "rate": rate(total.runs / max(past.seconds, 1) * 60),
+            "rate": format_rate(total.runs / max(past.seconds, 1) * 60),
             "failed": localize_decimal(f"{total.failure_share:.1%}"),
-            "wait": short_time(total.latency(0.5)),
-            "waits": short_time(total.latency(0.95)),
-            "run": short_time(total.run_time(0.5)),
-            "runs": short_time(total.run_time(0.95)),
+            "wait": format_short_time(total.latency(0.5)),
+            "waits": format_short_time(total.latency(0.95)),
+            "run": format_short_time(total.run_time(0.5)),
+            "runs": format_short_time(total.run_time(0.95)),
         }
     if overview.agenda and any(overview.agenda.schedules[:4]):
-        yield _schedules(overview, overview.agenda)
+        yield _schedules_line(overview, overview.agenda)
 
 
-def _schedules(overview: Overview, agenda: ScheduleOverview) -> str:
+def _schedules_line(overview: Overview, agenda: ScheduleOverview) -> str:
     """The number of schedules, and the next slots."""
     numbers = agenda.schedules
     states = [(_("%s late"), numbers.late), (_("%s paused"), numbers.paused), (_("%s ended"), numbers.ended)]
-    told = ", ".join(text % grouped(number) for text, number in states if number)
-    coming = [f"{clipped(each.name)} {span(_until(overview, each.due_at))}" for each in agenda.next_slots]
+    details = ", ".join(text % format_number(number) for text, number in states if number)
+    coming = [
+        f"{truncate_name(each.name)} {format_duration(_seconds_until(overview, each.due_at))}"
+        for each in agenda.next_slots
+    ]
     return _("Schedules %(number)s  Next %(next)s") % {
-        "number": grouped(sum(numbers[:4])) + (f" ({told})" if told else ""),
+        "number": format_number(sum(numbers[:4])) + (f" ({details})" if details else ""),
         "next": ", ".join(coming) or "–",
     }
 
 
-def _until(overview: Overview, when: datetime) -> int:
+def _seconds_until(overview: Overview, when: datetime) -> int:
     return max(round((when - overview.now).total_seconds()), 0)
 
 
-def _attention(overview: Overview) -> list[Line]:
+def _attention_lines(overview: Overview) -> list[Line]:
     found = [Line(_("Skipped, because reading took too long: %s") % ", ".join(overview.slow), "harm")]
     found = found if overview.slow else []
     for item in overview.attention:
-        since = f" ({_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
+        since = f" ({_format_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
         kind = "harm" if item.level == "harm" else ""
-        found.append(Line(f"{_SIGNS[item.level]} {plain(item.sentence)}{since}", kind))
+        found.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{since}", kind))
     return found or [Line(_("Nothing needs attention."))]
 
 
-def _age(overview: Overview, since: datetime) -> str:
-    return span(max(round((overview.now - since).total_seconds()), 0))
+def _format_age(overview: Overview, since: datetime) -> str:
+    return format_duration(max(round((overview.now - since).total_seconds()), 0))
 
 
-def _queues(overview: Overview) -> list[str]:
+def _queue_table(overview: Overview) -> list[str]:
     waiting = {each.queue: each for each in overview.waiting or ()}
     tallies = overview.past.queues if overview.past else {}
     rows = []
-    for queue in _by_runs({**dict.fromkeys(waiting, Tally()), **tallies}):
+    for queue in _sort_by_runs({**dict.fromkeys(waiting, Tally()), **tallies}):
         found = waiting.get(queue)
-        ready = capped(found.ready, DEPTH_LIMIT if found.is_capped else found.ready + 1) if found else "0"
-        oldest = _age(overview, found.ready_since) if found and found.ready_since else ""
+        ready = format_capped_count(found.ready, DEPTH_LIMIT if found.is_capped else found.ready + 1) if found else "0"
+        oldest = _format_age(overview, found.ready_since) if found and found.ready_since else ""
         state = _("paused") if found and found.paused_at else oldest
-        rows.append([clipped(queue), ready, state, *_figures(tallies.get(queue, Tally()), overview)])
-    return _table((_("QUEUE"), _("READY"), _("OLDEST"), *_heads()), rows)
+        rows.append([truncate_name(queue), ready, state, *_run_stat_cells(tallies.get(queue, Tally()), overview)])
+    return _format_table((_("QUEUE"), _("READY"), _("OLDEST"), *_run_stat_headers()), rows)
 
 
-def _functions(overview: Overview) -> list[str]:
+def _function_table(overview: Overview) -> list[str]:
     tallies = overview.past.functions if overview.past else {}
-    rows = [[clipped(function), *_figures(tallies[function], overview)] for function in _by_runs(tallies)]
-    return _table((_("FUNCTION"), *_heads()), rows)
+    rows = [
+        [truncate_name(function), *_run_stat_cells(tallies[function], overview)] for function in _sort_by_runs(tallies)
+    ]
+    return _format_table((_("FUNCTION"), *_run_stat_headers()), rows)
 
 
-def _by_runs(tallies: dict[str, Tally]) -> list[str]:
+def _sort_by_runs(tallies: dict[str, Tally]) -> list[str]:
     return sorted(tallies, key=lambda name: (-tallies[name].runs, name))
 
 
-def _heads() -> tuple[str, ...]:
+def _run_stat_headers() -> tuple[str, ...]:
     return _("RUNS/MIN"), _("FAILED"), _("LATENCY95"), _("RUN95")
 
 
-def _figures(tally: Tally, overview: Overview) -> Iterator[str]:
+def _run_stat_cells(tally: Tally, overview: Overview) -> Iterator[str]:
     minutes = max(overview.past.seconds if overview.past else 0, 1) / 60
-    yield rate(tally.runs / minutes)
-    yield f"{grouped(tally.failed)} ({tally.failure_share:.0%})" if tally.failed else "0"
-    yield short_time(tally.latency(0.95))
-    yield short_time(tally.run_time(0.95))
+    yield format_rate(tally.runs / minutes)
+    yield f"{format_number(tally.failed)} ({tally.failure_share:.0%})" if tally.failed else "0"
+    yield format_short_time(tally.latency(0.95))
+    yield format_short_time(tally.run_time(0.95))
 
 
-def _limits(overview: Overview) -> list[str]:
+def _limit_table(overview: Overview) -> list[str]:
     """Format a table of the limits that are in use or are not open. Those with the most held tasks come first."""
     words = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
     for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):
         whole, waiting = limit.whole, limit.whole.waiting
         if whole.running or waiting.number or whole.status != "open":
-            counts = [grouped(whole.running), waiting.shown, _age(overview, waiting.since) if waiting.since else ""]
-            rows.append([clipped(limit.name), words[whole.status].lower(), _number(limit), *counts])
-    return _table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
+            counts = [
+                format_number(whole.running),
+                waiting.shown,
+                _format_age(overview, waiting.since) if waiting.since else "",
+            ]
+            rows.append([truncate_name(limit.name), words[whole.status].lower(), _format_limit_value(limit), *counts])
+    return _format_table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
 
 
 def _all_limits(overview: Overview) -> list[LimitState]:
     return [limit for each in overview.held or () for limit in each.survey.limits]
 
 
-def _number(limit: LimitState) -> str:
+def _format_limit_value(limit: LimitState) -> str:
     """Format a limit's value, such as "5", "100/60s" or "1 each"."""
     if limit.whole.room.number is None:
         return "–"
-    text = grouped(limit.whole.room.number) + (
+    text = format_number(limit.whole.room.number) + (
         localize_decimal(f"/{limit.rule.seconds:.10g}s") if limit.rule.seconds else ""
     )
     return _("%s each") % text if limit.rule.per else text
 
 
-def _workers(overview: Overview) -> list[str]:
+def _worker_table(overview: Overview) -> list[str]:
     tallies = overview.past.workers if overview.past else {}
     words = {"alive": _("alive"), "draining": _("draining"), "late": _("LATE"), "lost": _("LOST")}
     rows = [
         [
-            clipped(worker.name),
+            truncate_name(worker.name),
             words[worker.status],
             f"{worker.busy}/{worker.concurrency}",
-            grouped(tallies.get(worker.id, Tally()).runs),
-            _age(overview, worker.heartbeat_at),
+            format_number(tallies.get(worker.id, Tally()).runs),
+            _format_age(overview, worker.heartbeat_at),
         ]
         for worker in sorted(overview.workers or (), key=_worst_first)
     ]
-    return _table((_("WORKER"), _("STATUS"), _("SLOTS"), _("RUNS"), _("HEARTBEAT")), rows)
+    return _format_table((_("WORKER"), _("STATUS"), _("SLOTS"), _("RUNS"), _("HEARTBEAT")), rows)
 
 
-def _worst_first(worker: WorkerSeen) -> tuple[bool, str, int]:
+def _worst_first(worker: WorkerInfo) -> tuple[bool, str, int]:
     return worker.lives, worker.host, worker.pid
 
 
 # --------------------------------------------------------------------------------------------------- text in cells
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+def _format_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Align a table. The first column is cut if the others leave too little of 80 cells."""
     if not rows:
         return []
-    shown = [heads, *rows[:ROWS]]
-    widths = [max(map(cells, column)) for column in zip(*shown, strict=True)]
-    widths[0] = max(min(widths[0], 79 - sum(widths[1:]) - 2 * len(widths[1:])), _NAME)
-    return ["  ".join(_aligned(row, widths)) for row in shown]
+    shown = [heads, *rows[:MAX_TABLE_ROWS]]
+    widths = [max(map(display_width, column)) for column in zip(*shown, strict=True)]
+    widths[0] = max(min(widths[0], 79 - sum(widths[1:]) - 2 * len(widths[1:])), _MIN_NAME_WIDTH)
+    return ["  ".join(_align_row(row, widths)) for row in shown]
 
 
-def _aligned(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
-    first = fit(row[0], widths[0])
-    yield first + " " * (widths[0] - cells(first))
+def _align_row(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
+    first = truncate(row[0], widths[0])
+    yield first + " " * (widths[0] - display_width(first))
     for text, width in zip(row[1:], widths[1:], strict=True):
-        yield " " * (width - cells(text)) + text
+        yield " " * (width - display_width(text)) + text
 
 
-def cells(text: str) -> int:
+def display_width(text: str) -> int:
     """The width of a text in terminal cells."""
-    return sum(map(_cells, text))
+    return sum(map(_char_width, text))
 
 
-def _cells(character: str) -> int:
+def _char_width(character: str) -> int:
     if unicodedata.combining(character):
         return 0
     return 2 if unicodedata.east_asian_width(character) in "WF" else 1
 
 
-def fit(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Truncate text to `width` cells. A dotted path keeps its end, because that is the part that differs."""
-    if cells(text) <= width:
+    if display_width(text) <= width:
         return text
     if " " not in text:
-        return f"…{''.join(reversed(list(_taken(reversed(text), width - 1))))}"
-    return f"{''.join(_taken(text, width - 1))}…"
+        return f"…{''.join(reversed(list(_take_chars(reversed(text), width - 1))))}"
+    return f"{''.join(_take_chars(text, width - 1))}…"
 
 
-def _taken(text: Iterable[str], width: int) -> Iterator[str]:
+def _take_chars(text: Iterable[str], width: int) -> Iterator[str]:
     for character in text:
-        width -= _cells(character)
+        width -= _char_width(character)
         if width < 0:
             return
         yield character
@@ -265,10 +288,10 @@ def as_json(overview: Overview) -> dict[str, object]:
         "standing": overview.standing._asdict() if overview.standing else None,
         "count_limit": COUNT_LIMIT,
         "ready_since": overview.ready_since,
-        "total": _as_json(past.total) if past else None,
-        "queues": {name: _as_json(tally) for name, tally in past.queues.items()} if past else None,
-        "functions": {name: _as_json(tally) for name, tally in past.functions.items()} if past else None,
-        "points": [*map(_step, past.points)] if past else None,
+        "total": _tally_as_json(past.total) if past else None,
+        "queues": {name: _tally_as_json(tally) for name, tally in past.queues.items()} if past else None,
+        "functions": {name: _tally_as_json(tally) for name, tally in past.functions.items()} if past else None,
+        "points": [*map(_point_as_json, past.points)] if past else None,
         "waiting": [each._asdict() for each in overview.waiting] if overview.waiting is not None else None,
         "workers": [each._asdict() for each in overview.workers] if overview.workers is not None else None,
         "schedules": overview.agenda.schedules._asdict() if overview.agenda else None,
@@ -279,7 +302,7 @@ def as_json(overview: Overview) -> dict[str, object]:
             {
                 "kind": item.kind,
                 "level": item.level,
-                "sentence": plain(item.sentence),
+                "sentence": strip_isolates(item.sentence),
                 "since": item.since,
                 "queue": item.queue,
                 "function": item.function,
@@ -307,11 +330,11 @@ def _paused_as_json(paused: PausedFunction) -> dict[str, object]:
     return {"function": paused.function, "pause": paused.pause._asdict(), "held": paused.waiting._asdict()}
 
 
-def _step(point: Point) -> dict[str, object]:
-    return {"start": point.start, "seconds": point.seconds, **_as_json(point.tally)}
+def _point_as_json(point: Point) -> dict[str, object]:
+    return {"start": point.start, "seconds": point.seconds, **_tally_as_json(point.tally)}
 
 
-def _as_json(tally: Tally) -> dict[str, object]:
+def _tally_as_json(tally: Tally) -> dict[str, object]:
     shares = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
     return {
         **{name: tally.counts[name] for name in stats.COUNTED},

@@ -37,8 +37,8 @@ class Terminal:
         Ctrl-C raises KeyboardInterrupt. SIGTERM and SIGHUP raise SystemExit.
         """
         handlers = {
-            signal.SIGTERM: _end,
-            signal.SIGHUP: _end,
+            signal.SIGTERM: _exit_on_signal,
+            signal.SIGHUP: _exit_on_signal,
             signal.SIGTSTP: self._suspend,
             signal.SIGWINCH: lambda *_: None,  # it wakes `key`
         }
@@ -55,7 +55,7 @@ class Terminal:
 
     def draw(self, lines: Sequence[Line]) -> None:
         """Show these lines from the top. A single write avoids flicker."""
-        rows = "\r\n".join(f"{self._styled(line)}\x1b[K" for line in lines)
+        rows = "\r\n".join(f"{self._apply_style(line)}\x1b[K" for line in lines)
         self._write(f"\x1b[H{rows}\x1b[J")
 
     def size(self) -> tuple[int, int]:
@@ -75,7 +75,7 @@ class Terminal:
             return os.read(self._input, 1).decode("ascii", "replace") or "q"
         return ""
 
-    def _styled(self, line: Line) -> str:
+    def _apply_style(self, line: Line) -> str:
         style = "" if self._is_plain and line.kind != "title" else _STYLES.get(line.kind, "")
         return f"{style}{line.text}\x1b[0m" if style else line.text
 
@@ -105,5 +105,5 @@ class Terminal:
         sys.stdout.flush()
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     raise SystemExit(128 + number)

@@ -19,13 +19,13 @@ from django_dhara.telemetry import counters
 from django_dhara.worker import Worker, health
 from django_dhara.worker.summary import WorkerState
 
-_PAIR = ("backend", "queue", "function")
+_FUNCTION_LABELS = ("backend", "queue", "function")
 #: The metrics use every fourth bucket of the statistics, from 1 ms to 19 hours. Each bound is four times the one
 #: before.
 _BOUNDS = tuple(range(0, 54, 4))
 
 #: The name of each metric, its help text, and the name of its count in `Recorder`.
-_COUNTED = (
+_RUN_COUNTERS = (
     ("dhara_tasks_completed", "Runs that succeeded; each completed its task.", "completed"),
     ("dhara_runs_failed", "Runs that raised an exception or exceeded their timeout.", "failed"),
     ("dhara_tasks_dead", "Tasks that became DEAD.", "dead"),
@@ -40,7 +40,7 @@ _COUNTED = (
 
 
 #: Kinds of database errors in a worker; see `counters.DATABASE_ERRORS`.
-_ERRORS = [("worker", kind) for kind in ("connect", "lost", "busy", "refused")]
+_DATABASE_ERROR_LABELS = [("worker", kind) for kind in ("connect", "lost", "busy", "refused")]
 
 _Key = TypeVar("_Key", bound=tuple[str, ...])
 _Value = TypeVar("_Value")
@@ -51,7 +51,7 @@ class ProcessFamilies(Collector):
 
     def collect(self) -> Iterator[Metric]:
         text = "Tasks that this process enqueued and committed."
-        yield of_counts("dhara_tasks_enqueued", text, counters.ENQUEUED, zeros=enqueueable())
+        yield of_counts("dhara_tasks_enqueued", text, counters.ENQUEUED, zeros=enqueueable_functions())
         text = "Events that this process published, and whether anybody subscribes to their topic."
         yield of_counts("dhara_events_published", text, counters.PUBLISHED)
 
@@ -71,23 +71,25 @@ class WorkerFamilies(Collector):
 
     def collect(self) -> Iterator[Metric]:
         glance, wanted = self._worker.glance(), self._worker.wanted
-        functions = {each for each in enqueueable() if each[0] == wanted.backend}
+        functions = {each for each in enqueueable_functions() if each[0] == wanted.backend}
         queues = {each[:2] for each in functions} | {(wanted.backend, queue) for queue in wanted.queues}
-        yield from _of_runs(glance.totals, functions)
+        yield from _run_metrics(glance.totals, functions)
         text = "Tasks of lost workers that the reaper in this process rescued."
         yield of_counts("dhara_tasks_rescued", text, counters.RESCUED, zeros=queues)
         text = "Runs that lost their task to another run or a change."
         yield of_counts("dhara_leases_lost", text, counters.LEASES_LOST, zeros=queues)
-        yield from self._of_process(glance)
-        yield of_histogram("dhara_claim_tasks", "Tasks per claim.", counters.CLAIM_TASKS)
-        yield of_histogram("dhara_claim_seconds", "Duration of a claim.", counters.CLAIM_SECONDS)
-        yield of_histogram("dhara_settle_runs", "Runs settled per statement.", counters.SETTLE_RUNS)
-        yield of_histogram("dhara_settle_seconds", "Duration of a statement that settles.", counters.SETTLE_SECONDS)
+        yield from self._process_metrics(glance)
+        yield histogram_to_metric("dhara_claim_tasks", "Tasks per claim.", counters.CLAIM_TASKS)
+        yield histogram_to_metric("dhara_claim_seconds", "Duration of a claim.", counters.CLAIM_SECONDS)
+        yield histogram_to_metric("dhara_settle_runs", "Runs settled per statement.", counters.SETTLE_RUNS)
+        yield histogram_to_metric(
+            "dhara_settle_seconds", "Duration of a statement that settles.", counters.SETTLE_SECONDS
+        )
         text = "Statements of the worker that failed."
-        yield of_counts("dhara_database_errors", text, counters.DATABASE_ERRORS, zeros=_ERRORS)
+        yield of_counts("dhara_database_errors", text, counters.DATABASE_ERRORS, zeros=_DATABASE_ERROR_LABELS)
         yield of_counts("dhara_database_connects", "Database sessions that the worker opened.", counters.CONNECTS)
 
-    def _of_process(self, glance: WorkerState) -> Iterator[Metric]:
+    def _process_metrics(self, glance: WorkerState) -> Iterator[Metric]:
         worker, options = self._worker, self._worker.options
         about = {
             "backend": worker.wanted.backend,
@@ -114,47 +116,49 @@ class WorkerFamilies(Collector):
         )
 
 
-def enqueueable() -> set[tuple[str, str, str]]:
+def enqueueable_functions() -> set[tuple[str, str, str]]:
     """Backend, default queue and path of the functions that this process can enqueue with django_dhara."""
-    ours = {backend.alias for backend in health.backends()}
+    ours = {backend.alias for backend in health.get_valid_backends()}
     return {each for each in registry.loaded() if each[0] in ours}
 
 
-def _of_runs(
+def _run_metrics(
     totals: Mapping[tuple[str, str, str], stats.Counts], functions: Iterable[tuple[str, str, str]]
 ) -> Iterator[Metric]:
     expected = with_zeros(totals, functions, stats.Counts())
-    for name, text, what in _COUNTED:
-        yield counter(name, text, _PAIR, {pair: counts.counts.get(what, 0) for pair, counts in expected.items()})
+    for name, text, what in _RUN_COUNTERS:
+        yield counter(
+            name, text, _FUNCTION_LABELS, {pair: counts.counts.get(what, 0) for pair, counts in expected.items()}
+        )
     text = "Time from when a task was due until it was claimed."
-    yield _of_times("dhara_task_wait_seconds", text, totals, lambda it: (it.wait_histogram, it.wait_seconds))
+    yield _duration_histogram("dhara_task_wait_seconds", text, totals, lambda it: (it.wait_histogram, it.wait_seconds))
     text = "Duration of runs."
-    yield _of_times("dhara_task_run_seconds", text, totals, lambda it: (it.run_histogram, it.run_seconds))
+    yield _duration_histogram("dhara_task_run_seconds", text, totals, lambda it: (it.run_histogram, it.run_seconds))
 
 
-def _of_times(
+def _duration_histogram(
     name: str,
     text: str,
     totals: Mapping[tuple[str, str, str], stats.Counts],
     of: Callable[[stats.Counts], tuple[Mapping[int, int], float]],
 ) -> Metric:
-    family = HistogramMetricFamily(name, text, labels=_PAIR)
+    family = HistogramMetricFamily(name, text, labels=_FUNCTION_LABELS)
     for pair, counts in totals.items():
         histogram, seconds = of(counts)
-        family.add_metric(pair, buckets=_buckets(histogram), sum_value=seconds)
+        family.add_metric(pair, buckets=_cumulative_buckets(histogram), sum_value=seconds)
     return family
 
 
-def _buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]:
+def _cumulative_buckets(histogram: Mapping[int, int]) -> list[tuple[str, float]]:
     """Cumulative counts by upper bound."""
     found: list[tuple[str, float]] = []
     for bound in _BOUNDS:
         number = sum(count for at, count in histogram.items() if at <= bound)
-        found.append((_go(stats.upper_bound(bound)), number))
+        found.append((_format_bound(stats.upper_bound(bound)), number))
     return [*found, ("+Inf", sum(histogram.values()))]
 
 
-def _go(bound: float) -> str:
+def _format_bound(bound: float) -> str:
     """Format a number like Prometheus."""
     return str(floatToGoString(bound))  # type: ignore[no-untyped-call]
 
@@ -182,13 +186,13 @@ def with_zeros(counted: Mapping[_Key, _Value], keys: Iterable[_Key], zero: _Valu
     return {**counted, **dict.fromkeys(sorted(set(keys) - counted.keys())[:room], zero)}
 
 
-def of_histogram(name: str, text: str, histogram: counters.Histogram) -> Metric:
+def histogram_to_metric(name: str, text: str, histogram: counters.Histogram) -> Metric:
     """Return a histogram of `telemetry.counters` as a metric."""
     bounds, counts, total = histogram.sum()
     seen, found = 0, []
     for bound, count in zip((*bounds, float("inf")), counts, strict=True):
         seen += count
-        found.append((_go(bound), float(seen)))
+        found.append((_format_bound(bound), float(seen)))
     family = HistogramMetricFamily(name, text)
     family.add_metric([], buckets=found, sum_value=total)
     return family

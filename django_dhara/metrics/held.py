@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 
-from django_dhara.stats.held_problems import Held
+from django_dhara.stats.held_problems import HeldSummary
 from django_dhara.stats.limits import LimitState
 from django_dhara.telemetry import counters
 
-_LIMIT = ("backend", "limit")
+_LIMIT_LABELS = ("backend", "limit")
 #: Help text and labels.
 GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
-    "dhara_limit_number": ("The number in force, for each key that has none of its own.", _LIMIT),
-    "dhara_limit_tasks": ("Running and held tasks under a limit, of all its keys.", (*_LIMIT, "status")),
-    "dhara_limit_paused": ("1 while the whole limit is paused.", _LIMIT),
-    "dhara_limit_keys": ("Keys that are paused, are throttled, or have a changed number.", (*_LIMIT, "status")),
+    "dhara_limit_number": ("The number in force, for each key that has none of its own.", _LIMIT_LABELS),
+    "dhara_limit_tasks": ("Running and held tasks under a limit, of all its keys.", (*_LIMIT_LABELS, "status")),
+    "dhara_limit_paused": ("1 while the whole limit is paused.", _LIMIT_LABELS),
+    "dhara_limit_keys": ("Keys that are paused, are throttled, or have a changed number.", (*_LIMIT_LABELS, "status")),
     "dhara_function_paused": ("1 while the function is paused.", ("backend", "function")),
     "dhara_line_oldest_seconds": (
         "How long the oldest task under a limit has been due; paused ones do not count.",
@@ -28,14 +28,14 @@ GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
 Sample = tuple[str, tuple[str, ...], float]
 
 
-def samples(held: Held, now: datetime) -> Iterator[Sample]:
+def iter_samples(held: HeldSummary, now: datetime) -> Iterator[Sample]:
     """Yield the samples for one backend.
 
     If there are more than METRICS_MAX_SERIES limits or functions, only those with the worst backlog are reported.
     """
     most = counters.most_series
     for limit in sorted(held.survey.limits, key=lambda each: -each.whole.waiting.number)[:most]:
-        yield from _of_limit(limit)
+        yield from _limit_samples(limit)
     for paused in sorted(held.survey.paused_functions, key=lambda each: -each.waiting.number)[:most]:
         yield "dhara_function_paused", (paused.function,), 1
     oldest: dict[str, datetime] = {}
@@ -46,7 +46,7 @@ def samples(held: Held, now: datetime) -> Iterator[Sample]:
     yield "dhara_tasks_behind_dead", (), sum(each.depth.number for each in held.behind_dead)
 
 
-def _of_limit(limit: LimitState) -> Iterator[Sample]:
+def _limit_samples(limit: LimitState) -> Iterator[Sample]:
     name, whole = limit.name, limit.whole
     if whole.room.number is not None:
         yield "dhara_limit_number", (name,), whole.room.number

@@ -30,15 +30,15 @@ from django_dhara.database.session import Disconnected, Session
 from django_dhara.metrics import held
 from django_dhara.metrics.families import gauge
 from django_dhara.stats import schedules
-from django_dhara.stats.held_problems import of_database
+from django_dhara.stats.held_problems import read_held_summaries
 from django_dhara.telemetry import counters, log_lines
 
 #: How long collected values are reused.
-FRESH_SECONDS = 5.0
+CACHE_SECONDS = 5.0
 #: Time limit for a statement.
 STATEMENT_SECONDS = 2.0
 #: Time limit for the first answer of a database.
-ANSWER_SECONDS = 2.0
+PROBE_TIMEOUT_SECONDS = 2.0
 
 _STATUSES = ("ready", "scheduled", "retries", "awaiting", "in_line")
 
@@ -63,7 +63,7 @@ class QueueFamilies(Collector):
 
     def collect(self) -> Iterable[Metric]:
         with self._guard:
-            if self._clock() - self._looked_at >= FRESH_SECONDS:
+            if self._clock() - self._looked_at >= CACHE_SECONDS:
                 self._metrics = list(Scrape(self._backends()).families())
                 self._looked_at = self._clock()
             return self._metrics
@@ -81,22 +81,22 @@ class Scrape:
 
     def families(self) -> Iterator[Metric]:
         aliases = list(dict.fromkeys(backend.settings.database for backend in self._backends))
-        self._unreachable = silent(aliases)
+        self._unreachable = find_unreachable_databases(aliases)
         for backend in self._backends:
             alias = backend.settings.database
-            self._try(alias, f"tasks of {backend.alias}", partial(self._tasks, backend))
-            self._try(alias, f"queues of {backend.alias}", partial(self._queues, backend))
-            self._try(alias, f"workers of {backend.alias}", partial(self._workers, backend))
-            self._try(alias, f"schedules of {backend.alias}", partial(self._schedules, backend))
-            self._try(alias, f"limits of {backend.alias}", partial(self._held, backend))
+            self._try_collect(alias, f"tasks of {backend.alias}", partial(self._collect_tasks, backend))
+            self._try_collect(alias, f"queues of {backend.alias}", partial(self._collect_queues, backend))
+            self._try_collect(alias, f"workers of {backend.alias}", partial(self._collect_workers, backend))
+            self._try_collect(alias, f"schedules of {backend.alias}", partial(self._collect_schedules, backend))
+            self._try_collect(alias, f"limits of {backend.alias}", partial(self._collect_limits, backend))
         for alias in aliases:
-            self._try(alias, "tables", partial(self._tables, alias))
+            self._try_collect(alias, "tables", partial(self._collect_tables, alias))
         for name, (text, labels) in _GAUGES.items():
             yield gauge(name, text, labels, self._values[name])
         text = "1 if this part could not be read, or not in time, and is missing."
         yield gauge("dhara_look_failed", text, ("database", "part"), self._failed)
 
-    def _try(self, alias: str, part: str, look: Callable[[], None]) -> None:
+    def _try_collect(self, alias: str, part: str, look: Callable[[], None]) -> None:
         try:
             if alias in self._unreachable:
                 raise self._unreachable[alias]
@@ -108,11 +108,11 @@ class Scrape:
             self._failed[alias, part] = 1
             log_lines.METRICS_FAILED.log_throttled((alias, part), part=part, database=alias, reason=error)
 
-    def _tasks(self, backend: DharaBackend) -> None:
+    def _collect_tasks(self, backend: DharaBackend) -> None:
         for status, number in stats.standing(backend.settings.database, backend.alias)._asdict().items():
             self._values["dhara_tasks"][backend.alias, status] = number
 
-    def _queues(self, backend: DharaBackend) -> None:
+    def _collect_queues(self, backend: DharaBackend) -> None:
         now = timezone.now()
         for waiting in stats.waiting(backend.settings.database, backend.alias):
             pair = backend.alias, waiting.queue
@@ -127,7 +127,7 @@ class Scrape:
             paused = self._values["dhara_queue_paused"]
             paused[pair] = max(paused.get(pair, 0), waiting.paused_at is not None)
 
-    def _workers(self, backend: DharaBackend) -> None:
+    def _collect_workers(self, backend: DharaBackend) -> None:
         seen = stats.workers(backend.settings.database, backend.alias)
         for status in ("alive", "draining", "late", "lost"):
             found = [worker for worker in seen if worker.status == status]
@@ -136,32 +136,32 @@ class Scrape:
         self._values["dhara_slots"][backend.alias, "all"] = sum(worker.concurrency for worker in living)
         self._values["dhara_slots"][backend.alias, "busy"] = sum(worker.busy for worker in living)
 
-    def _schedules(self, backend: DharaBackend) -> None:
-        database, of = backend.settings.database, backend.alias
+    def _collect_schedules(self, backend: DharaBackend) -> None:
+        database, backend_alias = backend.settings.database, backend.alias
         execute = sql.on(database)
         with sql.time_limit(database, STATEMENT_SECONDS):
             if not schedules.has_tables(execute):
                 return
-            found = schedules.schedules(execute, of)
+            found = schedules.count_schedules(execute, backend_alias)
         for status in ("active", "late", "paused", "ended"):
-            self._values["dhara_schedules"][of, status] = getattr(found, status)
-        self._values["dhara_schedule_late_seconds"][(of,)] = found.late_seconds
-        self._values["dhara_schedule_skipped_slots"][(of,)] = found.skipped
+            self._values["dhara_schedules"][backend_alias, status] = getattr(found, status)
+        self._values["dhara_schedule_late_seconds"][(backend_alias,)] = found.late_seconds
+        self._values["dhara_schedule_skipped_slots"][(backend_alias,)] = found.skipped
 
-    def _held(self, backend: DharaBackend) -> None:
-        for found in of_database(backend.settings.database, backend.alias):
-            for name, labels, value in held.samples(found, timezone.now()):
+    def _collect_limits(self, backend: DharaBackend) -> None:
+        for found in read_held_summaries(backend.settings.database, backend.alias):
+            for name, labels, value in held.iter_samples(found, timezone.now()):
                 self._values[name][backend.alias, *labels] = value
 
-    def _tables(self, alias: str) -> None:
+    def _collect_tables(self, alias: str) -> None:
         with sql.time_limit(alias, STATEMENT_SECONDS):
-            rows: Any = sql.on(alias)(_TABLES, {})
+            rows: Any = sql.on(alias)(_TABLE_METRICS_SQL, {})
         for name, label, value in rows:
             self._values[name][(alias, label) if label else (alias,)] = float(value)
 
 
-def silent(aliases: list[str]) -> dict[str, Exception]:
-    """The databases that do not answer within `ANSWER_SECONDS`, with the exception."""
+def find_unreachable_databases(aliases: list[str]) -> dict[str, Exception]:
+    """The databases that do not answer within `PROBE_TIMEOUT_SECONDS`, with the exception."""
     if not aliases:
         return {}
     with ThreadPoolExecutor(len(aliases), "dhara-metrics") as threads:
@@ -173,7 +173,7 @@ def _probe(alias: str) -> Disconnected | None:
 
     Other errors are left for Django's connection to report, because that connection may still be open.
     """
-    session = Session(alias, "dhara metrics", deadline_seconds=ANSWER_SECONDS)
+    session = Session(alias, "dhara metrics", deadline_seconds=PROBE_TIMEOUT_SECONDS)
     try:
         session.open()
     except Disconnected as error:
@@ -215,7 +215,7 @@ _GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
 #: The index is looked up by name, because a partitioned or renamed one is not ours. Unknown values are omitted rather
 #: than reported as 0. Row counts are unknown if the server does not track them. The oldest snapshot is unknown if some
 #: sessions are hidden, but it is still reported if a visible session is already old.
-_TABLES = f"""/* dhara:metrics_tables */
+_TABLE_METRICS_SQL = f"""/* dhara:metrics_tables */
 SELECT 'dhara_table_rows', kind, n FROM pg_stat_user_tables
 CROSS JOIN LATERAL (VALUES ('live', n_live_tup), ('dead', n_dead_tup)) AS tuple(kind, n)
 WHERE relid = 'dhara_task'::regclass AND current_setting('track_counts')::bool

@@ -25,7 +25,7 @@ HUNG_SECONDS = 30.0
 REQUEST_SECONDS = 10.0
 
 
-def registry_of(worker: Worker) -> CollectorRegistry:
+def build_registry(worker: Worker) -> CollectorRegistry:
     """The registry with all metrics of this process."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(ProcessFamilies())
@@ -49,7 +49,7 @@ class Server(ThreadingHTTPServer):
     allow_reuse_address = True
 
     def __init__(self, worker: Worker, host: str, port: int) -> None:
-        self.worker, self.registry = worker, registry_of(worker)
+        self.worker, self.registry = worker, build_registry(worker)
         if ":" in host:
             self.address_family = socket.AF_INET6
         super().__init__((host, port), _Handler)
@@ -70,19 +70,19 @@ class _Handler(BaseHTTPRequestHandler):
         where = self.path.partition("?")[0]
         if where == "/metrics":
             encoder, content_type = choose_encoder(self.headers.get("Accept", ""))
-            self._answer(HTTPStatus.OK, content_type, encoder(self.server.registry))
+            self._respond(HTTPStatus.OK, content_type, encoder(self.server.registry))
         elif where == "/livez":
-            self._answer_livez(self.server.worker.glance().silent_seconds)
+            self._respond_livez(self.server.worker.glance().silent_seconds)
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"There are /metrics and /livez.\n")
+            self._respond(HTTPStatus.NOT_FOUND, "text/plain", b"There are /metrics and /livez.\n")
 
-    def _answer_livez(self, silent: float) -> None:
-        lives = silent < HUNG_SECONDS
-        status = HTTPStatus.OK if lives else HTTPStatus.SERVICE_UNAVAILABLE
-        document = {"status": "ok" if lives else "failed", "silent_seconds": round(silent, 3)}
-        self._answer(status, "application/json", json.dumps(document).encode())
+    def _respond_livez(self, silent: float) -> None:
+        is_alive = silent < HUNG_SECONDS
+        status = HTTPStatus.OK if is_alive else HTTPStatus.SERVICE_UNAVAILABLE
+        document = {"status": "ok" if is_alive else "failed", "silent_seconds": round(silent, 3)}
+        self._respond(status, "application/json", json.dumps(document).encode())
 
-    def _answer(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
+    def _respond(self, status: HTTPStatus, content_type: str, body: bytes) -> None:
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))

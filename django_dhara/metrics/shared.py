@@ -17,24 +17,24 @@ from prometheus_client.registry import Collector
 from django_dhara.metrics import families
 from django_dhara.telemetry import counters
 
-NAME = "dhara_tasks_enqueued"
-_TEXT = "Tasks that the processes of this site enqueued and committed."
-_EVENTS = "dhara_events_published"
-_EVENTS_TEXT = "Events that the processes of this site published, and whether anybody subscribes to their topic."
+ENQUEUED_METRIC = "dhara_tasks_enqueued"
+_ENQUEUED_HELP = "Tasks that the processes of this site enqueued and committed."
+_EVENTS_METRIC = "dhara_events_published"
+_EVENTS_HELP = "Events that the processes of this site published, and whether anybody subscribes to their topic."
 
 
-def is_on() -> bool:
+def is_enabled() -> bool:
     return bool(os.environ.get("PROMETHEUS_MULTIPROC_DIR"))
 
 
 def install() -> None:
     """Count enqueues and events in the files as well, if they are in use. Further calls have no effect."""
-    if is_on():
-        _share(NAME, _TEXT, counters.ENQUEUED)
-        _share(_EVENTS, _EVENTS_TEXT, counters.PUBLISHED)
+    if is_enabled():
+        _share_counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED)
+        _share_counter(_EVENTS_METRIC, _EVENTS_HELP, counters.PUBLISHED)
 
 
-def _share(name: str, text: str, counts: counters.Counts) -> None:
+def _share_counter(name: str, text: str, counts: counters.Counts) -> None:
     if counts.also is None:
         counter = Counter(name, text, counts.labels, registry=CollectorRegistry())
         counts.also = lambda values, amount: counter.labels(*values).inc(amount)
@@ -45,13 +45,13 @@ class SharedFamilies(Collector):
 
     def collect(self) -> Iterator[Metric]:
         files = {family.name: family for family in MultiProcessCollector(None).collect()}  # type: ignore[no-untyped-call]
-        counted = _read(files.get(NAME), counters.ENQUEUED.labels)
-        zeros = families.with_zeros(counted, families.enqueueable(), 0)
-        yield families.counter(NAME, _TEXT, counters.ENQUEUED.labels, zeros)
+        counted = _read_samples(files.get(ENQUEUED_METRIC), counters.ENQUEUED.labels)
+        zeros = families.with_zeros(counted, families.enqueueable_functions(), 0)
+        yield families.counter(ENQUEUED_METRIC, _ENQUEUED_HELP, counters.ENQUEUED.labels, zeros)
         labels = counters.PUBLISHED.labels
-        yield families.counter(_EVENTS, _EVENTS_TEXT, labels, _read(files.get(_EVENTS), labels))
+        yield families.counter(_EVENTS_METRIC, _EVENTS_HELP, labels, _read_samples(files.get(_EVENTS_METRIC), labels))
 
 
-def _read(family: Metric | None, labels: Sequence[str]) -> dict[tuple[str, ...], float]:
+def _read_samples(family: Metric | None, labels: Sequence[str]) -> dict[tuple[str, ...], float]:
     samples = family.samples if family else ()
     return {tuple(sample.labels[label] for label in labels): sample.value for sample in samples}

@@ -28,20 +28,20 @@ shared.install()
 @cache
 def registry() -> CollectorRegistry:
     """The registry with all metrics of the site."""
-    made = CollectorRegistry(auto_describe=False)
-    made.register(shared.SharedFamilies() if shared.is_on() else ProcessFamilies())
-    made.register(QueueFamilies(health.backends))
-    return made
+    collectors = CollectorRegistry(auto_describe=False)
+    collectors.register(shared.SharedFamilies() if shared.is_enabled() else ProcessFamilies())
+    collectors.register(QueueFamilies(health.get_valid_backends))
+    return collectors
 
 
 @require_safe
 @transaction.non_atomic_requests
 def metrics(request: HttpRequest) -> HttpResponse:
     """Answer in the requested format, Prometheus text or OpenMetrics. The metrics cover all queues."""
-    if (refused := gate.refused(request, whole=True)) is not None:
+    if (refused := gate.deny_unauthorized(request, whole=True)) is not None:
         return refused
     encoder, content_type = choose_encoder(request.headers.get("Accept", ""))
-    return gate.uncached(HttpResponse(encoder(registry()), content_type=content_type))
+    return gate.disable_caching(HttpResponse(encoder(registry()), content_type=content_type))
 
 
 urlpatterns = [path("metrics", metrics, name="metrics")]

@@ -19,7 +19,7 @@ from django.db.models.functions import Now
 
 from django_dhara import search
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import TooSlow
 from django_dhara.lifecycle import Tally
 from django_dhara.lifecycle.wait_again import wait_for_revived
@@ -100,13 +100,13 @@ def _advance(
     alias: str, change: BulkChange, until: float, batch: int, on_changed: Callable[[BulkChange, Tally], None]
 ) -> None:
     counts = Counter(change.counts)
-    for ids, last in _parts(alias, change, batch):
+    for ids, last in _next_batches(alias, change, batch):
         if ids:
-            tally = tasks.change(_verb(change), ids, database=alias, **change.arguments)
-            if (revived := tally.changed.get("revived")) and can_hold(sql.on(alias)):
+            tally = tasks.change(_get_verb(change), ids, database=alias, **change.arguments)
+            if (revived := tally.changed.get("revived")) and supports_held_tasks(sql.on(alias)):
                 # A task is newer than its upstreams, so an earlier batch may have revived it.
                 wait_for_revived(sql.on(alias), revived, since=change.created_at)
-            counts.update(counted(tally))
+            counts.update(count_outcomes(tally))
             on_changed(change, tally)
         change.looked_at += len(ids)
         change.cursor = last
@@ -119,7 +119,7 @@ def _advance(
     change.save(using=alias, update_fields=["counts", "looked_at", "cursor", "changed_at", "finished_at"])
 
 
-def _parts(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequence[UUID], UUID | None]]:
+def _next_batches(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequence[UUID], UUID | None]]:
     """The next tasks in batches, each with the cursor that follows it."""
     asked, below, is_first = search.parse(change.search, is_kept=True), change.cursor, True
     while below:
@@ -136,11 +136,11 @@ def _parts(alias: str, change: BulkChange, batch: int) -> Iterator[tuple[Sequenc
         below, is_first = part.last, False
 
 
-def _verb(change: BulkChange) -> Any:
+def _get_verb(change: BulkChange) -> Any:
     return change.verb
 
 
-def counted(tally: Tally) -> dict[str, int]:
+def count_outcomes(tally: Tally) -> dict[str, int]:
     """Count the changed tasks by result, and the unchanged tasks by reason."""
     numbers = {answer: len(ids) for answer, ids in tally.changed.items()}
     numbers |= {REFUSED: tally.refused, BUSY: tally.busy, MISSING: tally.missing}
@@ -149,16 +149,30 @@ def counted(tally: Tally) -> dict[str, int]:
 
 def stop(alias: str, id_: UUID) -> bool:
     """Stop a bulk change, after the current step. Returns False if it has already ended."""
-    going = BulkChange.objects.using(alias).filter(pk=id_, finished_at=None, stopped_at=None)
-    return bool(going.update(stopped_at=Now(), changed_at=Now()))
+    unfinished = BulkChange.objects.using(alias).filter(pk=id_, finished_at=None, stopped_at=None)
+    return bool(unfinished.update(stopped_at=Now(), changed_at=Now()))
 
 
-def left(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.Found:
+def count_remaining(alias: str, change: BulkChange, *, most: int = search.MAX_COUNTED) -> search.MatchCount:
     """Count the tasks that a bulk change has not reached yet."""
     if change.cursor is None or change.stopped_at or change.finished_at:
-        return search.Found(0, more=False, estimate=None, looked=search.ScanExtent(complete=True, rows=0, until=None))
+        return search.MatchCount(
+            0, more=False, estimate=None, looked=search.ScanExtent(complete=True, rows=0, until=None)
+        )
     asked = search.parse(change.search, is_kept=True)
     return search.count(alias, asked, most=most, below=change.cursor, until=change.created_at)
 
 
-__all__ = ["AHEAD", "BATCH", "BUSY", "MISSING", "REFUSED", "SECONDS", "counted", "create", "left", "step", "stop"]
+__all__ = [
+    "AHEAD",
+    "BATCH",
+    "BUSY",
+    "MISSING",
+    "REFUSED",
+    "SECONDS",
+    "count_outcomes",
+    "count_remaining",
+    "create",
+    "step",
+    "stop",
+]

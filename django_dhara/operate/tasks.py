@@ -18,17 +18,17 @@ from django.db import transaction
 
 from django_dhara.compat import TaskResultDoesNotExist, task_enqueued
 from django_dhara.database import sql
-from django_dhara.database.locking import locked
+from django_dhara.database.locking import lock_tasks
 from django_dhara.database.sql import chunks
 from django_dhara.encoding.ids import new_id
-from django_dhara.signals import is_heard, task_committed
-from django_dhara.tasks.backends import our_backend, our_backends, wake_at_commit
-from django_dhara.tasks.calls import id_of
+from django_dhara.signals import has_active_receivers, task_committed
+from django_dhara.tasks.backends import dhara_backends, get_dhara_backend, wake_at_commit
+from django_dhara.tasks.calls import to_task_id
 from django_dhara.tasks.options import check_queue
 
 if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
-    from django_dhara.lifecycle import Answer, Tally
+    from django_dhara.lifecycle import CancelAnswer, Tally
     from django_dhara.results import TaskResult
 
 
@@ -40,14 +40,14 @@ MAX_SNOOZE = 10 * 365 * 86_400.0
 
 
 @overload
-def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> Answer: ...  # type: ignore[overload-overlap]
+def cancel(task: TaskResult | str | UUID, *, backend: str = "default") -> CancelAnswer: ...  # type: ignore[overload-overlap]
 
 
 @overload
-def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[Answer]: ...
+def cancel(task: Iterable[TaskResult | str | UUID], *, backend: str = "default") -> list[CancelAnswer]: ...
 
 
-def cancel(task: Any, *, backend: str = "default") -> Answer | list[Answer]:
+def cancel(task: Any, *, backend: str = "default") -> CancelAnswer | list[CancelAnswer]:
     """Cancel a task, or many. Tasks that wait for their success are canceled, too.
 
     Args:
@@ -62,10 +62,10 @@ def cancel(task: Any, *, backend: str = "default") -> Answer | list[Answer]:
         TaskResultDoesNotExist: (Django's) there is no such task.
     """
     if isinstance(task, Iterable) and not isinstance(task, (str, bytes)):
-        ids = [id_of(each) for each in task]
-        answers: Any = change_each("cancel", ids, database=our_backend(backend).settings.database)
+        ids = [to_task_id(each) for each in task]
+        answers: Any = change_each("cancel", ids, database=get_dhara_backend(backend).settings.database)
         return [answers.get(id_, "finished") for id_ in ids]
-    answer: Answer = next(iter(_changed("cancel", task, backend)), "finished")
+    answer: CancelAnswer = next(iter(_change_one("cancel", task, backend)), "finished")
     return answer
 
 
@@ -81,7 +81,7 @@ def revive(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     Raises:
         TaskResultDoesNotExist: (Django's) there is no such task.
     """
-    return bool(_changed("revive", task, backend))
+    return bool(_change_one("revive", task, backend))
 
 
 def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
@@ -100,13 +100,13 @@ def run_now(task: TaskResult | str | UUID, *, backend: str = "default") -> bool:
     """
     from django_dhara.lifecycle import wake
 
-    wake.flag(sql.on(our_backend(backend).settings.database), id_of(task))
-    return bool(_changed("run_now", task, backend))
+    wake.set_run_now_flag(sql.on(get_dhara_backend(backend).settings.database), to_task_id(task))
+    return bool(_change_one("run_now", task, backend))
 
 
-def _changed(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
-    task_id = id_of(task)
-    tally = change(verb, [task_id], database=our_backend(alias).settings.database, wait=True)
+def _change_one(verb: Verb, task: TaskResult | str | UUID, alias: str) -> Any:
+    task_id = to_task_id(task)
+    tally = change(verb, [task_id], database=get_dhara_backend(alias).settings.database, wait=True)
     if tally.missing:
         raise TaskResultDoesNotExist(str(task_id))
     return tally.changed
@@ -116,7 +116,7 @@ def change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID,
     """Change any number of tasks, and wait for those that are locked. Returns what was done, by id."""
     if transaction.get_autocommit(using=database):  # no lock outlasts its statement
         return _change_in_chunks(verb, ids, database)
-    with locked(database, ids, "UPDATE" if verb == "delete" else "NO KEY UPDATE"):
+    with lock_tasks(database, ids, "UPDATE" if verb == "delete" else "NO KEY UPDATE"):
         return _change_in_chunks(verb, ids, database)
 
 
@@ -145,7 +145,7 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
 
     given = check_arguments(verb, arguments)
     if verb == "change_queue":
-        given["without"] = _without_queue(str(given["queue"]))
+        given["without"] = _backends_without_queue(str(given["queue"]))
     verbs: Mapping[Verb, Callable[..., Tally]] = {
         "cancel": lifecycle.cancel_all,
         "revive": lifecycle.revive_all,
@@ -153,17 +153,17 @@ def change(verb: Verb, ids: Sequence[UUID], *, database: str, wait: bool = False
         "copy": _copy_all,
         "change_queue": lifecycle.change_queue_all,
         "change_priority": lifecycle.change_priority_all,
-        "snooze": lifecycle.put_off_all,
+        "snooze": lifecycle.snooze_all,
         "delete": lifecycle.delete_all,
     }
     # These two operations need a transaction to keep their locks from one statement to the next.
     with transaction.atomic(using=database, savepoint=False) if verb in ("delete", "revive") else nullcontext():
         tally = verbs[verb](sql.on(database), ids, wait=wait, **given)
-    _follow_at_commit(database, tally)
+    _follow_up_at_commit(database, tally)
     return tally
 
 
-def _follow_at_commit(database: str, tally: Tally) -> None:
+def _follow_up_at_commit(database: str, tally: Tally) -> None:
     from django_dhara.flows.follow_up import announce_canceled, follow_up
 
     for alias, queue in tally.wake:
@@ -171,7 +171,7 @@ def _follow_at_commit(database: str, tally: Tally) -> None:
     if canceled := tally.changed.get("canceled"):
         transaction.on_commit(partial(announce_canceled, database, canceled), using=database, robust=True)
     if tally.copies:
-        _announce_copied(database, list(tally.copies.values()))
+        _announce_copies(database, list(tally.copies.values()))
     ended = [*(canceled or ()), *tally.changed.get("deleted", ()), *tally.changed.get("discarded", ())]
     waiters = [*tally.changed.get("revived", ()), *tally.copies.values()]
     if ended or waiters:
@@ -185,9 +185,9 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
         ValueError: says what is wrong, for example a queue that no backend has.
     """
     checks: Mapping[str, tuple[str, Callable[[object], object]]] = {
-        "change_queue": ("queue", _checked_queue),
-        "change_priority": ("priority", _checked_priority),
-        "snooze": ("seconds", _checked_seconds),
+        "change_queue": ("queue", _clean_queue),
+        "change_priority": ("priority", _clean_priority),
+        "snooze": ("seconds", _clean_seconds),
     }
     name, check = checks.get(verb, ("", None))
     if set(arguments) != ({name} if check else set()):
@@ -195,21 +195,21 @@ def check_arguments(verb: Verb, arguments: Mapping[str, object]) -> dict[str, ob
     return {name: check(arguments[name])} if check else {}
 
 
-def _checked_queue(queue: object) -> str:
+def _clean_queue(queue: object) -> str:
     check_queue(queue, "queue")
-    ours = [*our_backends()]
-    if ours and len(_without_queue(str(queue))) == len(ours):
+    ours = [*dhara_backends()]
+    if ours and len(_backends_without_queue(str(queue))) == len(ours):
         known = sorted({name for backend in ours for name in backend.queues})
         raise ValueError(f"no backend in TASKS has a queue {queue!r}; they have: {', '.join(known)}.")
     return str(queue)
 
 
-def _without_queue(queue: str) -> list[str]:
+def _backends_without_queue(queue: str) -> list[str]:
     """The backends whose QUEUES do not contain this queue. Empty QUEUES allow every name."""
-    return [backend.alias for backend in our_backends() if backend.queues and queue not in backend.queues]
+    return [backend.alias for backend in dhara_backends() if backend.queues and queue not in backend.queues]
 
 
-def _checked_priority(priority: object) -> int:
+def _clean_priority(priority: object) -> int:
     from django_dhara.models import MAX_PRIORITY, MIN_PRIORITY
 
     number = _as_number(priority)
@@ -218,7 +218,7 @@ def _checked_priority(priority: object) -> int:
     return int(number)
 
 
-def _checked_seconds(seconds: object) -> float:
+def _clean_seconds(seconds: object) -> float:
     number = _as_number(seconds)
     if not 0 < number <= MAX_SNOOZE:
         raise ValueError(f"the delay must be between 0 and {MAX_SNOOZE:.0f} seconds, not {seconds!r}.")
@@ -241,11 +241,11 @@ def _copy_all(execute: Any, ids: Sequence[UUID], *, wait: bool) -> Tally:
     return lifecycle.copy_all(execute, {id_: new_id() for id_ in ids}, wait=wait)
 
 
-def _announce_copied(database: str, ids: Sequence[UUID]) -> None:
+def _announce_copies(database: str, ids: Sequence[UUID]) -> None:
     """Send the signals for copies, which are new tasks: `task_enqueued` now, `task_committed` at the commit."""
     from django_dhara.flows.follow_up import announce_all
 
-    if is_heard(task_enqueued, logging.DEBUG):
+    if has_active_receivers(task_enqueued, logging.DEBUG):
         announce_all(task_enqueued, database, ids)
     if task_committed.receivers:
         transaction.on_commit(partial(announce_all, task_committed, database, ids), using=database, robust=True)
@@ -260,8 +260,8 @@ def pause(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue.
     """
-    ours = our_backend(backend)
-    _check_name(ours, queue)
+    ours = get_dhara_backend(backend)
+    _check_queue_name(ours, queue)
     return set_paused(queue, paused=True, backend=backend, database=ours.settings.database) is not None
 
 
@@ -276,31 +276,31 @@ def resume(queue: str, *, backend: str = "default") -> bool:
     Raises:
         ValueError: the backend has no such queue, and it was not paused.
     """
-    ours = our_backend(backend)
+    ours = get_dhara_backend(backend)
     is_changed = set_paused(queue, paused=False, backend=backend, database=ours.settings.database) is not None
     if not is_changed:
-        _check_name(ours, queue)
-    forget_unknown(queue, backend=backend)
+        _check_queue_name(ours, queue)
+    delete_unused_queue(queue, backend=backend)
     return is_changed
 
 
 #: The row is kept if another user has paused the queue again in the meantime.
-_FORGET = """/* dhara:forget_queue */
+_DELETE_QUEUE = """/* dhara:forget_queue */
 DELETE FROM dhara_queue WHERE backend = %(backend)s AND name = %(queue)s AND paused_at IS NULL RETURNING 1
 """
 
 
-def forget_unknown(queue: str, *, backend: str) -> bool:
+def delete_unused_queue(queue: str, *, backend: str) -> bool:
     """Delete the row of a queue that is not paused and that nothing else uses. Returns whether there was one."""
     from django_dhara.operate import fleet
 
-    ours = our_backend(backend)
+    ours = get_dhara_backend(backend)
     if fleet.is_known(ours, queue):
         return False
-    return bool(sql.on(ours.settings.database)(_FORGET, {"backend": backend, "queue": queue}))
+    return bool(sql.on(ours.settings.database)(_DELETE_QUEUE, {"backend": backend, "queue": queue}))
 
 
-def _check_name(backend: DharaBackend, queue: str) -> None:
+def _check_queue_name(backend: DharaBackend, queue: str) -> None:
     if backend.queues and queue not in backend.queues:
         raise ValueError(
             f"TASKS[{backend.alias!r}] has no queue {queue!r}; it has: {', '.join(sorted(backend.queues))}."

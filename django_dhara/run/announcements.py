@@ -22,13 +22,13 @@ from django.utils import timezone
 from django_dhara import signals
 from django_dhara.compat import TaskError, task_enqueued, task_finished
 from django_dhara.errors import TaskTimeout
-from django_dhara.lifecycle import Rescued
+from django_dhara.lifecycle import RescuedTask
 from django_dhara.models import Task
 from django_dhara.results import append_canceled_error, read_results
-from django_dhara.run.context import result
+from django_dhara.run.context import build_run_result
 from django_dhara.run.execution import Run
-from django_dhara.schedules.tick import Started
-from django_dhara.signals import announce, is_heard
+from django_dhara.schedules.tick import StartedTask
+from django_dhara.signals import has_active_receivers, send_signal
 from django_dhara.states import QUEUED, Completed, Discarded, Failed, Outcome, State, TimedOut
 
 Call = Callable[[], Any]
@@ -78,14 +78,14 @@ def clear_locals(exception: BaseException) -> None:
                 error.__traceback__ = None
             place = error.__traceback__
             while place is not None:
-                _clear(place.tb_frame)
+                _clear_frame(place.tb_frame)
                 place = place.tb_next
             group = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             found = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
             chain += [each for each in found if each not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
 
 
-def _clear(frame: FrameType) -> None:
+def _clear_frame(frame: FrameType) -> None:
     """Clear a frame, unless it is still running or belongs to a suspended generator.
 
     Before Python 3.13, clearing a generator's frame closes the generator.
@@ -96,46 +96,55 @@ def _clear(frame: FrameType) -> None:
             frame.clear()
 
 
-def of_settled(run: Run, outcome: Outcome, state: State, raised: HeldException | None = None) -> list[Call]:
+def settled_run_signals(run: Run, outcome: Outcome, state: State, raised: HeldException | None = None) -> list[Call]:
     """The signals for a run that ended in `state`, as calls for the signal thread.
 
     Args:
         raised: the run's exception, if it has been moved off the run. The last of the returned calls releases it.
     """
     calls: list[Call] = [
-        partial(_with_facts, call, run, outcome, state) for call in _calls(run, outcome, state, raised or run)
+        partial(_call_with_log_fields, call, run, outcome, state)
+        for call in _build_signal_calls(run, outcome, state, raised or run)
     ]
     return [*calls, raised.forget] if raised else calls
 
 
-def _calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
+def _build_signal_calls(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> list[Call]:
     if state is State.COMPLETED:  # by far the most common case
-        return [lambda: _finished(run, outcome, state, source)] if is_heard(task_finished, logging.INFO) else []
+        return (
+            [lambda: _send_finished_signals(run, outcome, state, source)]
+            if has_active_receivers(task_finished, logging.INFO)
+            else []
+        )
     calls: list[Call] = []
     match outcome:
         # If the task was canceled, no signal is sent for the failure of its run.
-        case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and is_heard(
+        case Failed() | TimedOut() | Discarded() if state is not State.CANCELED and has_active_receivers(
             signals.attempt_failed, logging.INFO
         ):
-            calls.append(lambda: _failed(run, outcome, state, source))
+            calls.append(lambda: _send_failure_signals(run, outcome, state, source))
         case _:
             pass
-    if state is State.DEAD and (is_heard(task_finished, logging.ERROR) or signals.task_dead.receivers):
-        calls.append(lambda: _finished(run, outcome, state, source))
-    elif state is State.CANCELED and is_heard(signals.task_canceled, logging.INFO):
-        calls.append(lambda: announce(signals.task_canceled, run.backend, task_result=_result(run, outcome, state)))
+    if state is State.DEAD and (has_active_receivers(task_finished, logging.ERROR) or signals.task_dead.receivers):
+        calls.append(lambda: _send_finished_signals(run, outcome, state, source))
+    elif state is State.CANCELED and has_active_receivers(signals.task_canceled, logging.INFO):
+        calls.append(
+            lambda: send_signal(
+                signals.task_canceled, run.backend, task_result=_build_final_result(run, outcome, state)
+            )
+        )
     return calls
 
 
-def _with_facts(call: Call, run: Run, outcome: Outcome, state: State) -> None:
-    token = signals.facts.set(facts(run, outcome, state))
+def _call_with_log_fields(call: Call, run: Run, outcome: Outcome, state: State) -> None:
+    token = signals.current_log_fields.set(run_log_fields(run, outcome, state))
     try:
         call()
     finally:
-        signals.facts.reset(token)
+        signals.current_log_fields.reset(token)
 
 
-def facts(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
+def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
     """The fields of every log event about the end of a run."""
     error = getattr(outcome, "error", None)
     return {
@@ -151,20 +160,22 @@ def facts(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
     }
 
 
-def _failed(run: Run, outcome: Failed | TimedOut | Discarded, state: State, source: Run | HeldException) -> None:
-    task_result, delay = _result(run, outcome, state), getattr(outcome, "delay", None)
+def _send_failure_signals(
+    run: Run, outcome: Failed | TimedOut | Discarded, state: State, source: Run | HeldException
+) -> None:
+    task_result, delay = _build_final_result(run, outcome, state), getattr(outcome, "delay", None)
     delay = delay if state in QUEUED else None
     _announce_with_exception(
         signals.attempt_failed, run, source, task_result=task_result, error=outcome.error, delay=delay
     )
     if state in QUEUED:
-        announce(signals.task_retried, run.backend, task_result=task_result, delay=delay)
+        send_signal(signals.task_retried, run.backend, task_result=task_result, delay=delay)
 
 
-def _finished(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> None:
-    task_result = _result(run, outcome, state)
+def _send_finished_signals(run: Run, outcome: Outcome, state: State, source: Run | HeldException) -> None:
+    task_result = _build_final_result(run, outcome, state)
     if state is State.COMPLETED:
-        announce(task_finished, run.backend, task_result=task_result)
+        send_signal(task_finished, run.backend, task_result=task_result)
     else:
         # The order matters: an error tracker sees the exception in `task_dead` before Django's `task_finished` receiver
         # logs it, and so reports it only once.
@@ -176,90 +187,96 @@ def _announce_with_exception(signal: Signal, run: Run, source: Run | HeldExcepti
     """Send the signal from inside an `except` block, because Django's receiver logs the current exception."""
     exception = source.exception
     if exception is None:
-        announce(signal, run.backend, **named)
+        send_signal(signal, run.backend, **named)
         return
     where = exception.__traceback__
     try:
         raise exception
     except BaseException as error:
         error.__traceback__ = where  # keep this frame out of the traceback; each signal would add it again
-        announce(signal, run.backend, **named)
+        send_signal(signal, run.backend, **named)
 
 
-def _result(run: Run, outcome: Outcome, state: State) -> Any:
+def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:
     error = getattr(outcome, "error", None)
     errors = [TaskError(exception_class_path=error.class_path, traceback=error.traceback)] if error else []
     if state is State.CANCELED:
         append_canceled_error(errors)
     ended = timezone.now() if state not in QUEUED else None
     value = json.loads(outcome.result) if isinstance(outcome, Completed) else None
-    return result(run, state, *errors, finished_at=ended, return_value=value, reason=getattr(outcome, "reason", None))
+    return build_run_result(
+        run, state, *errors, finished_at=ended, return_value=value, reason=getattr(outcome, "reason", None)
+    )
 
 
-def of_rescued(backend: type, database: str, rescued: list[Rescued]) -> list[Call]:
+def rescued_task_signals(backend: type, database: str, rescued: list[RescuedTask]) -> list[Call]:
     """The signals for tasks that the reaper rescued, as calls for the signal thread.
 
     Args:
         database: the alias of the queue's database, from which finished tasks are read.
     """
-    return [partial(_rescued, backend, database, task) for task in rescued]
+    return [partial(_send_rescued_with_fields, backend, database, task) for task in rescued]
 
 
-def _rescued(backend: type, database: str, task: Rescued) -> None:
+def _send_rescued_with_fields(backend: type, database: str, task: RescuedTask) -> None:
     named = {"task_id": task.id, "function": task.function, "queue": task.queue, "state": task.state.value}
-    token = signals.facts.set({**named, "outcome": "lost"})
+    token = signals.current_log_fields.set({**named, "outcome": "lost"})
     try:
-        _announce_rescued(backend, database, task)
+        _send_rescued_signals(backend, database, task)
     finally:
-        signals.facts.reset(token)
+        signals.current_log_fields.reset(token)
 
 
-def _announce_rescued(backend: type, database: str, task: Rescued) -> None:
-    if is_heard(signals.task_rescued, logging.WARNING):
+def _send_rescued_signals(backend: type, database: str, task: RescuedTask) -> None:
+    if has_active_receivers(signals.task_rescued, logging.WARNING):
         named = {"task_id": str(task.id), "function": task.function, "queue": task.queue, "state": task.state}
-        announce(signals.task_rescued, backend, **named)
-    heard = [signal for signal, level in _ENDS.get(task.state, ()) if is_heard(signal, level)]
+        send_signal(signals.task_rescued, backend, **named)
+    heard = [
+        signal for signal, level in _FINAL_STATE_SIGNALS.get(task.state, ()) if has_active_receivers(signal, level)
+    ]
     if heard:
         for _, task_result in read_results(Task.objects.using(database).filter(id=task.id), imports=False):
             for signal in heard:
-                announce(signal, backend, task_result=task_result)
+                send_signal(signal, backend, task_result=task_result)
 
 
 #: The signals for a task that ended without a run, and the level at which each is logged.
-_ENDS = {
+_FINAL_STATE_SIGNALS = {
     State.DEAD: ((signals.task_dead, logging.ERROR), (task_finished, logging.ERROR)),
     State.CANCELED: ((signals.task_canceled, logging.INFO),),
 }
 
 
-def of_started(backend: type, database: str, started: Sequence[Started]) -> list[Call]:
+def scheduled_task_signals(backend: type, database: str, started: Sequence[StartedTask]) -> list[Call]:
     """The signals for tasks that schedules have enqueued, as calls for the signal thread."""
-    heard = [signal for signal in (task_enqueued, signals.task_committed) if is_heard(signal, logging.DEBUG)]
-    return [partial(_started, backend, database, heard, [task.id for task in started])] if heard else []
+    heard = [
+        signal for signal in (task_enqueued, signals.task_committed) if has_active_receivers(signal, logging.DEBUG)
+    ]
+    return [partial(_send_enqueued_signals, backend, database, heard, [task.id for task in started])] if heard else []
 
 
-def _started(backend: type, database: str, heard: list[Signal], ids: list[UUID]) -> None:
+def _send_enqueued_signals(backend: type, database: str, heard: list[Signal], ids: list[UUID]) -> None:
     for _, task_result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
         for signal in heard:
-            announce(signal, backend, task_result=task_result)
+            send_signal(signal, backend, task_result=task_result)
 
 
-def of_lost(run: Run) -> list[Call]:
+def lost_lease_signals(run: Run) -> list[Call]:
     """The signals for a run that has lost its lease, as calls for the signal thread."""
-    if not is_heard(signals.lease_lost, logging.WARNING):
+    if not has_active_receivers(signals.lease_lost, logging.WARNING):
         return []
     claim = run.claim
     named = {"task_id": str(claim.id), "function": claim.function, "queue": claim.queue, "lease": claim.lease}
-    return [lambda: announce(signals.lease_lost, run.backend, **named)]
+    return [lambda: send_signal(signals.lease_lost, run.backend, **named)]
 
 
-def of_summary(backend: type, worker: str, settled: int, failed: int) -> list[Call]:
+def summary_signals(backend: type, worker: str, settled: int, failed: int) -> list[Call]:
     """The signals for a worker's periodic summary, as calls for the signal thread.
 
     Args:
         worker: the worker's name.
         settled, failed: the numbers of runs since the last summary.
     """
-    if not is_heard(signals.summed_up, logging.INFO):
+    if not has_active_receivers(signals.summed_up, logging.INFO):
         return []
-    return [partial(announce, signals.summed_up, backend, worker=worker, settled=settled, failed=failed)]
+    return [partial(send_signal, signals.summed_up, backend, worker=worker, settled=settled, failed=failed)]

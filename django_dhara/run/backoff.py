@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from django_dhara import retry
 from django_dhara.compat import TaskError
 from django_dhara.errors import Retry, Snooze
-from django_dhara.run.context import result
+from django_dhara.run.context import build_run_result
 from django_dhara.states import Error, State
 from django_dhara.tasks import Task
 from django_dhara.tasks.options import MAX_DELAY
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
 
-def delay(run: Run, error: BaseException, described: Error) -> float | None:
+def get_retry_delay(run: Run, error: BaseException, described: Error) -> float | None:
     """Return the seconds until the next attempt, or None if the task should not be retried.
 
     The task's own backoff policy takes precedence over the backend's.
     """
     if isinstance(error, Retry):
-        return own_delay(error)
+        return get_requested_delay(error)
     default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
     own = run.task.backoff if isinstance(run.task, Task) else None
     if own is None:
         return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
-    failed = result(
+    failed = build_run_result(
         run, State.PENDING, TaskError(exception_class_path=described.class_path, traceback=described.traceback)
     )
     seconds, problem = retry.delay_from(own, error, failed, default=default)
@@ -37,10 +37,10 @@ def delay(run: Run, error: BaseException, described: Error) -> float | None:
     return seconds
 
 
-def own_delay(error: Snooze | Retry) -> float:
+def get_requested_delay(error: Snooze | Retry) -> float:
     """The exception's delay in seconds, or `LAST_RESORT` if a subclass has set an invalid delay."""
     try:
         seconds = float(error.delay)
     except BaseException:
         seconds = -1.0
-    return min(seconds, MAX_DELAY.total_seconds()) if seconds >= 0 else retry.LAST_RESORT
+    return min(seconds, MAX_DELAY.total_seconds()) if seconds >= 0 else retry.FALLBACK_DELAY

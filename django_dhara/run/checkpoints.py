@@ -41,7 +41,7 @@ class _Checkpoint:
 
     @property
     def is_rolled_back(self) -> bool:
-        return not all(any(each.checkpoint is self for each in _callbacks(on)) for on in self.waits_for)
+        return not all(any(each.checkpoint is self for each in _pending_callbacks(on)) for on in self.waits_for)
 
 
 @dataclass(slots=True, eq=False)
@@ -70,35 +70,37 @@ def save(run: Run, text: str) -> None:
     if run.last_saved is None:
         run.resumed_at = run.claim.checkpoint
     run.last_saved = text
-    open_ = [each for each in _in_transaction() if each.alias == run.options.database or not _has_only_read(each)]
+    open_ = [
+        each for each in _connections_in_transaction() if each.alias == run.options.database or not _has_no_writes(each)
+    ]
     if not open_:
         _store(run, text)
         return
     if run.lost:
-        raise refusal(run)
+        raise lease_lost_error(run)
     checkpoint = _Checkpoint(run, text, list(open_))
     for connection in open_:
-        _wait_for_commit(checkpoint, connection)
+        _store_on_commit(checkpoint, connection)
 
 
-def current(run: Run) -> str | None:
+def get_current_checkpoint(run: Run) -> str | None:
     """The newest checkpoint that was not rolled back, as this thread sees it."""
-    for connection in _in_transaction():
-        if (callback := _newest(connection)) and callback.checkpoint.run is run:
+    for connection in _connections_in_transaction():
+        if (callback := _newest_callback(connection)) and callback.checkpoint.run is run:
             return callback.checkpoint.text
     return run.claim.checkpoint
 
 
-def warn_if_all_lost(run: Run) -> None:
+def warn_if_all_rolled_back(run: Run) -> None:
     """Warn if a function snoozes after all of its new checkpoints were rolled back.
 
     Snoozing does not use up an attempt, so such a task could repeat the same work forever.
     """
-    if run.last_saved not in (None, run.resumed_at) and current(run) == run.resumed_at:
+    if run.last_saved not in (None, run.resumed_at) and get_current_checkpoint(run) == run.resumed_at:
         log_lines.CHECKPOINTS_LOST.log_throttled(run.claim.function, function=run.claim.function, task_id=run.claim.id)
 
 
-def refusal(run: Run) -> LeaseLost:
+def lease_lost_error(run: Run) -> LeaseLost:
     return LeaseLost(f"this run of task {run.claim.id} has lost its lease; the checkpoint was not stored")
 
 
@@ -108,26 +110,26 @@ def _store(run: Run, text: str) -> None:
     run.claim.checkpoint = text
 
 
-def _in_transaction() -> list[Any]:
+def _connections_in_transaction() -> list[Any]:
     opened = connections.all(initialized_only=True)
     return [connection for connection in opened if connection.connection is not None and not connection.autocommit]
 
 
-def _has_only_read(connection: Any) -> bool:
+def _has_no_writes(connection: Any) -> bool:
     """Whether the transaction has written nothing so far.
 
     PostgreSQL assigns a transaction id at the first write. For other databases this cannot be determined.
     """
     if connection.vendor != "postgresql" or connection.run_on_commit or connection.needs_rollback:
         return False
-    if (status := _status(connection)) != TransactionStatus.INTRANS:
+    if (status := _transaction_status(connection)) != TransactionStatus.INTRANS:
         return status == TransactionStatus.IDLE  # it has not run a query yet
     # Use the raw cursor, because Django's could raise SoftTimeout before the checkpoint is saved.
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         return bool(cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NULL").fetchone())
 
 
-def _wait_for_commit(checkpoint: _Checkpoint, connection: Any) -> None:
+def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     commits.intercept(connection, "commit", _commit)
     commits.intercept(connection, "savepoint_rollback", _savepoint_rollback)
     callback = _Callback(checkpoint, connection, connection.savepoint_state)
@@ -143,13 +145,15 @@ def _wait_for_commit(checkpoint: _Checkpoint, connection: Any) -> None:
         connection.run_on_commit.append((set(), callback, False))
 
 
-def _callbacks(connection: Any) -> Iterator[_Callback]:
+def _pending_callbacks(connection: Any) -> Iterator[_Callback]:
     """The checkpoint callbacks that are waiting for this connection to commit, newest first."""
     return (callback for _, callback, _ in reversed(connection.run_on_commit) if isinstance(callback, _Callback))
 
 
-def _newest(connection: Any) -> _Callback | None:
-    return next((callback for callback in _callbacks(connection) if not callback.checkpoint.is_rolled_back), None)
+def _newest_callback(connection: Any) -> _Callback | None:
+    return next(
+        (callback for callback in _pending_callbacks(connection) if not callback.checkpoint.is_rolled_back), None
+    )
 
 
 def _drop_callbacks(connection: Any, since_savepoint: int = 0) -> None:
@@ -173,10 +177,10 @@ def _savepoint_rollback(connection: Any, roll_back: Callable[[str], None], sid: 
 
 def _commit(connection: Any, commit: Callable[[], None]) -> None:
     """Commit, and store the newest checkpoint if this is the last transaction that it waits for."""
-    if connection.in_atomic_block or next(_callbacks(connection), None) is None:
+    if connection.in_atomic_block or next(_pending_callbacks(connection), None) is None:
         commit()
         return
-    callback = _newest(connection)
+    callback = _newest_callback(connection)
     _drop_callbacks(connection)
     if callback is None or _has_failed(connection):
         commit()
@@ -190,10 +194,10 @@ def _commit(connection: Any, commit: Callable[[], None]) -> None:
 
 def _has_failed(connection: Any) -> bool:
     """After a failed query PostgreSQL answers COMMIT with a rollback, and Django does not notice."""
-    return _status(connection) == TransactionStatus.INERROR
+    return _transaction_status(connection) == TransactionStatus.INERROR
 
 
-def _status(connection: Any) -> int | None:
+def _transaction_status(connection: Any) -> int | None:
     return getattr(getattr(connection.connection, "info", None), "transaction_status", None)
 
 
@@ -211,5 +215,5 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
         if not (run.is_atomic or can_write_checkpoint(execute)):  # an atomic run has just updated its task
             return False
         if run.lost or not write_checkpoint(execute, run.worker, *run.key, checkpoint.text):
-            raise refusal(run)
+            raise lease_lost_error(run)
     return True

@@ -31,7 +31,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.lifecycle import Claim
 from django_dhara.run import announcements, execution, isolation, query_interrupt, stacks
-from django_dhara.run.checkpoints import refusal
+from django_dhara.run.checkpoints import lease_lost_error
 from django_dhara.run.execution import Run
 from django_dhara.run.executors import call_coroutine
 from django_dhara.states import Outcome
@@ -65,12 +65,12 @@ def main(socket: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole process group; the parent decides when to stop
         signal.signal(number, lambda *_: None)
     registry.discover()
-    isolation.watch()
-    signals.announce(signals.child_started, None)
+    isolation.watch_connections()
+    signals.send_signal(signals.child_started, None)
     isolation.close_all()  # functions must not get connections that apps opened during setup
     os.set_inheritable(socket, False)  # programs that functions start must not inherit it
     Child(Connection(socket)).serve()
-    signals.announce(signals.child_stopping, None)
+    signals.send_signal(signals.child_stopping, None)
 
 
 def _die_with_parent() -> None:
@@ -108,18 +108,18 @@ class Child:
         self._stop_by = 0.0
         #: The latest run state received from the parent. It may arrive while the function is still being imported.
         self._run_state: tuple[bool, ...] = ()
-        self._context = isolation.own_context(contextvars.copy_context())
+        self._context = isolation.make_thread_context(contextvars.copy_context())
         self._process_state = _process_state()
 
     def serve(self) -> None:
         """Run functions until the parent closes the connection."""
-        self._take_signals()
+        self._reset_signal_handlers()
         threading.Thread(target=self._listen, name="dhara-parent", daemon=True).start()
         self._send("ready", __version__)
         while (arguments := self._next_run()) is not None:
             self._context.copy().run(self._run, *arguments)
 
-    def _take_signals(self) -> None:
+    def _reset_signal_handlers(self) -> None:
         """Reset the signal handlers and timers.
 
         Functions run on the child's main thread, so they can change these and may not restore them.
@@ -129,7 +129,7 @@ class Child:
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, self._on_stop)
 
-    def _restore(self) -> None:
+    def _restore_process_state(self) -> None:
         """Restore the locale and the working directory if the run has changed them.
 
         This is not possible for functions that run on threads, because other functions are running at the same time.
@@ -159,7 +159,7 @@ class Child:
             lease_ends=float("inf"),
         )
         run.outcome = execution.run_task(run, self._call)
-        self._take_signals()
+        self._reset_signal_handlers()
         unknown = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None
         if exception is not None:
@@ -167,11 +167,11 @@ class Child:
         self._send("ended", run.outcome, run.settled, unknown, counters.ENQUEUED.take())
 
     def _call(self, run: Run) -> Outcome:
-        isolation.fresh_numbers()
+        isolation.reset_decimal_context()
         isolation.before_run()
         outcome = self._call_stoppable(run)
         isolation.after_run(run.claim.function)
-        self._restore()
+        self._restore_process_state()
         return outcome
 
     def _call_stoppable(self, run: Run) -> Outcome:
@@ -212,7 +212,7 @@ class Child:
             while number != self._asked:  # skip stale answers for runs that were stopped while waiting
                 number, accepted = self._answers.get()
         if not accepted:
-            raise refusal(run)
+            raise lease_lost_error(run)
 
     # --------------------------------------------------------------------------------------------- the connection
 
@@ -245,7 +245,7 @@ class Child:
         elif kind == "answer":
             self._answers.put((values[0], values[1]))
         elif kind == "stack":
-            stacks.ask(partial(self._send, "stack", values[0]), self._stack)
+            stacks.request_stack(partial(self._send, "stack", values[0]), self._format_current_stack)
         else:
             self._run_state = tuple(values)
             if self._current is not None:
@@ -259,10 +259,10 @@ class Child:
                 self._cancel_coroutine()
             else:
                 self._to_stop, self._stop_by = run, monotonic() + MAX_POSTPONED_SECONDS
-                threading.Thread(target=self._repeat_stop, args=(run,), name="dhara-stop", daemon=True).start()
+                threading.Thread(target=self._resend_stop_signal, args=(run,), name="dhara-stop", daemon=True).start()
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
-    def _repeat_stop(self, run: Run) -> None:
+    def _resend_stop_signal(self, run: Run) -> None:
         while self._to_stop is run and self._current is run:
             if self._is_postponed:
                 self._is_postponed = False
@@ -275,11 +275,11 @@ class Child:
             with suppress(RuntimeError):  # its loop has just ended
                 coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
 
-    def _stack(self) -> str:
+    def _format_current_stack(self) -> str:
         coroutine = self._coroutine
         if coroutine is not None and asyncio.current_task(coroutine.get_loop()) is not coroutine:
-            return stacks.text(stacks.of_coroutine(coroutine.get_coro()))
-        return stacks.text(stacks.of_thread(threading.main_thread().ident))
+            return stacks.format_frames(stacks.coroutine_frames(coroutine.get_coro()))
+        return stacks.format_frames(stacks.thread_frames(threading.main_thread().ident))
 
     def _on_stop(self, number: int, frame: Any) -> None:
         """Handle SIGTERM by raising CancelledError in the function, the same exception that `async def` functions get.

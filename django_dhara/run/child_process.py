@@ -44,7 +44,7 @@ START_SECONDS = 120.0
 
 #: The child's startup script. It takes the database names from the parent, because in tests they differ from the
 #: settings.
-_BOOT = """
+_BOOT_SCRIPT = """
 import json, sys
 fd, sys.path[:], names = json.loads(sys.argv[1])
 import django
@@ -85,7 +85,7 @@ class ChildProcess:
                     sys.executable,
                     *[f"-W{option}" for option in sys.warnoptions],
                     "-c",
-                    _BOOT,
+                    _BOOT_SCRIPT,
                     json.dumps([theirs.fileno(), [*map(str, sys.path)], _database_names()], default=str),
                 ],
                 env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
@@ -117,14 +117,14 @@ class ChildProcess:
 
     def problem(self) -> str:
         """Wait until the child is ready and return "". If it fails to start, kill it and return the reason."""
-        if self._first_message() == ("ready", __version__):
+        if self._wait_for_first_message() == ("ready", __version__):
             return ""
         if self.lives:
             self.end(0.0)
             return f"no child answered with django_dhara {__version__}; was the code replaced under this worker?"
-        return f"{how_it_ended(self.end(0.0))}. See their output above."
+        return f"{describe_exit_code(self.end(0.0))}. See their output above."
 
-    def _first_message(self) -> Any:
+    def _wait_for_first_message(self) -> Any:
         deadline = monotonic() + START_SECONDS
         try:
             while self.lives and monotonic() < deadline:
@@ -149,13 +149,13 @@ class ChildProcess:
             _, outcome, run.settled, unknown, enqueued = message
             counters.ENQUEUED.add_all(enqueued)
         except (EOFError, OSError):
-            return self._judge_dead_child(run) if has_started else HandedBack()
+            return self._dead_child_outcome(run) if has_started else HandedBack()
         except Exception as problem:
             self.end(0.0)
             return execution.judge(run, ChildDied(f"a message of its child process cannot be read: {problem!r:.200}"))
         finally:
             run.ended = monotonic()
-            self._answer_requests()
+            self._close_stack_requests()
         if unknown is not None:
             run.unknown, run.exception = True, UnknownFunction(unknown)
         error = getattr(outcome, "error", None)
@@ -179,19 +179,19 @@ class ChildProcess:
                 self._kill_at = monotonic() + run.options.cancel_seconds
             self._sent_state = state
             self._connection.send(("told", *state))
-        self._look(run)
-        self._ask_for_stacks()
+        self._request_stack_near_timeout(run)
+        self._send_stack_requests()
         if run.abandoned or monotonic() > self._kill_at:
             self.kill(run)
 
-    def _look(self, run: Run) -> None:
+    def _request_stack_near_timeout(self, run: Run) -> None:
         """Request the function's stack shortly before its timeout.
 
         The child is killed at the timeout, after which it can no longer report where the function was stuck.
         """
         if not self._has_looked and (run.seconds or 0.0) > run.timeout - STACK_BEFORE_TIMEOUT_SECONDS:
             self._has_looked = True
-            self._stack_requests.append(partial(_remember, run))
+            self._stack_requests.append(partial(_save_stack, run))
 
     def _on_message(self, run: Run, kind: str, *values: Any) -> None:
         if kind == "progress":
@@ -209,7 +209,7 @@ class ChildProcess:
             else:
                 self._connection.send(("answer", number, True))
 
-    def _judge_dead_child(self, run: Run) -> Outcome:
+    def _dead_child_outcome(self, run: Run) -> Outcome:
         """Return the outcome of a run whose child process has died.
 
         If the function's own transaction had already settled the task, the worker detects that when it settles this
@@ -218,7 +218,7 @@ class ChildProcess:
         code = self.end(EXIT_WAIT_SECONDS)
         if run.canceled or run.abandoned or run.lost:
             return execution.judge(run, CancelledError())
-        return execution.judge(run, ChildDied(f"the child process that ran it ended: {how_it_ended(code)}"))
+        return execution.judge(run, ChildDied(f"the child process that ran it ended: {describe_exit_code(code)}"))
 
     def ask(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
@@ -231,13 +231,13 @@ class ChildProcess:
                 self._stack_requests.append(tell)
         return is_busy_with_it
 
-    def _ask_for_stacks(self) -> None:
+    def _send_stack_requests(self) -> None:
         while self._stack_requests:
             self._request_number += 1
             self._sent_requests[self._request_number] = self._stack_requests.pop()
             self._connection.send(("stack", self._request_number))
 
-    def _answer_requests(self) -> None:
+    def _close_stack_requests(self) -> None:
         """Answer all pending stack requests by reporting that the run has ended."""
         with self._guard:
             self._run = None
@@ -278,11 +278,11 @@ class ChildProcess:
                 os.killpg(self._process.pid, signal.SIGKILL)
 
 
-def _remember(run: Run, answer: dict[str, str]) -> None:
+def _save_stack(run: Run, answer: dict[str, str]) -> None:
     run.seen = answer.get("stack", "")
 
 
-def how_it_ended(code: int) -> str:
+def describe_exit_code(code: int) -> str:
     """Describe the return code of a subprocess in words."""
     if code >= 0:
         return f"exit code {code}"

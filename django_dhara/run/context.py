@@ -13,12 +13,12 @@ from django_dhara import results
 from django_dhara.compat import TaskContext, TaskError, task_backends
 from django_dhara.encoding import payload
 from django_dhara.limits import rate_tokens
-from django_dhara.results import in_django_time
+from django_dhara.results import to_django_datetime
 from django_dhara.run import checkpoints, soft_timeout
-from django_dhara.schedules.slots import TaskSlot, slot_of
+from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.states import State
 from django_dhara.tasks import Call, celery_hints
-from django_dhara.tasks.calls import checked_calls
+from django_dhara.tasks.calls import validate_calls
 from django_dhara.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Context(TaskContext):
         __getattr__ = celery_hints.missing_attribute
 
     def __init__(self, run: Run) -> None:
-        super().__init__(task_result=result(run, State.RUNNING))
+        super().__init__(task_result=build_run_result(run, State.RUNNING))
         object.__setattr__(self, "_run", run)
 
     @property
@@ -85,7 +85,7 @@ class Context(TaskContext):
     def slot(self) -> datetime | None:
         """The scheduled time of this task, such as 3:00, even if it runs later. None if no schedule started it."""
         found = self._slot()
-        return found and in_django_time(found.slot, self._run.options.database)
+        return found and to_django_datetime(found.slot, self._run.options.database)
 
     @property
     def previous_slot(self) -> datetime | None:
@@ -94,10 +94,10 @@ class Context(TaskContext):
         None in the first task of a schedule.
         """
         found = self._slot()
-        return found and in_django_time(found.previous, self._run.options.database)
+        return found and to_django_datetime(found.previous, self._run.options.database)
 
     def _slot(self) -> TaskSlot | None:
-        return slot_of(json.loads(self._run.claim.metadata or "null"))
+        return parse_slot(json.loads(self._run.claim.metadata or "null"))
 
     @property
     def checkpoint(self) -> Any:
@@ -105,7 +105,7 @@ class Context(TaskContext):
 
         A value that was rolled back does not count.
         """
-        text = checkpoints.current(self._run)
+        text = checkpoints.get_current_checkpoint(self._run)
         return json.loads(text) if text else None
 
     def save_checkpoint(self, value: Any) -> None:
@@ -150,7 +150,7 @@ class Context(TaskContext):
             LeaseLost, TaskCanceled: this run should stop. Nothing was added.
             InvalidTask: (Django's) a part would wait for this task.
         """
-        parts = checked_calls([calls] if isinstance(calls, Call) else calls, "context.add")
+        parts = validate_calls([calls] if isinstance(calls, Call) else calls, "context.add")
         if others := {call.task.backend for call in parts} - {self._run.alias}:
             raise ValueError(f"context.add takes calls of the backend {self._run.alias!r}, not of {min(others)!r}.")
         backend: Any = task_backends[self._run.alias]
@@ -184,18 +184,18 @@ class Context(TaskContext):
         await sync_to_async(self.throttle)(seconds)
 
 
-def result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:
+def build_run_result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:
     """Build the TaskResult of the run's task without a query."""
     claim = run.claim
     earlier = json.loads(claim.history) if claim.history else []
     task = run.task or results.missing_task(claim.function)
-    return results.make(
-        results.changed(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
+    return results.build_result(
+        results.copy_task(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
         id=str(claim.id),
         state=state,
-        enqueued_at=in_django_time(claim.enqueued_at, run.options.database),
-        started_at=in_django_time(claim.started_at, run.options.database),
-        last_attempted_at=in_django_time(claim.attempted_at, run.options.database),
+        enqueued_at=to_django_datetime(claim.enqueued_at, run.options.database),
+        started_at=to_django_datetime(claim.started_at, run.options.database),
+        last_attempted_at=to_django_datetime(claim.attempted_at, run.options.database),
         args=run.args,
         kwargs=run.kwargs,
         backend=run.alias,

@@ -42,8 +42,8 @@ from django_dhara.flows import inputs
 from django_dhara.lifecycle import Claim, Ending
 from django_dhara.limits import keys
 from django_dhara.run import backoff, checkpoints, soft_timeout, unstarted
-from django_dhara.run.context import Context, result
-from django_dhara.signals import announce, calls_user_code, current_run, current_task, is_heard
+from django_dhara.run.context import Context, build_run_result
+from django_dhara.signals import calls_user_code, current_run, current_task, has_active_receivers, send_signal
 from django_dhara.states import (
     EXPIRED,
     REPLACED,
@@ -235,7 +235,7 @@ def admit(run: Run) -> Outcome | None:
     claim, task = run.claim, run.task
     if claim.is_expired:
         return CalledOff(EXPIRED)
-    if isinstance(task, Task) and task.limits and not keys.covers(claim.line, task.limits):
+    if isinstance(task, Task) and task.limits and not keys.has_all_limit_keys(claim.line, task.limits):
         return HandedBack(line=keys.line_of(task, run.args, run.kwargs, before=claim.line or ""))
     return HandedBack(line="") if claim.is_paused else None
 
@@ -249,7 +249,7 @@ def execute(run: Run) -> Outcome:
     """Call the synchronous function of a prepared run, and return its outcome."""
     if tracing.tracer is None:
         return _execute(run)
-    with tracing.running(run) as record_outcome:
+    with tracing.trace_run(run) as record_outcome:
         outcome = _execute(run)
         record_outcome(outcome)
     return outcome
@@ -303,7 +303,7 @@ async def aexecute(run: Run) -> Outcome:
     """Call the `async def` function of a prepared run, and return its outcome."""
     if tracing.tracer is None:
         return await _aexecute(run)
-    with tracing.running(run) as record_outcome:
+    with tracing.trace_run(run) as record_outcome:
         outcome = await _aexecute(run)
         record_outcome(outcome)
     return outcome
@@ -384,8 +384,8 @@ def _announce_start(run: Run) -> None:
     current_task.set(run.claim.id)
     current_run.set(run)
     try:
-        if is_heard(task_started, logging.INFO):
-            announce(task_started, run.backend, task_result=result(run, State.RUNNING))
+        if has_active_receivers(task_started, logging.INFO):
+            send_signal(task_started, run.backend, task_result=build_run_result(run, State.RUNNING))
     except BaseException:  # `send_robust` does not catch BaseExceptions such as SystemExit
         log_lines.RECEIVER_FAILED.log_throttled("", exc_info=True)
 
@@ -410,8 +410,8 @@ def judge(run: Run, error: BaseException) -> Outcome:
     """Return a storable outcome for a function that raised `error`. This never raises an exception."""
     run.exception = error
     if isinstance(error, Snooze):
-        checkpoints.warn_if_all_lost(run)
-        return Snoozed(backoff.own_delay(error))
+        checkpoints.warn_if_all_rolled_back(run)
+        return Snoozed(backoff.get_requested_delay(error))
     if isinstance(error, CancelledError) and run.abandoned:
         return interrupt(run)
     if isinstance(error, CancelledError) and run.canceled:
@@ -421,7 +421,7 @@ def judge(run: Run, error: BaseException) -> Outcome:
         return CalledOff(described.message or "The function raised Cancel.")
     if isinstance(error, Discard):
         return Discarded(described)
-    delay = backoff.delay(run, error, described)
+    delay = backoff.get_retry_delay(run, error, described)
     return Discarded(described) if delay is None else Failed(described, delay)
 
 
@@ -438,7 +438,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
     if run.seen:
         stack = payload.clean_text(payload.TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
         described = replace(described, traceback=stack + described.traceback)
-    delay = backoff.delay(run, error, described)
+    delay = backoff.get_retry_delay(run, error, described)
     return (Discarded(described) if delay is None else TimedOut(described, delay)), error
 
 

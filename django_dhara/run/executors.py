@@ -31,14 +31,14 @@ BLOCKED_SECONDS = 1.0
 #: Very short functions run on `BRIEF_THREADS` threads. Another joins in if no run has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
-Done = Callable[[Run], None]
+DoneCallback = Callable[[Run], None]
 #: Calls the function of a run and returns its outcome, or None if the function has to run on the event loop.
 Call = Callable[[Run], Outcome | None]
 #: Stops the worker with exit code 1 and logs the reason.
-Fail = Callable[[str], None]
+FailCallback = Callable[[str], None]
 
 
-def start_thread(name: str, serve: Callable[[], None], fail: Fail) -> threading.Thread:
+def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> threading.Thread:
     """Start a thread that the worker needs; if it dies, the worker stops."""
 
     def run() -> None:
@@ -89,19 +89,19 @@ class Executor:
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
         """Call `tell` with the current stack of the run's function. The call may happen later, on another thread."""
-        stacks.ask(tell, lambda: self._told(run))
+        stacks.request_stack(tell, lambda: self._build_stack_answer(run))
 
     def place(self, run: Run) -> TracebackType | None:
         """A traceback that shows where the run's function is now, or None if it is not running."""
         found = stacks.as_traceback(self._stack(run))
-        return None if _is_over(run) else found
+        return None if _has_outcome(run) else found
 
-    def _told(self, run: Run) -> dict[str, str]:
-        stack = stacks.text(self._stack(run))
-        return stacks.ENDED if _is_over(run) or not stack else {"where": self.ground, "stack": stack}
+    def _build_stack_answer(self, run: Run) -> dict[str, str]:
+        stack = stacks.format_frames(self._stack(run))
+        return stacks.ENDED if _has_outcome(run) or not stack else {"where": self.ground, "stack": stack}
 
     def _stack(self, run: Run) -> stacks.Frames:
-        return stacks.of_thread(run.thread)
+        return stacks.thread_frames(run.thread)
 
     def _next(self) -> Run | None:
         try:
@@ -110,7 +110,7 @@ class Executor:
             return None
 
 
-def _is_over(run: Run) -> bool:
+def _has_outcome(run: Run) -> bool:
     """Whether the run has ended. Check this after reading a stack, because the thread may have moved to another run."""
     return run.outcome is not None
 
@@ -125,7 +125,7 @@ class PlainExecutor(Executor):
         fail: called when one of its threads has died.
     """
 
-    def __init__(self, size: int, done: Done, pass_on: Done | None, fail: Fail) -> None:
+    def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback | None, fail: FailCallback) -> None:
         super().__init__()
         self.size = size
         self._done, self._pass_on, self._fail = done, pass_on, fail
@@ -161,7 +161,7 @@ class PlainExecutor(Executor):
         """Process one run from start to finish. `call` must start the function through `_start`."""
         run.picked = now = monotonic()
         run.thread = threading.get_ident()
-        run.outcome = execution.run_task(run, call) if _is_wanted(run, now) else HandedBack()
+        run.outcome = execution.run_task(run, call) if _should_start(run, now) else HandedBack()
         if run.outcome is None and self._pass_on is not None:
             self._pass_on(run)
         else:
@@ -171,7 +171,7 @@ class PlainExecutor(Executor):
         """Call the function, unless the run should no longer start. Returns None if it has to run on the event loop."""
         if run.is_async and self._pass_on is not None:
             return None
-        return call(run) if _record_start(run) and _may_start(run) else HandedBack()
+        return call(run) if _record_start(run) and _try_mark_started(run) else HandedBack()
 
 
 class ThreadExecutor(PlainExecutor):
@@ -182,10 +182,10 @@ class ThreadExecutor(PlainExecutor):
     very short, threads beyond `BRIEF_THREADS` join in only if no run has started for `MAX_WAIT_SECONDS`.
     """
 
-    def __init__(self, size: int, done: Done, pass_on: Done, fail: Fail) -> None:
+    def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback, fail: FailCallback) -> None:
         super().__init__(size, done, pass_on, fail)
         self._context = contextvars.copy_context()
-        self._call = partial(self._start, _call_here)
+        self._call = partial(self._start, _call_on_this_thread)
         #: A thread was woken and has not looked for a run yet.
         self._is_waking = False
         self._active: set[int] = set()
@@ -211,10 +211,10 @@ class ThreadExecutor(PlainExecutor):
             self._tickets.put(True)
 
     def _serve(self) -> None:
-        goes_on, context = True, isolation.own_context(self._context)
+        goes_on, context = True, isolation.make_thread_context(self._context)
         while goes_on and self._next_ticket():
             self._is_waking = False  # reset before looking for a run, so that later submits wake a thread again
-            self._wait_while_others_suffice()
+            self._wait_until_needed()
             self._active.add(threading.get_ident())
             goes_on = self._work(context)
             self._active.discard(threading.get_ident())
@@ -234,7 +234,7 @@ class ThreadExecutor(PlainExecutor):
                 break
         return True
 
-    def _wait_while_others_suffice(self) -> None:
+    def _wait_until_needed(self) -> None:
         seen = -1
         while self._waiting and self.are_brief and len(self._active) >= BRIEF_THREADS and seen != self._taken:
             seen = self._taken
@@ -248,8 +248,8 @@ class ThreadExecutor(PlainExecutor):
             return self._tickets.get()
 
 
-def _call_here(run: Run) -> Outcome:
-    isolation.fresh_numbers()
+def _call_on_this_thread(run: Run) -> Outcome:
+    isolation.reset_decimal_context()
     isolation.before_run()
     outcome = execution.execute(run)
     run.ended = monotonic()
@@ -257,7 +257,7 @@ def _call_here(run: Run) -> Outcome:
     return outcome
 
 
-def _is_wanted(run: Run, now: float) -> bool:
+def _should_start(run: Run, now: float) -> bool:
     """Whether the run should still start: its lease cannot have expired, and it is neither canceled nor abandoned."""
     return now <= run.lease_ends and not run.canceled and not run.abandoned
 
@@ -273,7 +273,7 @@ def _record_start(run: Run) -> bool:
 _arecord_start = sync_to_async(_record_start, thread_sensitive=False)
 
 
-def _may_start(run: Run) -> bool:
+def _try_mark_started(run: Run) -> bool:
     """Mark the run as started, unless it was canceled, abandoned or lost its lease while its function was imported.
 
     The control loop may abandon a run while its function is being imported. It sets `abandoned` before it reads
@@ -281,7 +281,7 @@ def _may_start(run: Run) -> bool:
     change, and no function starts after its task has returned to the queue.
     """
     run.started = now = monotonic()
-    if not _is_wanted(run, now):
+    if not _should_start(run, now):
         run.started = None
         return False
     run.on_begin(run)
@@ -299,7 +299,7 @@ class AsyncExecutor(Executor):
 
     ground = "event loop"
 
-    def __init__(self, size: int, done: Done, fail: Fail) -> None:
+    def __init__(self, size: int, done: DoneCallback, fail: FailCallback) -> None:
         super().__init__()
         self._size, self._done, self._fail = size, done, fail
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -311,7 +311,7 @@ class AsyncExecutor(Executor):
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._running_loop().call_soon_threadsafe(self._fill)
+        self._get_or_start_loop().call_soon_threadsafe(self._start_waiting_runs)
 
     def replace(self, run: Run) -> bool:
         """Ask the function to stop."""
@@ -329,8 +329,8 @@ class AsyncExecutor(Executor):
         if task is None or self._loop is None:
             return []
         if task is asyncio.current_task(self._loop):
-            return stacks.of_thread(self._thread)
-        return stacks.of_coroutine(task.get_coro())
+            return stacks.thread_frames(self._thread)
+        return stacks.coroutine_frames(task.get_coro())
 
     def blocked_by(self) -> tuple[Run, float] | None:
         """The run that blocks the loop, and for how many seconds."""
@@ -348,7 +348,7 @@ class AsyncExecutor(Executor):
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
 
-    def _running_loop(self) -> asyncio.AbstractEventLoop:
+    def _get_or_start_loop(self) -> asyncio.AbstractEventLoop:
         with self._starting:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
@@ -375,7 +375,7 @@ class AsyncExecutor(Executor):
         self._ran_at = monotonic()
         self._loop.call_later(BLOCKED_SECONDS / 2, self._mark_running)
 
-    def _fill(self) -> None:
+    def _start_waiting_runs(self) -> None:
         while len(self._tasks) < self._size and (run := self._next()) is not None:
             self._start(run)
 
@@ -383,12 +383,12 @@ class AsyncExecutor(Executor):
         assert self._loop is not None
         task = self._loop.create_task(self._run(run), context=self._context.copy())
         self._tasks[run] = task
-        task.add_done_callback(lambda task: self._ended(run, task))
+        task.add_done_callback(lambda task: self._on_task_done(run, task))
 
     def _cancel(self, run: Run) -> None:
         if run in self._tasks:
             if run.abandoned:
-                overdue.spare_cleanup(run)
+                overdue.allow_cleanup_queries(run)
             self._tasks[run].cancel()
 
     async def _run(self, run: Run) -> None:
@@ -398,24 +398,24 @@ class AsyncExecutor(Executor):
         ended = execution.run_task(run, _start_coroutine)
         run.outcome = await ended if isinstance(ended, Coroutine) else ended
 
-    def _ended(self, run: Run, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, run: Run, task: asyncio.Task[None]) -> None:
         del self._tasks[run]
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if run.outcome is None:  # it was canceled before its first step
             run.outcome = execution.judge(run, error or asyncio.CancelledError())
         self._done(run)
-        self._fill()
+        self._start_waiting_runs()
 
 
 async def _start_coroutine(run: Run) -> Outcome:
     """Call an `async def` function, unless the run is no longer wanted."""
     is_recorded = not run.claim.tells_start or await _arecord_start(run)
-    return await call_coroutine(run) if is_recorded and _may_start(run) else HandedBack()
+    return await call_coroutine(run) if is_recorded and _try_mark_started(run) else HandedBack()
 
 
 async def call_coroutine(run: Run) -> Outcome:
     """Call an `async def` function, and close the connections that it has opened through `sync_to_async`."""
-    isolation.fresh_numbers()
+    isolation.reset_decimal_context()
     async with ThreadSensitiveContext() as context:
         run.sync_context = context
         outcome = await execution.aexecute(run)

@@ -41,17 +41,17 @@ _ALTERS_SESSION = re.compile(
 )
 
 
-class _Threads(threading.local):
+class _ThreadState(threading.local):
     """Tracks whether this thread has ever opened a connection. If it has not, the reset between runs is skipped."""
 
     connected = False
 
 
-_threads = _Threads()
+_thread_state = _ThreadState()
 _watching = False
 
 
-def watch() -> None:
+def watch_connections() -> None:
     """Start watching for SQL statements that change session state. Call this only in worker processes."""
     global _watching
     connection_created.connect(_watch_connection, dispatch_uid="django_dhara.run.isolation")
@@ -59,17 +59,17 @@ def watch() -> None:
 
 
 def _watch_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
-    _threads.connected = True
+    _thread_state.connected = True
     connection.dhara_altered = False  # type: ignore[attr-defined]
-    connection.dhara_fresh = _visible_state(connection)  # type: ignore[attr-defined]
-    if _notice not in connection.execute_wrappers:
+    connection.dhara_fresh = _client_side_state(connection)  # type: ignore[attr-defined]
+    if _inspect_query not in connection.execute_wrappers:
         # Insert at the front: the connection may be opening inside an `execute_wrapper()` block, which pops the last
         # wrapper when it exits.
-        connection.execute_wrappers.insert(0, _notice)
+        connection.execute_wrappers.insert(0, _inspect_query)
     commits.intercept(connection, "commit", overdue.guard_commit)
 
 
-def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _inspect_query(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     # For a statement composed with psycopg.sql (to quote a tenant's schema name, say), str() does not return the SQL.
     text = sql if isinstance(sql, str) else sql.as_string(None) if isinstance(sql, Composable) else str(sql)
     if "SAVEPOINT" not in text:  # `atomic()` must be able to clean up
@@ -80,7 +80,7 @@ def _notice(execute: Callable[..., Any], sql: Any, params: Any, many: bool, cont
     return execute(sql, params, many, context)
 
 
-def own_context(inherited: Context) -> Context:
+def make_thread_context(inherited: Context) -> Context:
     """Return the context that this thread copies for each run. It has its own cache connections, as a web thread does.
 
     Django stores cache connections in the context. Without this, all threads would share the main thread's connections
@@ -95,7 +95,7 @@ def own_context(inherited: Context) -> Context:
     return context
 
 
-def fresh_numbers() -> None:
+def reset_decimal_context() -> None:
     """Give this context a new decimal context.
 
     A copied context shares the original's decimal context, so a precision set by one function would affect the next.
@@ -105,30 +105,30 @@ def fresh_numbers() -> None:
 
 def before_run() -> None:
     """Drop connections of this thread that died while idle, so that the function's first query does not fail."""
-    if _watching and not _threads.connected:
+    if _watching and not _thread_state.connected:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
             if _is_dead(connection):
-                _drop(connection)
+                _force_close(connection)
             connection.close_if_unusable_or_obsolete()
     reset_queries()
 
 
 def after_run(function: str) -> None:
     """Undo any state that `function` left on this thread's connections. Log mistakes, such as an open transaction."""
-    if _watching and not _threads.connected:
+    if _watching and not _thread_state.connected:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            left = _leftover(connection)
+            left = _describe_leftover_state(connection)
             if left:
                 log_lines.CONNECTION_LEFT.log_throttled(
                     (function, left, connection.alias), function=function, what=left, database=connection.alias
                 )
-                _drop(connection)
+                _force_close(connection)
             elif _is_altered(connection):
-                _drop(connection)
+                _force_close(connection)
             connection.close_if_unusable_or_obsolete()
 
 
@@ -136,7 +136,7 @@ def close_all() -> None:
     """Close this thread's connections."""
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            _drop(connection)
+            _force_close(connection)
 
 
 @contextmanager
@@ -149,7 +149,7 @@ def _discard_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
         connection.connection = None
 
 
-def _leftover(connection: BaseDatabaseWrapper) -> str:
+def _describe_leftover_state(connection: BaseDatabaseWrapper) -> str:
     if connection.in_atomic_block:
         return "an open atomic block"
     raw = _session(connection)
@@ -163,26 +163,26 @@ def _leftover(connection: BaseDatabaseWrapper) -> str:
 def _is_altered(connection: BaseDatabaseWrapper) -> bool:
     if _session(connection) is None or not hasattr(connection, "dhara_fresh"):
         return False
-    return bool(connection.dhara_altered or _visible_state(connection) != connection.dhara_fresh)  # type: ignore[attr-defined]
+    return bool(connection.dhara_altered or _client_side_state(connection) != connection.dhara_fresh)  # type: ignore[attr-defined]
 
 
 #: Session settings that the server reports to the client whenever they change (search_path since PostgreSQL 18).
-_REPORTED = (
+_REPORTED_SETTINGS = (
     b"search_path", b"TimeZone", b"DateStyle", b"IntervalStyle", b"client_encoding", b"application_name",
     b"default_transaction_read_only", b"standard_conforming_strings", b"session_authorization", b"is_superuser",
 )  # fmt: skip
 
 
-def _visible_state(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
+def _client_side_state(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
     """The state of the session and of psycopg's connection that is known without asking the server."""
     raw = _session(connection)
     if raw is None:
         return ()
     own = (raw.isolation_level, raw.read_only, raw.deferrable, raw.row_factory, raw.cursor_factory)
-    return (*own, *map(raw.pgconn.parameter_status, _REPORTED))
+    return (*own, *map(raw.pgconn.parameter_status, _REPORTED_SETTINGS))
 
 
-def _drop(connection: BaseDatabaseWrapper) -> None:
+def _force_close(connection: BaseDatabaseWrapper) -> None:
     """Close the connection, regardless of the state that Django has recorded. A pooled connection is returned
     closed."""
     connection.in_atomic_block = connection.needs_rollback = connection.closed_in_transaction = False

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
 
-def stop_if_retried(run: Run, outcome: Outcome) -> None:
+def supersede_if_retried(run: Run, outcome: Outcome) -> None:
     """Mark a timed-out run as superseded if another attempt will follow. Call this before settling the outcome.
 
     The last attempt is allowed to finish its work.
@@ -29,7 +29,7 @@ def stop_if_retried(run: Run, outcome: Outcome) -> None:
     run.is_superseded = run.lost or (isinstance(outcome, TimedOut) and has_attempts and not run.canceled)
 
 
-def spare_cleanup(run: Run) -> None:
+def allow_cleanup_queries(run: Run) -> None:
     """Let a canceled `async def` function run queries while it cleans up. Call this before canceling the function.
 
     The function gets a CancelledError, so only a `sync_to_async` call that is already running needs to be stopped.

@@ -25,7 +25,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_dhara.run import isolation, stacks
 from django_dhara.run.child_process import ChildProcess
 from django_dhara.run.execution import Run
-from django_dhara.run.executors import Done, Fail, PlainExecutor, start_thread
+from django_dhara.run.executors import DoneCallback, FailCallback, PlainExecutor, start_thread
 from django_dhara.states import Outcome
 
 #: How often a thread checks whether its idle child is alive.
@@ -55,11 +55,11 @@ class ProcessExecutor(PlainExecutor):
     def __init__(
         self,
         size: int,
-        done: Done,
-        pass_on: Done | None,
+        done: DoneCallback,
+        pass_on: DoneCallback | None,
         *,
         ring: Callable[[], None],
-        fail: Fail,
+        fail: FailCallback,
         max_tasks: int = 0,
     ) -> None:
         if not settings.SETTINGS_MODULE:
@@ -158,32 +158,32 @@ class ProcessExecutor(PlainExecutor):
             self._children.add(child)
             del self._starts[me]
             self._ring()
-            goes_on = self._serve_with(child)
+            goes_on = self._serve_child(child)
             self._children.discard(child)
             child.close()
             child.end(CLOSE_SECONDS)
 
-    def _serve_with(self, child: ChildProcess) -> bool:
+    def _serve_child(self, child: ChildProcess) -> bool:
         """Send runs to the child as long as it can take them. Returns False if this thread is no longer needed."""
-        while self._is_fit(child):
+        while self._can_take_run(child):
             try:
                 is_wanted = self._tickets.get(timeout=IDLE_TICK_SECONDS)
             except Empty:
                 continue
             if not is_wanted:
                 return False
-            if not self._is_fit(child):
+            if not self._can_take_run(child):
                 self._tickets.put(True)  # the child has died; another one can take the ticket
             elif (run := self._next()) is not None and not self._serve_one(child, run):
                 return False
         return True
 
-    def _is_fit(self, child: ChildProcess) -> bool:
+    def _can_take_run(self, child: ChildProcess) -> bool:
         return child.lives and (not self._max_tasks or child.tasks < self._max_tasks)
 
     def _serve_one(self, child: ChildProcess, run: Run) -> bool:
         self._importing.add(run)
-        self._take(run, partial(self._start, partial(self._perform, child)))
+        self._take(run, partial(self._start, partial(self._run_in_child, child)))
         isolation.close_all()  # importing the function or calling its backoff policy may have opened connections
         with self._guard:
             self._importing.discard(run)
@@ -191,7 +191,7 @@ class ProcessExecutor(PlainExecutor):
             self._given_up.discard(run)
         return not is_given_up
 
-    def _perform(self, child: ChildProcess, run: Run) -> Outcome:
+    def _run_in_child(self, child: ChildProcess, run: Run) -> Outcome:
         self._importing.discard(run)
         return child.perform(run)
 

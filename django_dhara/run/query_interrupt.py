@@ -7,7 +7,7 @@ from traceback import walk_stack
 from types import FrameType
 
 #: An exception in these packages would leave a query or a transaction half done.
-_DATABASE = ("psycopg.", "django.db.backends.", "django.db.transaction.")
+_DATABASE_PACKAGES = ("psycopg.", "django.db.backends.", "django.db.transaction.")
 
 
 class QueryInterrupted(CancelledError, KeyboardInterrupt):
@@ -22,11 +22,15 @@ def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
     retry."""
     if frame is None:
         return CancelledError
-    module = _module(frame)
+    module = _module_prefix(frame)
     if module == "psycopg.waiting." or (module == "psycopg.connection." and frame.f_code.co_name == "wait"):
         return QueryInterrupted
-    return None if any(_module(each).startswith(_DATABASE) for each, _ in walk_stack(frame)) else CancelledError
+    return (
+        None
+        if any(_module_prefix(each).startswith(_DATABASE_PACKAGES) for each, _ in walk_stack(frame))
+        else CancelledError
+    )
 
 
-def _module(frame: FrameType) -> str:
+def _module_prefix(frame: FrameType) -> str:
     return f"{frame.f_globals.get('__name__')}."

@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from django_dhara.run import isolation
-from django_dhara.run.executors import Fail, start_thread
+from django_dhara.run.executors import FailCallback, start_thread
 from django_dhara.telemetry import log_lines
 
 
@@ -22,7 +22,7 @@ class SignalThread:
     #: The worker stops claiming tasks while more calls than this are waiting, so that the receivers can catch up.
     FULL = 10_000
 
-    def __init__(self, fail: Fail) -> None:
+    def __init__(self, fail: FailCallback) -> None:
         self._waiting: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
         self._context = contextvars.copy_context()
         self._thread = start_thread("dhara-signals", self._serve, fail)
@@ -48,7 +48,7 @@ class SignalThread:
         self._thread.join(timeout)
 
     def _serve(self) -> None:
-        context = isolation.own_context(self._context)
+        context = isolation.make_thread_context(self._context)
         while (call := self._waiting.get()) is not None:
             context.copy().run(self._call, call)
             if self._waiting.empty():

@@ -28,7 +28,7 @@ from django_dhara.run import stacks
 CHECK_SECONDS = 0.02
 #: Raising inside these packages could break a connection that the function needs to save its work, and `logging` would
 #: swallow the exception. So it is delayed until the function leaves these packages, or `raise_if_due` is called.
-_FRAGILE = (
+_UNINTERRUPTIBLE = (
     "psycopg",
     "psycopg_binary",
     "psycopg_c",
@@ -51,7 +51,7 @@ _watcher: threading.Thread | None = None
 
 def call(seconds: float, function: Callable[[], Any]) -> Any:
     """Call a plain function with a soft timeout."""
-    _check_before_queries()
+    _patch_cursors()
     thread = threading.current_thread()
     handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
     try:
@@ -69,8 +69,8 @@ def call(seconds: float, function: Callable[[], Any]) -> Any:
 def raise_if_due() -> None:
     """Raise SoftTimeout if this thread's deadline has passed.
 
-    Call this before entering code that must not be interrupted (see `_FRAGILE`). The watcher may never find a safe
-    moment in a function that spends nearly all of its time in such code.
+    Call this before entering code that must not be interrupted (see `_UNINTERRUPTIBLE`). The watcher may never find a
+    safe moment in a function that spends nearly all of its time in such code.
     """
     if not (_alarms and _is_due(thread := threading.get_ident())):
         return
@@ -81,32 +81,34 @@ def raise_if_due() -> None:
 def would_be_swallowed() -> bool:
     """Is this thread in a callback or a log handler, from which an exception would not reach the function?"""
     frames = walk_stack(sys._getframe())  # noqa: SLF001
-    return any(frame.f_code.co_name in _CALLBACKS or _is_in(frame, "logging") for frame, _ in frames)
+    return any(frame.f_code.co_name in _CALLBACKS or _is_in_package(frame, "logging") for frame, _ in frames)
 
 
 @cache
-def _check_before_queries() -> None:
+def _patch_cursors() -> None:
     """Patch psycopg's cursors to call `raise_if_due`. This happens the first time the process uses a soft timeout.
 
     Connections that a function opens itself have no execute wrappers. The watcher cannot interrupt them either: a
     thread that runs queries back to back releases the GIL only while it is inside psycopg.
     """
     for cursor, name in ((Cursor, "execute"), (Cursor, "executemany"), (ServerCursor, "execute")):
-        setattr(cursor, name, _checking(getattr(cursor, name)))
+        setattr(cursor, name, _with_deadline_check(getattr(cursor, name)))
 
 
-def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
+def _with_deadline_check(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
-    def checked(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
         if _alarms and _is_due(threading.get_ident()):
             caller: FrameType | None = sys._getframe(1)  # noqa: SLF001
-            if caller and _is_in(caller, "psycopg") and caller.f_code.co_name == "execute":  # `Connection.execute()`
+            if (
+                caller and _is_in_package(caller, "psycopg") and caller.f_code.co_name == "execute"
+            ):  # `Connection.execute()`
                 caller = caller.f_back
             if _can_raise_in(caller):
                 raise_if_due()
         return method(*args, **kwargs)
 
-    return checked
+    return wrapper
 
 
 def _set_alarm(seconds: float) -> None:
@@ -114,11 +116,11 @@ def _set_alarm(seconds: float) -> None:
     with _lock:
         _alarms[threading.get_ident()] = monotonic() + seconds
         if _watcher is None or not _watcher.is_alive():
-            _watcher = threading.Thread(target=_watch, name="dhara-soft-timeout", daemon=True)
+            _watcher = threading.Thread(target=_watch_alarms, name="dhara-soft-timeout", daemon=True)
             _watcher.start()
 
 
-def _watch() -> None:
+def _watch_alarms() -> None:
     global _watcher
     while True:
         sleep(CHECK_SECONDS)
@@ -151,31 +153,31 @@ def _can_raise_in(frame: FrameType | None) -> bool:
     for depth, (each, _) in enumerate(walk_stack(frame) if frame else ()):
         if each.f_globals is globals():
             return each.f_code is call.__code__ and depth > 0
-        if _is_in(each, *_FRAGILE) or each.f_code.co_name in _CALLBACKS:
+        if _is_in_package(each, *_UNINTERRUPTIBLE) or each.f_code.co_name in _CALLBACKS:
             break
     return False
 
 
-def _is_in(frame: FrameType, *packages: str) -> bool:
+def _is_in_package(frame: FrameType, *packages: str) -> bool:
     module = f"{frame.f_globals.get('__name__')}."
     return any(module.startswith(f"{package}.") for package in packages)
 
 
 async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await a coroutine with a soft timeout."""
-    timed = _Timed(coroutine)
+    timed = _TimedCoroutine(coroutine)
     timer = asyncio.get_running_loop().call_later(seconds, timed.ring)
     try:
         return await timed
     except asyncio.CancelledError as error:
-        if timed.take_cancel():
+        if timed.consume_cancellation():
             raise SoftTimeout from error
         raise
     finally:
         timer.cancel()
 
 
-class _Timed:
+class _TimedCoroutine:
     """Wraps a coroutine to deliver a soft timeout.
 
     In asyncio only cancellation can interrupt an `await`, so this cancels the asyncio task and then converts that
@@ -201,12 +203,16 @@ class _Timed:
 
     def throw(self, error: BaseException) -> Any:
         # A TaskGroup that is waiting for its tasks stops them only if it gets a real CancelledError.
-        modules = {frame.f_globals.get("__name__") for frame, _ in stacks.of_coroutine(self._coroutine)}
-        if isinstance(error, asyncio.CancelledError) and "asyncio.taskgroups" not in modules and self.take_cancel():
+        modules = {frame.f_globals.get("__name__") for frame, _ in stacks.coroutine_frames(self._coroutine)}
+        if (
+            isinstance(error, asyncio.CancelledError)
+            and "asyncio.taskgroups" not in modules
+            and self.consume_cancellation()
+        ):
             error = SoftTimeout()
         return self._coroutine.throw(error)
 
-    def take_cancel(self) -> bool:
+    def consume_cancellation(self) -> bool:
         """Whether `ring` was the only cause of the task's cancellation. Returns True only once."""
         rings, self._rings = self._rings, False
         return rings and not self._task.uncancel()

@@ -16,7 +16,7 @@ from typing import Any
 from django_dhara.encoding.payload import clean_text
 
 #: The maximum number of frames in a stack (the innermost are kept), and the maximum size of its text.
-FRAMES, MAX_BYTES = 60, 20_000
+MAX_FRAMES, MAX_BYTES = 60, 20_000
 #: The module that calls task functions, and the functions in it that run user code.
 _CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
@@ -29,12 +29,12 @@ ELSEWHERE, WAITS, ENDED, SILENT = (
 )
 
 
-def ask(tell: AnswerCallback, look: Callable[[], Any]) -> None:
+def request_stack(tell: AnswerCallback, look: Callable[[], Any]) -> None:
     """Call `look` on a thread of its own, and `tell` with its result."""
-    beside(lambda: tell(look()))
+    run_in_thread(lambda: tell(look()))
 
 
-def beside(call: Callable[[], Any]) -> None:
+def run_in_thread(call: Callable[[], Any]) -> None:
     """Run `call` on a new thread, or on the current thread if no thread can be started."""
     try:
         threading.Thread(target=call, name="dhara-stack", daemon=True).start()
@@ -46,25 +46,25 @@ def beside(call: Callable[[], Any]) -> None:
 Frames = list[tuple[FrameType, int]]
 
 
-def of_all() -> dict[str, str]:
+def format_all_stacks() -> dict[str, str]:
     """The stacks of all threads of this process, by the thread's name."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     return {
-        clean_text(f"{names.get(ident, 'thread')} {ident}", max_bytes=200): text(_inwards(frame))
+        clean_text(f"{names.get(ident, 'thread')} {ident}", max_bytes=200): format_frames(_collect_frames(frame))
         for ident, frame in sys._current_frames().items()  # noqa: SLF001
     }
 
 
-def of_thread(ident: int | None) -> Frames:
+def thread_frames(ident: int | None) -> Frames:
     """The stack of a run on the given thread, starting at the call of its function. Empty if there is no such
     thread."""
     frame = sys._current_frames().get(ident or 0)  # noqa: SLF001
-    return _from_call(_inwards(frame)) if frame else []
+    return _strip_outer_frames(_collect_frames(frame)) if frame else []
 
 
-def of_coroutine(coroutine: Any) -> Frames:
+def coroutine_frames(coroutine: Any) -> Frames:
     """The stack of a suspended coroutine, including the frames of everything that it is awaiting."""
-    return _from_call([*_awaiting(coroutine)][-FRAMES:])
+    return _strip_outer_frames([*_walk_await_chain(coroutine)][-MAX_FRAMES:])
 
 
 def as_traceback(frames: Frames) -> TracebackType | None:
@@ -75,7 +75,7 @@ def as_traceback(frames: Frames) -> TracebackType | None:
     return found
 
 
-def _from_call(frames: Frames) -> Frames:
+def _strip_outer_frames(frames: Frames) -> Frames:
     """Remove the outer frames of the thread or event loop, which are the same for every run."""
     for index, (frame, _) in enumerate(frames):
         if frame.f_globals.get("__name__") == _CALLER and frame.f_code.co_name in _STEPS:
@@ -83,17 +83,17 @@ def _from_call(frames: Frames) -> Frames:
     return frames
 
 
-def _inwards(frame: FrameType) -> Frames:
+def _collect_frames(frame: FrameType) -> Frames:
     """The frames of a stack, outermost first."""
     found: Frames = []
     each: FrameType | None = frame
-    while each is not None and len(found) < FRAMES:
+    while each is not None and len(found) < MAX_FRAMES:
         found.append((each, each.f_lineno or each.f_code.co_firstlineno))
         each = each.f_back
     return found[::-1]
 
 
-def _awaiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
+def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
     """The frames of a coroutine and of what it awaits, outermost first, as far as Python exposes them."""
     inner = coroutine
     while inner is not None:
@@ -107,7 +107,7 @@ def _awaiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
             return
 
 
-def text(frames: Frames) -> str:
+def format_frames(frames: Frames) -> str:
     """A stack as text, without the values of variables."""
     try:
         lines = traceback.StackSummary.extract(iter(frames)).format()

@@ -12,7 +12,7 @@ from time import monotonic
 from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.run.execution import Run
-from django_dhara.run.executors import Done, Fail, start_thread
+from django_dhara.run.executors import DoneCallback, FailCallback, start_thread
 from django_dhara.run.process_executor import ProcessExecutor
 from django_dhara.telemetry import log_lines
 
@@ -34,7 +34,7 @@ class SuspectProcess:
         max_tasks: as for `ProcessExecutor`.
     """
 
-    def __init__(self, done: Done, *, ring: Callable[[], None], fail: Fail, max_tasks: int) -> None:
+    def __init__(self, done: DoneCallback, *, ring: Callable[[], None], fail: FailCallback, max_tasks: int) -> None:
         self._done, self._ring, self._fail, self._max_tasks = done, ring, fail, max_tasks
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None

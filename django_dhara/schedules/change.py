@@ -11,16 +11,16 @@ from datetime import datetime
 from uuid import UUID
 
 from django_dhara.conf import Options
-from django_dhara.database.isolation import isolation_explained
+from django_dhara.database.isolation import explain_isolation_errors
 from django_dhara.database.sql import Execute
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.lifecycle.insert import insert
-from django_dhara.schedules.define import next_slot_and_start, recurrence_of
+from django_dhara.schedules.define import load_recurrence, next_slot_and_start
 from django_dhara.schedules.slots import TaskSlot
-from django_dhara.schedules.tick import DueSchedule, Started, row_of
+from django_dhara.schedules.tick import DueSchedule, StartedTask, build_slot_row
 from django_dhara.tasks import registry
 from django_dhara.tasks.rows import new_task
-from django_dhara.unique.deduplicate import by_key, find_existing
+from django_dhara.unique.deduplicate import find_existing, group_by_unique_key
 
 _PAUSE = """/* dhara:pause_schedule */
 UPDATE dhara_schedule SET paused_at = statement_timestamp(), revision = revision + 1
@@ -42,7 +42,7 @@ SELECT statement_timestamp(),
 FROM dhara_schedule WHERE id = %(id)s
 """
 #: `last_task_id` is kept while that task is unfinished, because it must still prevent the next slot from overlapping.
-_BY_HAND = """/* dhara:run_schedule */
+_RECORD_MANUAL_RUN = """/* dhara:run_schedule */
 WITH taken AS (
     INSERT INTO dhara_slot (schedule_id, slot, outcome, task_id, at)
     VALUES (%(id)s, %(slot)s, 'BY_HAND', %(task)s, statement_timestamp())
@@ -64,7 +64,7 @@ def resume(execute: Execute, id_: int) -> bool:
     if found is None:
         return False
     now, schedule = found
-    next_slot, due_at = next_slot_and_start(recurrence_of(schedule), schedule.name, utc(now))
+    next_slot, due_at = next_slot_and_start(load_recurrence(schedule), schedule.name, to_utc(now))
     given = {"id": id_, "revision": schedule.revision, "next_slot": next_slot, "due_at": due_at}
     return bool(execute(_RESUME, given))
 
@@ -74,7 +74,7 @@ def remove(execute: Execute, id_: int) -> bool:
     return bool(execute(_REMOVE, {"id": id_}))
 
 
-def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Started | None:
+def run_now(execute: Execute, backend: str, options: Options, id_: int) -> StartedTask | None:
     """Start a task of this schedule now, even if it is paused or its last task has not ended.
 
     The task's slot is the current time. The regular slots, and the `previous` slot that each of them sees, are not
@@ -87,17 +87,17 @@ def run_now(execute: Execute, backend: str, options: Options, id_: int) -> Start
     now, schedule = found
     with suppress(Exception):  # the task needs the function's options, and a web process may not have imported it
         registry.resolve(schedule.function)
-    slot = TaskSlot(schedule.name, utc(now), schedule.last_slot)
+    slot = TaskSlot(schedule.name, to_utc(now), schedule.last_slot)
     try:
-        row = row_of(schedule, slot, options)
+        row = build_slot_row(schedule, slot, options)
     except Exception:  # noqa: BLE001 - if a `per` callable raised, let the run fail, as for a regular slot
-        row = row_of(schedule, slot, options, line="")
-    with isolation_explained():
-        for existing in find_existing(execute, by_key([row])).values():
-            return Started(existing, row.function, row.queue)
+        row = build_slot_row(schedule, slot, options, line="")
+    with explain_isolation_errors():
+        for existing in find_existing(execute, group_by_unique_key([row])).values():
+            return StartedTask(existing, row.function, row.queue)
         insert(execute, backend, None, [new_task(row)])
-        execute(_BY_HAND, {"id": id_, "slot": now, "task": row.id})
-    return Started(UUID(row.id), row.function, row.queue)
+        execute(_RECORD_MANUAL_RUN, {"id": id_, "slot": now, "task": row.id})
+    return StartedTask(UUID(row.id), row.function, row.queue)
 
 
 def _read(execute: Execute, id_: int) -> tuple[datetime, DueSchedule] | None:

@@ -1,7 +1,7 @@
 """Parses cron lines, including common variants, and explains lines that are often misread.
 
-A schedule stores only the syntax that `times.cron_line` accepts, so that workers of the previous release can run it.
-Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
+A schedule stores only the syntax that `times.validate_cron_line` accepts, so that workers of the previous release can
+run it. Other forms, such as `22-6`, are rewritten here. A line that needs no rewriting is stored as it was written.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cronsim import CronSim
 
-from django_dhara.schedules.times import BEGINNING, cron_line
+from django_dhara.schedules.times import BEGINNING, validate_cron_line
 
 #: In characters. A line that lists every value of every field has fewer than 400.
 MAX_LINE_LENGTH = 1000
@@ -54,7 +54,7 @@ _STEP = re.compile(r"(?P<start>\*|[0-9]+|[A-Za-z]{3}|\w+-\w+)/(?P<step>[0-9]+)")
 _UNITS = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
-def read_line(text: str) -> tuple[str, str]:
+def parse_cron_line(text: str) -> tuple[str, str]:
     """Return the line to store, and the time zone of its `CRON_TZ=`, which is empty if there is none.
 
     Raises:
@@ -65,55 +65,55 @@ def read_line(text: str) -> tuple[str, str]:
     line = " ".join(_COMMENT.sub("", text).split()).replace(", ", ",")
     zone = _ZONE.match(line)
     line = line[zone.end() :] if zone else line
-    rewritten = _rewritten(line.split())
+    rewritten = _normalize_fields(line.split())
     try:
-        cron_line(rewritten, shown=text)
+        validate_cron_line(rewritten, shown=text)
     except ValueError as error:
-        raise ValueError(". ".join([str(error), *_suggestions(line)])) from None
+        raise ValueError(". ".join([str(error), *_suggest_fixes(line)])) from None
     return rewritten, zone["name"] if zone else ""
 
 
-def _rewritten(parts: list[str]) -> str:
-    return " ".join(map(_rewritten_field, _FIELDS, parts) if len(parts) == len(_FIELDS) else parts)
+def _normalize_fields(parts: list[str]) -> str:
+    return " ".join(map(_normalize_field, _FIELDS, parts) if len(parts) == len(_FIELDS) else parts)
 
 
-def _rewritten_field(field: Field, text: str) -> str:
+def _normalize_field(field: Field, text: str) -> str:
     if text == "?" and field in (_DAY, _WEEKDAY):
         return "*"
-    text = re.sub("[A-Za-z]{4,}", lambda word: _abbreviated(field, word[0]), text)
-    return ",".join(_unwrapped(field, term) for term in text.split(","))
+    text = re.sub("[A-Za-z]{4,}", lambda word: _abbreviate_name(field, word[0]), text)
+    return ",".join(_split_wrapping_range(field, term) for term in text.split(","))
 
 
-def _abbreviated(field: Field, word: str) -> str:
+def _abbreviate_name(field: Field, word: str) -> str:
     return word[:3] if any(name.startswith(word.lower()) for name in field.names) else word
 
 
-def _unwrapped(field: Field, term: str) -> str:
+def _split_wrapping_range(field: Field, term: str) -> str:
     """Rewrite a range that wraps around: `22-6` becomes `22-23,0-6`."""
     found = _RANGE.fullmatch(term)
     if found is None:
         return term
-    first, last = _number(field, found["first"]), _number(field, found["last"])
+    first, last = _parse_value(field, found["first"]), _parse_value(field, found["last"])
     if first is None or last is None or first <= last:
         return term
     values = [*range(first, field.cycle.stop), *range(field.cycle.start, last + 1)]
-    return _listed(values[:: int(found["step"] or 1)])
+    return _format_values(values[:: int(found["step"] or 1)])
 
 
-def _number(field: Field, text: str) -> int | None:
+def _parse_value(field: Field, text: str) -> int | None:
     """The value of a number or a name; None if the field has no such value."""
     if text.isdecimal():
         return int(text) if int(text) in field.cycle or (field is _WEEKDAY and int(text) == 7) else None
     return {name[:3]: value for name, value in zip(field.names, field.cycle, strict=False)}.get(text.lower())
 
 
-def _listed(values: list[int]) -> str:
+def _format_values(values: list[int]) -> str:
     """Write values as a field, with a range for each run of consecutive ones."""
     runs = ([value for _, value in run] for _, run in groupby(enumerate(values), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def _suggestions(line: str) -> Iterator[str]:
+def _suggest_fixes(line: str) -> Iterator[str]:
     """Suggest what to write instead if the line uses another scheduler's syntax."""
     parts = line.split()
     if line.lower().startswith("@every"):
@@ -123,12 +123,12 @@ def _suggestions(line: str) -> Iterator[str]:
     elif line.lower() == "@reboot":
         yield "A schedule cannot run at startup: enqueue the task from the script that starts or deploys your project"
     elif len(parts) > len(_FIELDS):
-        yield from _shorter_lines(parts)
+        yield from _suggest_five_fields(parts)
     elif any(re.match(r"H\b", part, re.IGNORECASE) for part in parts):
         yield "Write a number in place of H, and use jitter to spread the load, as in cron('0 * * * *', jitter=600)"
 
 
-def _shorter_lines(parts: list[str]) -> Iterator[str]:
+def _suggest_five_fields(parts: list[str]) -> Iterator[str]:
     """Suggest five-field lines. Other schedulers put seconds before the five fields, or a year or command after."""
     if (seconds := re.fullmatch(r"\*|[*0]/([0-9]+)", parts[0])) and {*parts[1:]} <= {"*", "?"}:
         yield f"If the first field is for seconds, use every(seconds={seconds[1] or 1})"
@@ -138,24 +138,24 @@ def _shorter_lines(parts: list[str]) -> Iterator[str]:
         readings["it ends with a year or a command"] = parts[:5]
     for condition, five in readings.items():
         with suppress(ValueError):  # this guess does not give a valid line, so do not suggest it
-            yield f"If {condition}, write {cron_line(_rewritten(five))!r}"
+            yield f"If {condition}, write {validate_cron_line(_normalize_fields(five))!r}"
     if "?" in parts:
         yield "Monday is day 1 of the week here, and day 2 in Quartz and AWS"
 
 
-def warnings_of(line: str) -> list[str]:
+def cron_warnings(line: str) -> list[str]:
     """Return warnings that explain a valid line, if it probably does not do what its author expects."""
-    parts = cron_line(line).split()
+    parts = validate_cron_line(line).split()
     parsed = CronSim(" ".join(parts), BEGINNING)
     found = [
-        *(_long_step(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
-        _every_minute(parts, parsed),
-        _either_day(parts, parsed),
+        *(_long_step_warning(field, part, parsed) for field, part in zip(_FIELDS, parts, strict=True)),
+        _every_minute_warning(parts, parsed),
+        _either_day_warning(parts, parsed),
     ]
     return [f"The cron line {line!r} {meaning}." for meaning in found if meaning]
 
 
-def _long_step(field: Field, text: str, parsed: CronSim) -> str:
+def _long_step_warning(field: Field, text: str, parsed: CronSim) -> str:
     """Warn about a step that is long enough to give uneven gaps.
 
     Counting restarts in each cycle. For minutes, `*/7` still gives almost equal gaps, but `*/45` does not.
@@ -172,7 +172,7 @@ def _long_step(field: Field, text: str, parsed: CronSim) -> str:
     return f"runs when the {field.label} is {values}, not every {step} {field.unit or 'months'}{remedy}"
 
 
-def _every_minute(parts: list[str], parsed: CronSim) -> str:
+def _every_minute_warning(parts: list[str], parsed: CronSim) -> str:
     """Warn about a line like `* 3 * * *`. With a range of hours, as in `* 9-17 * * *`, it is usually intended."""
     if parts[0] != "*" or any((hour + 1) % 24 in parsed.hours for hour in parsed.hours):
         return ""
@@ -180,12 +180,12 @@ def _every_minute(parts: list[str], parsed: CronSim) -> str:
     return f"runs every minute of the hours that it selects. To run once in each of them, write {once!r}"
 
 
-def _either_day(parts: list[str], parsed: CronSim) -> str:
+def _either_day_warning(parts: list[str], parsed: CronSim) -> str:
     minute, hour, day, month, weekday = parts
     if day.startswith("*") or weekday.startswith("*"):
         return ""
     meaning = f"runs when the day of month is {day}, and also whenever the day of week is {weekday}"
     week = next((week for week in range(1, 5) if parsed.days == {*range(7 * week - 6, 7 * week + 1)}), None)
-    if week is None or _number(_WEEKDAY, weekday) is None:
+    if week is None or _parse_value(_WEEKDAY, weekday) is None:
         return f"{meaning}. To require both, set one of them to * and check it in the function"
     return f"{meaning}. To require both, write '{minute} {hour} * {month} {weekday}#{week}'"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.database.sql import Execute, array
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload, rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY, check_text
 from django_dhara.errors import DharaError, PayloadError, ScheduleError
@@ -51,7 +51,9 @@ class Definition(NamedTuple):
     jitter_seconds: float
 
 
-def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, max_bytes: int = 1_000_000) -> Definition:
+def build_definition(
+    name: str, source: str, recurrence: Recurrence, call: Call, *, max_bytes: int = 1_000_000
+) -> Definition:
     """The definition of a schedule that enqueues `call`.
 
     Raises:
@@ -70,12 +72,12 @@ def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, ma
         source,
         call.task.module_path,
         payload.encode(call.args, call.kwargs, max_bytes=max_bytes).text,
-        json.dumps(_options(call.task), sort_keys=True),
+        json.dumps(_overridden_options(call.task), sort_keys=True),
         recurrence.line,
         None if interval is None else interval.total_seconds(),
         recurrence.tz,
-        None if recurrence.start is None else utc(recurrence.start),
-        None if recurrence.end is None else utc(recurrence.end),
+        None if recurrence.start is None else to_utc(recurrence.start),
+        None if recurrence.end is None else to_utc(recurrence.end),
         recurrence.missed,
         recurrence.overlaps,
         recurrence.jitter.total_seconds(),
@@ -86,7 +88,7 @@ def definition(name: str, source: str, recurrence: Recurrence, call: Call, *, ma
 OPTIONS = ("queue_name", "priority", "max_attempts", "timeout", "metadata", *rare_options.NAMES)
 
 
-def _options(task: DjangoTask) -> dict[str, Any]:
+def _overridden_options(task: DjangoTask) -> dict[str, Any]:
     """Return the options that differ from the function's own. The rest are not stored, so they follow the code."""
     own = registry.known(task.module_path)
     _check_repeatable(task)
@@ -109,7 +111,7 @@ def _check_repeatable(task: DjangoTask) -> None:
         raise ScheduleError(f"a schedule starts a new task for each slot: leave out {' and '.join(names)}.")
 
 
-def options_of(stored: Mapping[str, Any]) -> dict[str, Any]:
+def decode_task_options(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the column `options` of a schedule to arguments for `Task.using`."""
     options = {**stored}
     if isinstance(metadata := options.get("metadata"), dict) and isinstance(metadata.get(OPTIONS_KEY), dict):
@@ -119,7 +121,7 @@ def options_of(stored: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
-def recurrence_of(row: models.Schedule | Definition | DueSchedule) -> Recurrence:
+def load_recurrence(row: models.Schedule | Definition | DueSchedule) -> Recurrence:
     """The recurrence of a stored schedule.
 
     Raises:
@@ -137,17 +139,17 @@ def recurrence_of(row: models.Schedule | Definition | DueSchedule) -> Recurrence
     )
 
 
-def declared(backend: str) -> dict[str, Definition]:
+def declared_schedules(backend: str) -> dict[str, Definition]:
     """The schedules that the code declares for a backend, by name. It imports nothing."""
-    return {name: declared_definition(task, each) for name, (task, each) in _in_code(backend).items()}
+    return {name: declared_definition(task, each) for name, (task, each) in _schedules_in_code(backend).items()}
 
 
 def is_declared(backend: str, name: str) -> bool:
     """Whether the code declares a schedule with this name. It imports nothing, and does not check the schedule."""
-    return name in _in_code(backend)
+    return name in _schedules_in_code(backend)
 
 
-def _in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
+def _schedules_in_code(backend: str) -> dict[str, tuple[Task, Recurrence]]:
     tasks = registry.with_schedules(backend)
     return {declared_name(task.module_path, each): (task, each) for task in tasks for each in task.schedule}
 
@@ -158,29 +160,30 @@ def declared_definition(task: Task, recurrence: Recurrence) -> Definition:
     Raises:
         DharaError, InvalidTask: it cannot be stored.
     """
-    plain = Recurrence(**{name: getattr(recurrence, name) for name in _WITHOUT_CALL})
+    plain = Recurrence(**{name: getattr(recurrence, name) for name in _TIMING_FIELDS})
     call = Call(task.using(**recurrence.using) if recurrence.using else task, tuple(recurrence.args), recurrence.kwargs)
-    return definition(declared_name(task.module_path, recurrence), "CODE", plain, call)
+    return build_definition(declared_name(task.module_path, recurrence), "CODE", plain, call)
 
 
-_WITHOUT_CALL = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
+_TIMING_FIELDS = ("line", "interval", "tz", "start", "end", "missed", "overlaps", "jitter")
 
 _NOW = "/* dhara:now */ SELECT statement_timestamp()"
 
 
-def _row(table: str, *columns: str) -> str:
+def _row_sql(table: str, *columns: str) -> str:
     return f"ROW({', '.join(f'{table}.{each}' for each in columns)})"
 
 
-_TIMES = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_seconds")
-_ALL = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMES)
-_SAME_TIMES = f"{_row('old', *_TIMES)} IS NOT DISTINCT FROM {_row('excluded', *_TIMES)}"
+_TIMING_COLUMNS = ("cron", "every_seconds", "time_zone", "starts_at", "ends_at", "jitter_seconds")
+_DEFINITION_COLUMNS = ("source", "function", "payload", "options", "makes_up", "may_overlap", *_TIMING_COLUMNS)
+_SAME_TIMES = f"{_row_sql('old', *_TIMING_COLUMNS)} IS NOT DISTINCT FROM {_row_sql('excluded', *_TIMING_COLUMNS)}"
 
 #: An unchanged schedule is neither written nor locked. If a schedule that a worker could not start is changed, it is
 #: retried immediately.
 _DEFINE = f"""/* dhara:define */
-INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_ALL)}, next_slot, due_at, changed_at)
-SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _ALL)}, given.next_slot, given.due_at,
+INSERT INTO dhara_schedule AS old (backend, name, {", ".join(_DEFINITION_COLUMNS)}, next_slot, due_at, changed_at)
+SELECT %(backend)s::text, given.name, {", ".join(f"given.{each}" for each in _DEFINITION_COLUMNS)},
+    given.next_slot, given.due_at,
        statement_timestamp()
 FROM unnest(%(name)s::text[], %(source)s::text[], %(function)s::text[], %(payload)s::text[]::jsonb[],
             %(options)s::text[]::jsonb[], %(cron)s::text[], %(every_seconds)s::float8[], %(time_zone)s::text[],
@@ -189,10 +192,11 @@ FROM unnest(%(name)s::text[], %(source)s::text[], %(function)s::text[], %(payloa
      AS given(name, source, function, payload, options, cron, every_seconds, time_zone, starts_at, ends_at, makes_up,
               may_overlap, jitter_seconds, next_slot, due_at)
 WHERE NOT EXISTS (SELECT FROM dhara_schedule AS same WHERE same.backend = %(backend)s AND same.name = given.name
-                  AND {_row("same", *_ALL)} IS NOT DISTINCT FROM {_row("given", *_ALL)})
+                  AND {_row_sql("same", *_DEFINITION_COLUMNS)}
+                      IS NOT DISTINCT FROM {_row_sql("given", *_DEFINITION_COLUMNS)})
 ORDER BY given.name
 ON CONFLICT (backend, name) DO UPDATE
-SET {", ".join(f"{each} = excluded.{each}" for each in _ALL)},
+SET {", ".join(f"{each} = excluded.{each}" for each in _DEFINITION_COLUMNS)},
     next_slot = CASE WHEN {_SAME_TIMES} THEN old.next_slot ELSE excluded.next_slot END,
     due_at = CASE WHEN {_SAME_TIMES} THEN least(old.due_at, old.next_slot + old.jitter_seconds * interval '1 second')
                   ELSE excluded.due_at END,
@@ -217,19 +221,19 @@ def define(execute: Execute, backend: str, definitions: Sequence[Definition], *,
         return
     [[now]] = execute(_NOW, {})
     columns = dict(zip(Definition._fields, map(array, zip(*definitions, strict=True)), strict=True))
-    slots = [_next(each, utc(now)) for each in definitions]
+    slots = [_next_slot_times(each, to_utc(now)) for each in definitions]
     next_slot, due_at = (array(column) for column in zip(*slots, strict=True))
     execute(_DEFINE, {"backend": backend, **columns, "next_slot": next_slot, "due_at": due_at})
     names, source = [each.name for each in definitions], definitions[0].source
     for name, other in execute(_OTHER_SOURCE, {"backend": backend, "name": names, "source": source}):
         raise ScheduleError(f"a schedule named {name!r} already exists (source: {other.lower()}): use another name.")
     if source == "PROGRAM":
-        owners.record(execute, backend, names, by_api=by_api)
+        owners.record_owner(execute, backend, names, by_api=by_api)
 
 
-def _next(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
+def _next_slot_times(given: Definition, now: datetime) -> tuple[datetime | None, datetime | None]:
     """Return the schedule's next slot and its start time, which includes jitter."""
-    return next_slot_and_start(recurrence_of(given), given.name, now)
+    return next_slot_and_start(load_recurrence(given), given.name, now)
 
 
 def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tuple[datetime | None, datetime | None]:
@@ -238,7 +242,7 @@ def next_slot_and_start(recurrence: Recurrence, name: str, now: datetime) -> tup
     return slot, None if slot is None else slot + recurrence.delay(name, slot)
 
 
-_END = """/* dhara:end_schedules */
+_DELETE_UNDECLARED = """/* dhara:end_schedules */
 WITH ended AS (
     DELETE FROM dhara_schedule
     WHERE backend = %(backend)s AND source = 'CODE' AND function = ANY (%(function)s) AND name <> ALL (%(name)s)
@@ -257,14 +261,14 @@ def write_declared(execute: Execute, backend: str) -> None:
     Raises:
         ScheduleError: some schedules cannot be stored. All others were written.
     """
-    in_code, definitions, problems = _in_code(backend), [], []
+    in_code, definitions, problems = _schedules_in_code(backend), [], []
     for name, (task, recurrence) in in_code.items():
         try:
             definitions.append(declared_definition(task, recurrence))
         except (DharaError, InvalidTask) as error:
             problems.append(f"{name:.300}: {error}")
     owners.free_names(execute, backend, [each.name for each in definitions])
-    renames.follow(execute, backend)
+    renames.apply_renames(execute, backend)
     try:
         define(execute, backend, definitions)
     except ScheduleError as error:
@@ -272,6 +276,6 @@ def write_declared(execute: Execute, backend: str) -> None:
     # A rejected schedule keeps its existing row.
     # Unprintable names are left out, because PostgreSQL may be unable to store them.
     kept = [*(each.name for each in definitions), *filter(str.isprintable, in_code)]
-    execute(_END, {"backend": backend, "function": registry.imported(backend), "name": kept})
+    execute(_DELETE_UNDECLARED, {"backend": backend, "function": registry.imported(backend), "name": kept})
     if problems:
         raise ScheduleError(" ".join(problems))

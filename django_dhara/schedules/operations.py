@@ -14,10 +14,10 @@ from django.db import transaction
 
 from django_dhara.database import sql
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.define import define, definition
+from django_dhara.schedules.define import build_definition, define
 from django_dhara.schedules.options import Times, cron, every, to_recurrence
 from django_dhara.tasks import Call
-from django_dhara.tasks.backends import backend_of, our_backend, wake_at_commit
+from django_dhara.tasks.backends import backend_of, get_dhara_backend, wake_at_commit
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def set(name: str, when: Times, call: Call) -> models.Schedule:  # noqa: A001 - 
         raise ScheduleError(f"schedule {name!r}: its call must be created with task.bind(...), not {call!r}.")
     backend: DharaBackend = backend_of(call.task)
     backend.validate_task(call.task)
-    wanted = definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
+    wanted = build_definition(name, "PROGRAM", when, call, max_bytes=backend.settings.max_payload_bytes)
     with transaction.atomic(using=backend.settings.database):
         define(sql.on(backend.settings.database), backend.alias, [wanted])
     for warning in when.warnings():
@@ -64,22 +64,22 @@ def get(name: str, *, backend: str = "default") -> models.Schedule:
     """
     from django_dhara.models import Schedule
 
-    return Schedule.objects.using(_ours(backend).settings.database).get(backend=backend, name=name)
+    return Schedule.objects.using(_get_backend(backend).settings.database).get(backend=backend, name=name)
 
 
 def remove(name: str, *, backend: str = "default") -> bool:
     """Remove a schedule. Its tasks are kept. Returns False if there is no such schedule."""
-    return _changed("remove", name, backend)
+    return _apply_change("remove", name, backend)
 
 
 def pause(name: str, *, backend: str = "default") -> bool:
     """Pause a schedule until `resume()`. Returns False if it does not exist or is already paused."""
-    return _changed("pause", name, backend)
+    return _apply_change("pause", name, backend)
 
 
 def resume(name: str, *, backend: str = "default") -> bool:
     """Resume a schedule with the first slot from now. Returns False if it does not exist or is not paused."""
-    return _changed("resume", name, backend)
+    return _apply_change("resume", name, backend)
 
 
 def run_now(name: str, *, backend: str = "default") -> str | None:
@@ -91,24 +91,24 @@ def run_now(name: str, *, backend: str = "default") -> str | None:
     """
     from django_dhara.schedules import change
 
-    ours = _ours(backend)
+    ours = _get_backend(backend)
     database = ours.settings.database
     with transaction.atomic(using=database):
-        task = change.run_now(sql.on(database), backend, ours.settings, _id(name, ours))
+        task = change.run_now(sql.on(database), backend, ours.settings, _get_schedule_id(name, ours))
     if task is None:
         return None
     wake_at_commit(database, backend, task.queue)
     return str(task.id)
 
 
-def _changed(verb: str, name: str, alias: str) -> bool:
+def _apply_change(verb: str, name: str, alias: str) -> bool:
     from django_dhara.schedules import change
 
-    backend = _ours(alias)
-    return bool(getattr(change, verb)(sql.on(backend.settings.database), _id(name, backend)))
+    backend = _get_backend(alias)
+    return bool(getattr(change, verb)(sql.on(backend.settings.database), _get_schedule_id(name, backend)))
 
 
-def _id(name: str, backend: DharaBackend) -> int:
+def _get_schedule_id(name: str, backend: DharaBackend) -> int:
     """Return the schedule's id, or 0 if it does not exist. No row has the id 0."""
     from django_dhara.models import Schedule
 
@@ -116,5 +116,5 @@ def _id(name: str, backend: DharaBackend) -> int:
     return rows.values_list("id", flat=True).first() or 0
 
 
-def _ours(alias: str) -> DharaBackend:
-    return our_backend(alias)
+def _get_backend(alias: str) -> DharaBackend:
+    return get_dhara_backend(alias)

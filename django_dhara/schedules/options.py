@@ -15,18 +15,18 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django.conf import settings
 
-from django_dhara.conf import shown
-from django_dhara.database.times import utc
+from django_dhara.conf import short_repr
+from django_dhara.database.times import to_utc
 from django_dhara.durations import to_seconds, to_timedelta
 from django_dhara.errors import ScheduleError
-from django_dhara.schedules.cron_syntax import read_line, warnings_of
+from django_dhara.schedules.cron_syntax import cron_warnings, parse_cron_line
 from django_dhara.schedules.times import Cron, Interval, Timing
 
 #: The named values of `missed`, and how many missed slots each one runs.
 MISSED = {"none": 0, "latest": 1, "all": 1000}
 #: With `missed="none"`, a slot still runs if it is no later than this, for example because workers were restarting.
 GRACE_PERIOD = timedelta(seconds=60)
-SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=36_500)
+MIN_INTERVAL, MAX_INTERVAL = timedelta(seconds=1), timedelta(days=36_500)
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 
 
@@ -60,12 +60,12 @@ class Recurrence:
     @property
     def _timing(self) -> Timing:
         if self.interval is not None:
-            return Interval(self.interval, _aware(self.start) or _EPOCH)
-        return _cron(self.line, zone(self.tz))
+            return Interval(self.interval, _utc_or_none(self.start) or _EPOCH)
+        return _cached_cron(self.line, get_time_zone(self.tz))
 
     def after(self, moment: datetime) -> datetime | None:
         """The first slot after `moment`, or None if there is none."""
-        moment, start, end = utc(moment), _aware(self.start), _aware(self.end)
+        moment, start, end = to_utc(moment), _utc_or_none(self.start), _utc_or_none(self.end)
         slot = self._timing.after(moment if start is None else max(moment, start - _MICROSECOND))
         return None if slot is None or (end is not None and slot > end) else slot
 
@@ -74,7 +74,7 @@ class Recurrence:
         second = self.after(first)
         slots = [first]
         if second is not None and second <= now:
-            until = min(now, _aware(self.end) or now)
+            until = min(now, _utc_or_none(self.end) or now)
             slots = self._timing.newest(first - _MICROSECOND, until, max(self.missed, 1))
         return slots if self.missed else [slot for slot in slots if now - slot <= GRACE_PERIOD + self.jitter]
 
@@ -87,7 +87,7 @@ class Recurrence:
 
     def warnings(self) -> list[str]:
         """Return warnings that explain the cron line, if it probably does not do what its author expects."""
-        return warnings_of(self.line) if self.line else []
+        return cron_warnings(self.line) if self.line else []
 
     def delay(self, name: str, slot: datetime) -> timedelta:
         """Return the jitter for a slot of the schedule `name`. Every process computes the same value."""
@@ -136,13 +136,13 @@ def cron(line: str, *, tz: str | tzinfo | None = "", **options: Unpack[Options])
     if not isinstance(line, str):
         raise ScheduleError(f"cron needs a line such as '0 3 * * *', not {line!r}.")
     try:
-        stored, own_zone = read_line(line)
+        stored, own_zone = parse_cron_line(line)
     except ValueError as error:
         raise ScheduleError(f"{error}.") from None
     zones = {_zone_name(tz), _zone_name(own_zone)} - {""}
     if len(zones) > 1:
         raise ScheduleError(f"the time zone in {line!r} conflicts with tz={tz!r}: give only one of them.")
-    return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_checked(**options))
+    return _build_recurrence(line=stored, tz=next(iter(zones), ""), **_clean_options(**options))
 
 
 def every(
@@ -170,14 +170,14 @@ def every(
         length = None if base is None else base + timedelta(**parts)
     except (TypeError, ValueError, OverflowError):
         length = None
-    if length is None or not SHORTEST <= length <= LONGEST:
+    if length is None or not MIN_INTERVAL <= length <= MAX_INTERVAL:
         given = [] if interval is None else [repr(interval)]
         given += [f"{name}={value!r}" for name, value in parts.items() if value != 0]
         raise ScheduleError(
-            f"every needs an interval between a second and {LONGEST.days} days, such as every(minutes=5), not "
+            f"every needs an interval between a second and {MAX_INTERVAL.days} days, such as every(minutes=5), not "
             f"every({', '.join(given)})."
         )
-    return _build_recurrence(interval=length, **_checked(**options))
+    return _build_recurrence(interval=length, **_clean_options(**options))
 
 
 def to_recurrence(times: object) -> Recurrence:
@@ -198,16 +198,16 @@ def to_recurrence(times: object) -> Recurrence:
 
 
 def _build_recurrence(**named: Any) -> Recurrence:
-    made = Recurrence(**named)
-    if made.jitter and made.missed <= 1:
-        _check_jitter(made)
-    return made
+    recurrence = Recurrence(**named)
+    if recurrence.jitter and recurrence.missed <= 1:
+        _check_jitter(recurrence)
+    return recurrence
 
 
 def _check_jitter(made: Recurrence) -> None:
     """Reject a jitter that could delay a slot until the next one is due, because it would then count as missed."""
     slots = pairwise(islice(made.upcoming(datetime(2000, 1, 1, tzinfo=UTC)), 50))
-    shortest = min((later - slot for slot, later in slots), default=LONGEST)
+    shortest = min((later - slot for slot, later in slots), default=MAX_INTERVAL)
     if made.jitter >= shortest:
         jitter, apart = made.jitter.total_seconds(), shortest.total_seconds()
         raise ScheduleError(
@@ -216,7 +216,7 @@ def _check_jitter(made: Recurrence) -> None:
         )
 
 
-def _checked(
+def _clean_options(
     *,
     start: datetime | None = None,
     end: datetime | None = None,
@@ -234,17 +234,17 @@ def _checked(
     if kwargs is not None and not isinstance(kwargs, Mapping):
         raise ScheduleError(f"kwargs must be a dictionary, not {kwargs!r}.")
     return {
-        **_span(start, end),
-        "missed": _missed(missed),
-        "overlaps": _overlaps(overlap, missed),
-        "jitter": _jitter(jitter),
+        **_clean_start_and_end(start, end),
+        "missed": _clean_missed(missed),
+        "overlaps": _clean_overlap(overlap, missed),
+        "jitter": _clean_jitter(jitter),
         "name": name,
         "args": tuple(args),
         "kwargs": dict(kwargs or {}),
     }
 
 
-def _missed(missed: str | int) -> int:
+def _clean_missed(missed: str | int) -> int:
     count = MISSED.get(missed) if isinstance(missed, str) else missed
     if not isinstance(count, int) or isinstance(count, bool) or not 0 <= count <= MISSED["all"]:
         raise ScheduleError(
@@ -253,8 +253,8 @@ def _missed(missed: str | int) -> int:
     return count
 
 
-def _overlaps(overlap: str | None, missed: str | int) -> bool:
-    several = _missed(missed) > 1
+def _clean_overlap(overlap: str | None, missed: str | int) -> bool:
+    several = _clean_missed(missed) > 1
     if overlap not in (None, "skip", "allow"):
         raise ScheduleError(f"overlap must be 'skip' or 'allow', not {overlap!r}.")
     if overlap == "skip" and several:
@@ -262,18 +262,18 @@ def _overlaps(overlap: str | None, missed: str | int) -> bool:
     return overlap == "allow" or several
 
 
-def _jitter(jitter: object) -> timedelta:
+def _clean_jitter(jitter: object) -> timedelta:
     seconds = to_seconds(jitter)
     if not 0 <= seconds <= 86_400:
         raise ScheduleError(f"jitter must be a timedelta or seconds, between 0 and 86400, not {jitter!r}.")
     return timedelta(seconds=seconds)
 
 
-def _span(start: Any, end: Any) -> dict[str, datetime | None]:
+def _clean_start_and_end(start: Any, end: Any) -> dict[str, datetime | None]:
     for label, when in (("start", start), ("end", end)):
         if when is not None and (not isinstance(when, datetime) or not 1900 < when.year < 9000):
             raise ScheduleError(f"{label} must be a datetime between the years 1901 and 8999, not {when!r}.")
-    if start is not None and end is not None and utc(end) < utc(start):
+    if start is not None and end is not None and to_utc(end) < to_utc(start):
         raise ScheduleError(f"end must not be before start: {end} is before {start}.")
     return {"start": start, "end": end}
 
@@ -283,14 +283,14 @@ def _zone_name(tz: object) -> str:
     if not isinstance(tz, str | tzinfo | None):
         raise ScheduleError(f"tz must be the name of a time zone, such as 'Europe/Berlin', not {tz!r}.")
     name = getattr(tz, "key", None) or str(tz or "").strip()
-    return name and str(zone(name))
+    return name and str(get_time_zone(name))
 
 
-def _aware(when: datetime | None) -> datetime | None:
-    return None if when is None else utc(when)
+def _utc_or_none(when: datetime | None) -> datetime | None:
+    return None if when is None else to_utc(when)
 
 
-def zone(name: str) -> tzinfo:
+def get_time_zone(name: str) -> tzinfo:
     """Return the time zone with this name, ignoring case. An empty name means the TIME_ZONE setting.
 
     Raises:
@@ -300,7 +300,9 @@ def zone(name: str) -> tzinfo:
         return ZoneInfo(name or settings.TIME_ZONE)
     if known := _zone_names().get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(known)
-    raise ScheduleError(f"there is no time zone {shown(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}")
+    raise ScheduleError(
+        f"there is no time zone {short_repr(name)}; use a name such as 'Europe/Berlin'.{_offset_hint(name)}"
+    )
 
 
 @cache
@@ -323,5 +325,5 @@ def _offset_hint(name: str) -> str:
 
 
 @lru_cache(maxsize=10_000)
-def _cron(line: str, where: tzinfo) -> Cron:
+def _cached_cron(line: str, where: tzinfo) -> Cron:
     return Cron(line, where)

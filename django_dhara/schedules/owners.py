@@ -22,7 +22,7 @@ UPDATE dhara_schedule SET by_api = %(by_api)s WHERE {_NAMED} AND (by_api IS NULL
 """
 
 
-def record(execute: Execute, backend: str, names: Sequence[str], *, by_api: bool) -> None:
+def record_owner(execute: Execute, backend: str, names: Sequence[str], *, by_api: bool) -> None:
     """Record who has written these schedules. Call it in the transaction that wrote them."""
     if execute(_HAS_COLUMN, {}):
         execute(_RECORD, {"backend": backend, "name": list(names), "by_api": by_api})

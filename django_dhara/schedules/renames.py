@@ -77,7 +77,7 @@ def declared_name(function: str, recurrence: Recurrence) -> str:
     return f"{function} {recurrence.name}".strip()
 
 
-def follow(execute: Execute, backend: str) -> set[str]:
+def apply_renames(execute: Execute, backend: str) -> set[str]:
     """Rename, merge or delete the schedules that are stored under a function's alias. This never waits for a lock.
 
     Returns:
@@ -88,7 +88,7 @@ def follow(execute: Execute, backend: str) -> set[str]:
         task = registry.known(alias)
         if task is None or task.module_path == alias:  # another function has taken this name since
             continue
-        names = {declared_name(alias, each): declared_name(task.module_path, each) for each in _schedules(task)}
+        names = {declared_name(alias, each): declared_name(task.module_path, each) for each in _get_schedules(task)}
         given = {"id": id_, "backend": backend, "name": names.get(former_name), "function": task.module_path}
         if given["name"] is None or not execute(_RENAME, given):
             execute(_MERGE, given)
@@ -96,14 +96,14 @@ def follow(execute: Execute, backend: str) -> set[str]:
     return found
 
 
-def _schedules(task: object) -> Sequence[Recurrence]:
+def _get_schedules(task: object) -> Sequence[Recurrence]:
     return getattr(task, "schedule", None) or ()
 
 
-def without_former(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
+def exclude_renamed(execute: Execute, backend: str, due: list[DueSchedule]) -> list[DueSchedule]:
     """Apply renames before slots are started. Returns the due schedules that no rename can have affected."""
     tasks = {schedule: task for schedule in due if (task := registry.known(schedule.function))}
     if not any(getattr(task, "aliases", None) for task in tasks.values()):
         return due
-    renamed = follow(execute, backend)
+    renamed = apply_renames(execute, backend)
     return [schedule for schedule, task in tasks.items() if task.module_path not in renamed]

@@ -21,7 +21,7 @@ class TaskSlot(NamedTuple):
     previous: datetime | None
 
 
-def with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
+def dump_metadata_with_slot(metadata: Mapping[str, Any] | None, slot: TaskSlot) -> str:
     """A task's metadata with its slot, as JSON text."""
     return json.dumps({**(metadata or {}), **as_metadata(slot)})
 
@@ -31,7 +31,7 @@ def as_metadata(slot: TaskSlot) -> dict[str, Any]:
     return {SLOT_KEY: {"schedule": slot.schedule, "slot": slot.slot.isoformat(), "previous": previous}}
 
 
-def slot_of(metadata: Any) -> TaskSlot | None:
+def parse_slot(metadata: Any) -> TaskSlot | None:
     """Return the slot stored in this metadata, or None if the task is not from a schedule or the value is invalid."""
     stored = metadata.get(SLOT_KEY) if isinstance(metadata, dict) else None
     if not isinstance(stored, dict):

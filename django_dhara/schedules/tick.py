@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from django_dhara.compat import DjangoTask, InvalidTask
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute, array
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.encoding import payload
-from django_dhara.lifecycle.insert import CALLS, NewTask, columns, insert_from
+from django_dhara.lifecycle.insert import CALLS, NewTask, column_parameters, insert_from_sql
 from django_dhara.results import missing_task
-from django_dhara.schedules.define import Definition, next_slot_and_start, options_of, recurrence_of
+from django_dhara.schedules.define import Definition, decode_task_options, load_recurrence, next_slot_and_start
 from django_dhara.schedules.slots import TaskSlot, as_metadata
 from django_dhara.tasks import registry
 from django_dhara.tasks import rows as task_rows
@@ -50,15 +50,15 @@ class DueSchedule(NamedTuple):
 
 
 _HAS_TABLE = "/* dhara:has_schedules */ SELECT to_regclass('dhara_slot') IS NOT NULL"
-_IS_MINE = "backend = %(backend)s AND paused_at IS NULL AND function <> ALL (%(unknown)s::text[])"
+_IS_ELIGIBLE = "backend = %(backend)s AND paused_at IS NULL AND function <> ALL (%(unknown)s::text[])"
 _NEXT = f"""/* dhara:next_slot */
-SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_MINE} AND due_at IS NOT NULL
+SELECT statement_timestamp(), (SELECT due_at FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at IS NOT NULL
                                ORDER BY due_at LIMIT 1)
 """
 #: In random order, so that concurrent workers pick different schedules.
 _DUE = f"""/* dhara:due_schedules */
 SELECT {", ".join(DueSchedule._fields).replace("payload, options", "payload::text, options::text")}
-FROM dhara_schedule WHERE {_IS_MINE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
+FROM dhara_schedule WHERE {_IS_ELIGIBLE} AND due_at <= %(now)s ORDER BY random() LIMIT %(limit)s
 """
 
 
@@ -78,7 +78,7 @@ def next_due_time(execute: Execute, backend: str, unknown: Collection[str] = ())
     return now, due_at
 
 
-def due(
+def due_schedules(
     execute: Execute, backend: str, now: datetime, *, limit: int, unknown: Collection[str] = ()
 ) -> list[DueSchedule]:
     """Return schedules that are due at `now`."""
@@ -91,7 +91,7 @@ def due(
 MAX_RETRY_DELAY = timedelta(hours=1)
 
 
-class Started(NamedTuple):
+class StartedTask(NamedTuple):
     """A task that a schedule has started."""
 
     id: Any
@@ -116,7 +116,7 @@ _TAKE_KEYS = twins.TAKE_KEYS.format(
     condition="task_id IN (SELECT task FROM wanted WHERE starts) AND set_config('lock_timeout', '5ms', true) <> ''"
 )
 _LOCK_TIMEOUT = "55P03"
-_INSERT_TASKS = insert_from(f"{CALLS} JOIN taken ON taken.task_id = call.id")
+_INSERT_TASKS = insert_from_sql(f"{CALLS} JOIN taken ON taken.task_id = call.id")
 
 #: - `held`: locks the schedules that have not changed since they were read. A pause changes the revision too.
 #:   `may_start` is true if the previous tasks have ended or overlap is allowed.
@@ -181,11 +181,11 @@ MAX_SINGLE_TRIES = 10
 class TickResult(NamedTuple):
     """The tasks that were started, and whether any schedule advanced. A locked schedule does not advance."""
 
-    started: list[Started]
+    started: list[StartedTask]
     has_moved: bool
 
 
-class _Move(NamedTuple):
+class _SlotPlan(NamedTuple):
     """The planned update of one schedule: its due slots with their tasks, and its next slot."""
 
     schedule: DueSchedule
@@ -201,7 +201,7 @@ class _Move(NamedTuple):
 
 def tick(
     execute: Execute, backend: str, options: Options, now: datetime, schedules: Sequence[DueSchedule]
-) -> list[Started]:
+) -> list[StartedTask]:
     """Take the slots of these schedules that are due at `now`. Returns the tasks that were started."""
     return take_slots(execute, backend, options, now, dict.fromkeys(schedules)).started
 
@@ -214,56 +214,58 @@ def take_slots(
     Args:
         schedules: maps each schedule to the `line` argument for `RowBuilder.build`.
     """
-    moves = [_move(schedule, line, options, utc(now)) for schedule, line in schedules.items()]
-    if (ticked := _try_to_write(execute, backend, moves)) is not None:
+    moves = [_plan_slots(schedule, line, options, to_utc(now)) for schedule, line in schedules.items()]
+    if (ticked := _try_write_slots(execute, backend, moves)) is not None:
         return ticked
     unique = [[move] for move in moves if move.is_unique][:MAX_SINGLE_TRIES] if len(moves) > 1 else []
     groups = [[move for move in moves if not move.is_unique], *unique]
-    done = [ticked for group in groups if (ticked := _try_to_write(execute, backend, group))]
+    done = [ticked for group in groups if (ticked := _try_write_slots(execute, backend, group))]
     return TickResult([task for each in done for task in each.started], any(each.has_moved for each in done))
 
 
-def _move(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _Move:
+def _plan_slots(schedule: DueSchedule, line: str | None, options: Options, now: datetime) -> _SlotPlan:
     try:
-        recurrence, previous, rows = recurrence_of(schedule), schedule.last_slot, {}
-        for slot in recurrence.due(utc(schedule.next_slot), now):
-            rows[slot] = row_of(schedule, TaskSlot(schedule.name, slot, previous), options, line=line)
+        recurrence, previous, rows = load_recurrence(schedule), schedule.last_slot, {}
+        for slot in recurrence.due(to_utc(schedule.next_slot), now):
+            rows[slot] = build_slot_row(schedule, TaskSlot(schedule.name, slot, previous), options, line=line)
             previous = slot
-        return _Move(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
+        return _SlotPlan(schedule, rows, *next_slot_and_start(recurrence, schedule.name, now), now)
     except (ArithmeticError, InvalidTask, LookupError, TypeError, ValueError) as error:
         # Another program wrote an invalid row, or the function has changed. This must not stop the rest of the batch.
         log_lines.SCHEDULE_BROKEN.log_throttled(schedule.id, schedule=schedule.name, reason=error)
-        overdue = (now - utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
+        overdue = (now - to_utc(schedule.next_slot)).total_seconds() - schedule.jitter_seconds
         pause = min(max(1.0, overdue), MAX_RETRY_DELAY.total_seconds())
-        return _Move(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
+        return _SlotPlan(schedule, {}, schedule.next_slot, now + timedelta(seconds=pause), now)
 
 
-def _try_to_write(execute: Execute, backend: str, moves: list[_Move]) -> TickResult | None:
+def _try_write_slots(execute: Execute, backend: str, moves: list[_SlotPlan]) -> TickResult | None:
     """Write the slots. Returns None, and writes nothing, if an open transaction holds one of the unique keys."""
-    keys = {twins.key_of(row) for move in moves for row in move.rows.values() if row.unique}
+    keys = {twins.lookup_key(row) for move in moves for row in move.rows.values() if row.unique}
     known = twins.find(execute, None, list(keys), lock=False) if keys else {}
     try:
-        return _write(execute, backend, [move for move in moves if _extend_existing(execute, move, known)], known)
+        return _write_slots(execute, backend, [move for move in moves if _extend_existing(execute, move, known)], known)
     except Exception as error:
         if keys and getattr(error.__cause__ or error, "sqlstate", None) == _LOCK_TIMEOUT:
             return None
         raise
 
 
-def _extend_existing(execute: Execute, move: _Move, known: dict[bytes, twins.ExistingTask]) -> bool:
+def _extend_existing(execute: Execute, move: _SlotPlan, known: dict[bytes, twins.ExistingTask]) -> bool:
     """If a slot duplicates a waiting task, extend that task's expiry to the slot's. Returns False to retry later."""
     for row in move.rows.values():
-        twin = known.get(row.twin_key or b"")
-        if twin and twin.is_alive and twin.is_waiting and twin.expires:
-            return twins.extend(execute, twin.task, [task_rows.new_task(row)], wait=False)
+        existing = known.get(row.twin_key or b"")
+        if existing and existing.is_alive and existing.is_waiting and existing.expires:
+            return twins.extend_expiry(execute, existing.task, [task_rows.new_task(row)], wait=False)
     return True
 
 
-def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes, twins.ExistingTask]) -> TickResult:
+def _write_slots(
+    execute: Execute, backend: str, moves: list[_SlotPlan], known: dict[bytes, twins.ExistingTask]
+) -> TickResult:
     if not moves:
         return TickResult([], has_moved=False)
     rows = [row for move in moves for row in move.rows.values()]
-    takings = [twins.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
+    assignments = [twins.KeyAssignment(row.twin_key, row.id, 0.0) for row in rows if row.twin_key]
     given: dict[str, list[Any]] = {
         "schedule": [move.schedule.id for move in moves],
         "revision": [move.schedule.revision for move in moves],
@@ -274,43 +276,45 @@ def _write(execute: Execute, backend: str, moves: list[_Move], known: dict[bytes
         "slot": [slot for move in moves for slot in move.rows],
         "is_unique": [row.twin_key is not None for row in rows],
         "is_duplicate": [
-            _is_covered(slot, known.get(row.twin_key or b""), move.now)
+            _is_duplicate_slot(slot, known.get(row.twin_key or b""), move.now)
             for move in moves
             for slot, row in move.rows.items()
         ],
     }
     parameters: dict[str, Any] = {name: array(values) for name, values in given.items()}
-    parameters |= columns([*map(task_rows.new_task, rows)]) | twins.assignment_parameters(takings, known)
+    parameters |= column_parameters([*map(task_rows.new_task, rows)]) | twins.assignment_parameters(assignments, known)
     answer = execute(_TICK, {**parameters, "backend": backend, "parent": None})
-    return TickResult([Started(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
+    return TickResult([StartedTask(*row) for row in answer if row[0] is not None], has_moved=bool(answer))
 
 
-def _is_covered(slot: datetime, twin: twins.ExistingTask | None, now: datetime) -> bool:
+def _is_duplicate_slot(slot: datetime, twin: twins.ExistingTask | None, now: datetime) -> bool:
     """Whether an equal task is waiting, or has started since the slot was due (as happens if the slot was delayed)."""
     if twin is None:
         return False
-    return twin.is_alive or (twin.started_at is not None and slot <= utc(twin.started_at) <= now)
+    return twin.is_alive or (twin.started_at is not None and slot <= to_utc(twin.started_at) <= now)
 
 
-def row_of(schedule: DueSchedule | Definition, slot: TaskSlot, options: Options, *, line: str | None = None) -> Row:
+def build_slot_row(
+    schedule: DueSchedule | Definition, slot: TaskSlot, options: Options, *, line: str | None = None
+) -> Row:
     """Build the row for a slot's task. Options that the schedule does not set come from the function.
 
     Raises:
         InvalidTask, TypeError, ValueError: the stored options or arguments are invalid.
     """
     encoded = payload.Encoded(*payload.decode(schedule.payload), schedule.payload)
-    builder = RowBuilder(_task_of(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
+    builder = RowBuilder(_get_scheduled_task(schedule), options, has_caller=False, own_metadata=as_metadata(slot))
     return builder.build(encoded, line=line)
 
 
 def new_task(schedule: DueSchedule, slot: TaskSlot, options: Options) -> NewTask:
-    """Return the column values of the row that `row_of` builds."""
-    return task_rows.new_task(row_of(schedule, slot, options))
+    """Return the column values of the row that `build_slot_row` builds."""
+    return task_rows.new_task(build_slot_row(schedule, slot, options))
 
 
-def _task_of(schedule: DueSchedule | Definition) -> DjangoTask:
+def _get_scheduled_task(schedule: DueSchedule | Definition) -> DjangoTask:
     task: Any = registry.known(schedule.function) or missing_task(schedule.function)
-    if given := options_of(json.loads(schedule.options)):
+    if given := decode_task_options(json.loads(schedule.options)):
         task = task.using(**given)
         task.get_backend().validate_task(task)
     return without_options(task, one_time_options(task))

@@ -87,7 +87,7 @@ class Cron:
     """
 
     def __init__(self, line: str, zone: tzinfo) -> None:
-        self._line, self._zone = cron_line(line), zone
+        self._line, self._zone = validate_cron_line(line), zone
         minute, hour, *_ = self._line.split()
         self._is_fixed = not minute.startswith("*") and not hour.startswith("*")
         #: Caches the last lookup as (moment, first slot after it). Schedules with the same line and zone share it.
@@ -97,16 +97,16 @@ class Cron:
         since, known = self._known
         if since <= moment < known:
             return known
-        slot = self._after(max(moment, BEGINNING))
+        slot = self._find_next_slot(max(moment, BEGINNING))
         if slot is not None:
             self._known = (moment, slot)
         return slot
 
-    def _after(self, moment: datetime) -> datetime | None:
+    def _find_next_slot(self, moment: datetime) -> datetime | None:
         # Nothing matches between `searched` and `wall`. Remembering this means that a line that matches once in 28
         # years is searched once, not once per period.
         searched = wall = NEVER
-        for period in _periods(self._zone, moment):
+        for period in _periods_from(self._zone, moment):
             past = period.first(self._is_fixed) - SECOND
             if moment >= period.start:
                 past = max(past, period.wall(moment))
@@ -125,7 +125,7 @@ class Cron:
         found: list[datetime] = []
         searched = wall = NEVER
         walls: Iterator[datetime] = iter(())
-        for period in _periods_back(self._zone, until):
+        for period in _periods_until(self._zone, until):
             before = period.wall(min(until.replace(microsecond=0) + SECOND, period.end))
             if not wall < before <= searched:
                 walls = CronSim(self._line, before, reverse=True)
@@ -165,39 +165,39 @@ class Period(NamedTuple):
         return max((wall - self.offset).replace(tzinfo=UTC), self.start)
 
 
-def _periods(zone: tzinfo, moment: datetime) -> Iterator[Period]:
+def _periods_from(zone: tzinfo, moment: datetime) -> Iterator[Period]:
     """Yield the period that contains `moment`, and then all later ones."""
     for year in range(moment.year, END_OF_TIME.year):
-        yield from (period for period in _year(zone, year) if period.end > moment)
+        yield from (period for period in _periods_in_year(zone, year) if period.end > moment)
 
 
-def _periods_back(zone: tzinfo, moment: datetime) -> Iterator[Period]:
+def _periods_until(zone: tzinfo, moment: datetime) -> Iterator[Period]:
     """Yield the period that contains `moment`, and then all earlier ones, newest first."""
     for year in range(moment.year, BEGINNING.year - 1, -1):
-        yield from (period for period in reversed(_year(zone, year)) if period.start <= moment)
+        yield from (period for period in reversed(_periods_in_year(zone, year)) if period.start <= moment)
 
 
 @lru_cache(maxsize=10_000)
-def _year(zone: tzinfo, year: int) -> tuple[Period, ...]:
+def _periods_in_year(zone: tzinfo, year: int) -> tuple[Period, ...]:
     """Split a UTC year into periods at each clock change."""
     starts, end = [datetime(year, 1, 1, tzinfo=UTC)], datetime(year + 1, 1, 1, tzinfo=UTC)
-    while (change := _change(zone, starts[-1], end)) is not None:
+    while (change := _find_clock_change(zone, starts[-1], end)) is not None:
         starts.append(change)
-    return tuple(_period(zone, *each) for each in pairwise([*starts, end]))
+    return tuple(_build_period(zone, *each) for each in pairwise([*starts, end]))
 
 
-def _period(zone: tzinfo, start: datetime, end: datetime) -> Period:
-    before, offset = _offset(zone, start - SECOND), _offset(zone, start)
+def _build_period(zone: tzinfo, start: datetime, end: datetime) -> Period:
+    before, offset = _utc_offset(zone, start - SECOND), _utc_offset(zone, start)
     shown, expected = ((start + each).replace(tzinfo=None) for each in (offset, before))
     return Period(start, end, offset, shown, expected if abs(offset - before) <= LONGEST_CHANGE else shown)
 
 
-def _change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
+def _find_clock_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
     """The first moment after `start`, and before `end`, at which the clock was changed."""
-    offset = _offset(zone, start)
+    offset = _utc_offset(zone, start)
 
     def is_changed(seconds: int) -> bool:
-        return _offset(zone, start + seconds * SECOND) != offset
+        return _utc_offset(zone, start + seconds * SECOND) != offset
 
     while start < end:
         seconds = min(STRIDE, end - start) // SECOND
@@ -207,11 +207,11 @@ def _change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
     return None
 
 
-def _offset(zone: tzinfo, moment: datetime) -> timedelta:
+def _utc_offset(zone: tzinfo, moment: datetime) -> timedelta:
     return moment.astimezone(zone).utcoffset() or timedelta()
 
 
-def cron_line(text: str, *, shown: str = "") -> str:
+def validate_cron_line(text: str, *, shown: str = "") -> str:
     """Return a cron line that cronsim can read.
 
     Args:

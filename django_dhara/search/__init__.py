@@ -9,9 +9,20 @@
 The admin and the API use it. It never imports task functions.
 """
 
-from django_dhara.search.language import FIELDS, TEXT, Field, Problem, Search, SearchError, Term, Value, meant, parse
-from django_dhara.search.results import MAX_COUNTED, CursorError, Found, Page, ScanExtent, count, page, walk
-from django_dhara.search.times import duration, readable
+from django_dhara.search.language import (
+    FIELDS,
+    TEXT,
+    Field,
+    Problem,
+    Search,
+    SearchError,
+    Term,
+    Value,
+    parse,
+    suggest_term,
+)
+from django_dhara.search.results import MAX_COUNTED, CursorError, MatchCount, Page, ScanExtent, count, page, walk
+from django_dhara.search.times import parse_duration_seconds, parse_iso_time
 
 __all__ = [
     "FIELDS",
@@ -19,7 +30,7 @@ __all__ = [
     "TEXT",
     "CursorError",
     "Field",
-    "Found",
+    "MatchCount",
     "Page",
     "Problem",
     "ScanExtent",
@@ -28,10 +39,10 @@ __all__ = [
     "Term",
     "Value",
     "count",
-    "duration",
-    "meant",
     "page",
     "parse",
-    "readable",
+    "parse_duration_seconds",
+    "parse_iso_time",
+    "suggest_term",
     "walk",
 ]

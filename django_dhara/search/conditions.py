@@ -16,11 +16,11 @@ from django.db.models.functions import Coalesce, Now
 from django.db.models.lookups import Exact, GreaterThan, GreaterThanOrEqual, LessThan, LessThanOrEqual
 
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.models import Worker
 from django_dhara.search import language
 from django_dhara.search.language import PAYLOAD, TEXT, Search, Term, is_id
-from django_dhara.search.times import moment
+from django_dhara.search.times import parse_moment
 from django_dhara.states import QUEUED, State
 
 #: The maximum number of workers that one name can match.
@@ -57,72 +57,72 @@ def conditions(search: Search, alias: str, now: datetime) -> Q:
         alias: the database with the workers.
         now: the time that relative times refer to.
     """
-    return reduce(and_, (_condition(term, alias, now) for term in search.terms), Q())
+    return reduce(and_, (_term_condition(term, alias, now) for term in search.terms), Q())
 
 
-def _condition(term: Term, alias: str, now: datetime) -> Q:
-    found = reduce(or_, (_asked(term.field, value, alias, now) for value in term.values))
+def _term_condition(term: Term, alias: str, now: datetime) -> Q:
+    found = reduce(or_, (_value_condition(term.field, value, alias, now) for value in term.values))
     return ~found if term.negated else found
 
 
-def _asked(field: str, value: language.Value, alias: str, now: datetime) -> Q:
+def _value_condition(field: str, value: language.Value, alias: str, now: datetime) -> Q:
     if field in _TIMES:
-        return Q((_TIMES[field], moment(value.text, now)))
+        return Q((_TIMES[field], parse_moment(value.text, now)))
     if field == "is" and value.text in HELD_KINDS:
-        return Q(state=State.HELD) & (HELD_KINDS[value.text] if can_hold(sql.on(alias)) else Q())
+        return Q(state=State.HELD) & (HELD_KINDS[value.text] if supports_held_tasks(sql.on(alias)) else Q())
     if field == "worker":
-        known = Q(worker_id__in=workers(value, alias))
-        return known | _id_begins("worker_id", value.text) if is_id(value.text) else known
+        known = Q(worker_id__in=find_worker_ids(value, alias))
+        return known | _match_id_prefix("worker_id", value.text) if is_id(value.text) else known
     if field.startswith(PAYLOAD):
-        return Q(Exact(_in_payload(field.removeprefix(PAYLOAD).split(".")), Value(value.text)))
-    return _CONDITIONS.get(field, partial(_exactly, field))(value)
+        return Q(Exact(_argument_as_text(field.removeprefix(PAYLOAD).split(".")), Value(value.text)))
+    return _CONDITIONS.get(field, partial(_match_column, field))(value)
 
 
-def _text(value: language.Value) -> Q:
-    if is_word_an_id(value):
-        return _id_begins("id", value.text)
+def _match_word(value: language.Value) -> Q:
+    if looks_like_id(value):
+        return _match_id_prefix("id", value.text)
     return Q(function__icontains=value.text)
 
 
-def _function(value: language.Value) -> Q:
-    return _named("function", value, plain=Q(function=value.text) | Q(function__endswith=f".{value.text}"))
+def _match_function(value: language.Value) -> Q:
+    return _match_name("function", value, plain=Q(function=value.text) | Q(function__endswith=f".{value.text}"))
 
 
-def _error(value: language.Value) -> Q:
-    whether = {"any": Q(error_class__isnull=False), "none": Q(error_class__isnull=True)}
-    return _named("error_class", value, plain=whether.get(value.text, Q(error_class__icontains=value.text)))
+def _match_error(value: language.Value) -> Q:
+    special_values = {"any": Q(error_class__isnull=False), "none": Q(error_class__isnull=True)}
+    return _match_name("error_class", value, plain=special_values.get(value.text, Q(error_class__icontains=value.text)))
 
 
-def _fingerprint(value: language.Value) -> Q:
-    return _named("error_fingerprint", value, plain=Q(error_fingerprint__startswith=value.text))
+def _match_fingerprint(value: language.Value) -> Q:
+    return _match_name("error_fingerprint", value, plain=Q(error_fingerprint__startswith=value.text))
 
 
-def _exactly(column: str, value: language.Value) -> Q:
-    return _named(column, value, plain=Q((column, value.text)))
+def _match_column(column: str, value: language.Value) -> Q:
+    return _match_name(column, value, plain=Q((column, value.text)))
 
 
 #: The condition builder for each field. Other fields are compared with the column of the same name.
 _CONDITIONS: Mapping[str, Callable[[language.Value], Q]] = {
-    TEXT: _text,
+    TEXT: _match_word,
     "state": lambda value: Q(state=value.text.upper()),
     "is": lambda value: _KINDS[value.text],
-    "function": _function,
-    "error": _error,
-    "fingerprint": _fingerprint,
-    "key": partial(_exactly, "idempotency_key"),
-    "priority": lambda value: _within(F("priority"), value.text),
-    "attempts": lambda value: _within(ATTEMPTS, value.text),
-    "id": lambda value: _id_begins("id", value.text),
+    "function": _match_function,
+    "error": _match_error,
+    "fingerprint": _match_fingerprint,
+    "key": partial(_match_column, "idempotency_key"),
+    "priority": lambda value: _match_number(F("priority"), value.text),
+    "attempts": lambda value: _match_number(ATTEMPTS, value.text),
+    "id": lambda value: _match_id_prefix("id", value.text),
     "parent": lambda value: Q(parent_id=UUID(value.text)),
 }
 
 
-def is_word_an_id(value: language.Value) -> bool:
+def looks_like_id(value: language.Value) -> bool:
     """Whether a bare word is the beginning of an id. It must contain a digit, which parts of a path seldom do."""
     return not value.exact and is_id(value.text) and any(map(str.isdigit, value.text))
 
 
-def _named(column: str, value: language.Value, plain: Q) -> Q:
+def _match_name(column: str, value: language.Value, plain: Q) -> Q:
     """Compare a name: exactly if it is quoted, as a pattern if it contains `*`, and with `plain` otherwise."""
     if value.exact:
         return Q((column, value.text))
@@ -133,7 +133,7 @@ def _named(column: str, value: language.Value, plain: Q) -> Q:
     return plain
 
 
-def _within(number: Any, text: str) -> Q:
+def _match_number(number: Any, text: str) -> Q:
     """Build the condition for a numeric value such as 5, >=5 or 1..5."""
     if ".." in text:
         low, high = map(int, text.split(".."))
@@ -148,11 +148,11 @@ def id_range(text: str) -> tuple[UUID, UUID]:
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _id_begins(column: str, text: str) -> Q:
+def _match_id_prefix(column: str, text: str) -> Q:
     return Q((f"{column}__range", id_range(text)))
 
 
-def _in_payload(path: list[str]) -> Coalesce:
+def _argument_as_text(path: list[str]) -> Coalesce:
     """An argument as text: by position if the path begins with a number, and by name otherwise."""
     if path[0] not in ("args", "kwargs"):
         path = ["args" if path[0].isdecimal() else "kwargs", *path]
@@ -161,9 +161,9 @@ def _in_payload(path: list[str]) -> Coalesce:
     return Coalesce(text, Value("", output_field=TextField()))
 
 
-def workers(value: language.Value, alias: str) -> Iterable[UUID]:
+def find_worker_ids(value: language.Value, alias: str) -> Iterable[UUID]:
     """The ids of workers with this name, host or host:pid."""
-    named = _named("name", value, plain=Q(name=value.text)) | _named("host", value, plain=Q(host=value.text))
+    named = _match_name("name", value, plain=Q(name=value.text)) | _match_name("host", value, plain=Q(host=value.text))
     host, _, pid = value.text.rpartition(":")
     if host and pid.isdecimal() and int(pid) < 2**31:
         named |= Q(host=host, pid=int(pid))
@@ -172,4 +172,4 @@ def workers(value: language.Value, alias: str) -> Iterable[UUID]:
     )
 
 
-__all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "id_range", "is_word_an_id", "workers"]
+__all__ = ["ATTEMPTS", "HELD_KINDS", "conditions", "find_worker_ids", "id_range", "looks_like_id"]

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.link_sql import ANY_STATUS, CANCELED, COMPLETED, DEAD, OPEN
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 
 #: The maximum numbers of tasks to read, of links per status to follow from a hub, and of neighbors to count.
 MAX_READ, SAMPLE, MAX_COUNTED = 3_000, 50, 250_000
@@ -84,7 +84,7 @@ CROSS JOIN {_TASK} GROUP BY hub, is_owner, is_part, function, state, awaits
 """
 
 
-def read(alias: str, task: UUID) -> Graph:
+def read_graph(alias: str, task: UUID) -> Graph:
     """Read the flow of a task. If the flow is very large, read only the part nearest to the task.
 
     Raises:
@@ -93,54 +93,54 @@ def read(alias: str, task: UUID) -> Graph:
     execute = sql.on(alias)
     with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
         fan, rows = SAMPLE, execute(_NEAREST, {"id": task, "fan": SAMPLE, "most": MAX_READ})
-        links = _links(execute, rows, fan)
-        if len(rows) < MAX_READ and _hubs(links, fan):  # the sample is incomplete, but the whole flow may fit
+        links = _read_links(execute, rows, fan)
+        if len(rows) < MAX_READ and _find_hubs(links, fan):  # the sample is incomplete, but the whole flow may fit
             whole = execute(_NEAREST, {"id": task, "fan": MAX_READ, "most": MAX_READ})
             if len(whole) < MAX_READ:
-                fan, rows, links = MAX_READ, whole, _links(execute, whole, MAX_READ)
+                fan, rows, links = MAX_READ, whole, _read_links(execute, whole, MAX_READ)
     found = {row[0]: Member(*row) for row in rows}
-    edges = {_edge(*link[:4]) for link in links if link[1] in found}
-    sets = {_edge(*link[:4]).upstream for link in links if link[4]}
+    edges = {_make_edge(*link[:4]) for link in links if link[1] in found}
+    sets = {_make_edge(*link[:4]).upstream for link in links if link[4]}
     sets |= {edge.owner for edge in edges if not found[edge.owner].state}  # and sets that no task waits for any more
     members = {id_: member for id_, member in found.items() if id_ not in sets}
     graph = Graph(members, edges, is_partial=len(rows) >= MAX_READ or len(links) >= 10 * MAX_READ)
-    if hubs := _hubs(links, fan):
+    if hubs := _find_hubs(links, fan):
         _count_others(alias, graph, hubs)
     return graph
 
 
-def _links(execute: sql.Execute, rows: Sequence[Any], fan: int) -> Sequence[Any]:
+def _read_links(execute: sql.Execute, rows: Sequence[Any], fan: int) -> Sequence[Any]:
     return execute(_EDGES, {"ids": sql.array([row[0] for row in rows]), "fan": fan, "most": 10 * MAX_READ})
 
 
-def _hubs(links: Sequence[Any], fan: int) -> set[str]:
+def _find_hubs(links: Sequence[Any], fan: int) -> set[str]:
     return {id_ for id_, count in Counter(link[0] for link in links).items() if count >= fan}
 
 
-def _edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
+def _make_edge(node: str, other: str, is_owner: bool, is_part: bool) -> Edge:
     return Edge(node, other, is_part) if is_owner else Edge(other, node, is_part)
 
 
 def _count_others(alias: str, graph: Graph, hubs: set[str]) -> None:
-    given = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
+    parameters = {"hubs": sql.array(sorted(hubs)), "ids": sql.array(list(graph.members)), "fan": MAX_COUNTED}
     try:
         with sql.time_limit(alias, TIMEOUT_SECONDS, jit="off"):
-            rows = sql.on(alias)(_OTHERS, given)
+            rows = sql.on(alias)(_OTHERS, parameters)
     except sql.TooSlow:
         graph.is_partial = True
         return
-    samples = _samples(graph, hubs)
+    samples = _group_hub_neighbors(graph, hubs)
     # If a sampled task has further links, the tasks that were only counted probably have some too.
-    leading_on = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
+    linked_further = {end for edge in graph.edges if hubs.isdisjoint(edge[:2]) for end in edge[:2]}
     for hub, is_owner, is_part, is_capped, *values in rows:
         member = Member(*values)
         alike = samples.get((hub, is_owner, is_part, member.function), [member.id])
         graph.members[member.id], graph.counted[member.id] = member, min(alike)
-        graph.edges.add(_edge(hub, member.id, is_owner, is_part))
-        graph.is_partial |= is_capped or not leading_on.isdisjoint(alike)
+        graph.edges.add(_make_edge(hub, member.id, is_owner, is_part))
+        graph.is_partial |= is_capped or not linked_further.isdisjoint(alike)
 
 
-def _samples(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
+def _group_hub_neighbors(graph: Graph, hubs: set[str]) -> dict[tuple[str, bool, bool, str], list[str]]:
     """The neighbors of hubs, by hub, side, kind of link and function."""
     found: dict[tuple[str, bool, bool, str], list[str]] = {}
     for upstream, owner, is_part in graph.edges:
@@ -159,7 +159,7 @@ SELECT (SELECT true FROM dhara_link WHERE upstream_id = %(id)s AND kind <> 'WATC
 def is_linked(alias: str, task: UUID) -> bool:
     """Whether a task waits for other tasks, or they wait for it. Always False on a schema without flows."""
     execute = sql.on(alias)
-    return can_hold(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
+    return supports_held_tasks(execute) and bool(execute(_IS_LINKED, {"id": task})[0][0])
 
 
 _OUTSIDE = f"""/* dhara:flow_outside */ {_WALK}
@@ -167,6 +167,6 @@ SELECT true FROM node CROSS JOIN {_TASK} WHERE queue <> ALL (%(queues)s::text[])
 """
 
 
-def is_within(alias: str, task: UUID, queues: Sequence[str]) -> bool:
+def is_within_queues(alias: str, task: UUID, queues: Sequence[str]) -> bool:
     """Whether all tasks of a flow are in these queues. It may read the whole flow, so give it a time limit."""
     return not sql.on(alias)(_OUTSIDE, {"id": task, "fan": None, "queues": sql.array(queues)})

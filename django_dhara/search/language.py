@@ -19,13 +19,13 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.access import redaction
-from django_dhara.search.times import moment
+from django_dhara.search.times import parse_moment
 from django_dhara.states import State
 
 #: Limits for one search: characters, terms, and values per term.
 MAX_LENGTH, MAX_TERMS, MAX_VALUES = 2000, 40, 100
 #: The maximum length of a search after `Search.at`, which replaces `after:2h` with a longer text.
-MAX_KEPT = MAX_LENGTH + 40 * MAX_TERMS
+MAX_STORED_LENGTH = MAX_LENGTH + 40 * MAX_TERMS
 
 #: The field name for bare words.
 TEXT = "text"
@@ -114,12 +114,14 @@ class Search:
         """Return the search with relative times replaced by absolute ones, so that its meaning does not change
         later."""
 
-        def fixed(term: Term) -> Term:
+        def make_absolute(term: Term) -> Term:
             if FIELDS.get(term.field, _WORD).check is not _check_time:
                 return term
-            return replace(term, values=tuple(Value(moment(text, now).isoformat(), exact=True) for text in term.texts))
+            return replace(
+                term, values=tuple(Value(parse_moment(text, now).isoformat(), exact=True) for text in term.texts)
+            )
 
-        return Search(tuple(map(fixed, self.terms)))
+        return Search(tuple(map(make_absolute, self.terms)))
 
 
 class Problem(NamedTuple):
@@ -150,10 +152,10 @@ class SearchError(ValueError):
         for problem in reversed(self.problems):
             end = problem.position + len(problem.word)
             text = text[: problem.position] + problem.instead + text[end:]
-        return text if _is_search(text) else ""
+        return text if _is_valid_search(text) else ""
 
 
-def _is_search(text: str) -> bool:
+def _is_valid_search(text: str) -> bool:
     try:
         parse(text)
     except SearchError:
@@ -178,7 +180,7 @@ class Field(NamedTuple):
     help: object
 
 
-def meant(word: str) -> str:
+def suggest_term(word: str) -> str:
     """Suggest the term that a bare word probably means, such as `state:dead` for `dead`; empty if there is none."""
     lower = word.lower()
     if lower in STATES:
@@ -205,7 +207,7 @@ def _check_choice(field: str, choices: tuple[str, ...]) -> Callable[[Value], Val
         word = _check_text(value).text.lower()
         if word not in choices:
             message = _("“%(word)s” is not a valid value. Choose from: %(choices)s.")
-            near = meant(word) or "".join(f"{field}:{near}" for near in get_close_matches(word, choices, 1))
+            near = suggest_term(word) or "".join(f"{field}:{near}" for near in get_close_matches(word, choices, 1))
             raise _Wrong(message % {"word": value.text, "choices": ", ".join(choices)}, f"{field}:{value.text}", near)
         return Value(word)
 
@@ -224,7 +226,7 @@ def _check_number(value: Value) -> Value:
 
 def _check_time(value: Value) -> Value:
     try:
-        moment(value.text, datetime.now(UTC))
+        parse_moment(value.text, datetime.now(UTC))
     except ValueError:
         message = _("“%s” is not a valid time. Use 2h or 3d (ago), today, 14:00, 2026-11-30 or 2026-11-30T14:00.")
         raise _Wrong(message % value.text) from None
@@ -237,7 +239,7 @@ def _check_id(value: Value) -> Value:
     return Value(value.text.lower())
 
 
-def _check_whole_id(value: Value) -> Value:
+def _check_full_id(value: Value) -> Value:
     try:
         return Value(str(UUID(value.text)))
     except ValueError:
@@ -281,7 +283,7 @@ FIELDS: Mapping[str, Field] = {
     ),
     "key": Field(_check_text, "key:receipt-7", gettext_lazy("the idempotency key")),
     "id": Field(_check_id, "id:018f", gettext_lazy("at least the first four digits of the id")),
-    "parent": Field(_check_whole_id, "parent:018f2c3a-…", gettext_lazy("the id of the task that enqueued it")),
+    "parent": Field(_check_full_id, "parent:018f2c3a-…", gettext_lazy("the id of the task that enqueued it")),
     "backend": Field(_check_text, "backend:default", gettext_lazy("an alias in TASKS")),
     "fingerprint": Field(
         _check_text,
@@ -292,7 +294,7 @@ FIELDS: Mapping[str, Field] = {
         _check_text, "payload.order_id:42", gettext_lazy("an argument by name or position; use dots for nested values")
     ),
 }
-_SINGLE = {"after", "before", "finished_after", "finished_before"}
+_SINGLE_VALUE_FIELDS = {"after", "before", "finished_after", "finished_before"}
 
 
 def parse(text: str, *, is_kept: bool = False) -> Search:
@@ -304,14 +306,14 @@ def parse(text: str, *, is_kept: bool = False) -> Search:
     Raises:
         SearchError: with all problems, in the order of the text.
     """
-    most = MAX_KEPT if is_kept else MAX_LENGTH
+    most = MAX_STORED_LENGTH if is_kept else MAX_LENGTH
     if len(text) > most:
         message = _("A search can have at most %(most)s characters. This one has %(length)s.")
         raise SearchError(text, [Problem(0, "", message % {"most": most, "length": len(text)})])
     terms: list[Term] = []
     problems: list[Problem] = []
-    for word in _words(text):
-        term = _term(word, problems)
+    for word in _split_words(text):
+        term = _parse_term(word, problems)
         if term and term not in terms:
             terms.append(term)
     if len(terms) > MAX_TERMS:
@@ -328,18 +330,18 @@ class _Word(NamedTuple):
     text: str
 
 
-def _words(text: str) -> Iterator[_Word]:
+def _split_words(text: str) -> Iterator[_Word]:
     for match in re.finditer(r'(?:"(?:[^"\\]|\\.)*"?|[^\s"])+', text, re.DOTALL):
         yield _Word(match.start(), match.group())
 
 
-def _term(word: _Word, problems: list[Problem]) -> Term | None:
+def _parse_term(word: _Word, problems: list[Problem]) -> Term | None:
     """Parse a word. If it is not valid, add a problem and return None."""
     negated = word.text.startswith("-")
     try:
-        name, colon, given = _split(word.text[negated:])
-        values = _values(given, most=1 if name in _SINGLE else MAX_VALUES, is_list=bool(colon))
-        check = _field(name).check if colon else _check_word
+        name, colon, given = _split_field(word.text[negated:])
+        values = _parse_values(given, most=1 if name in _SINGLE_VALUE_FIELDS else MAX_VALUES, is_list=bool(colon))
+        check = _get_field(name).check if colon else _check_word
         kept = tuple(check(value) for value in values)
     except _Wrong as wrong:
         instead = word.text.replace(wrong.part, wrong.instead, 1) if wrong.instead else ""
@@ -348,7 +350,7 @@ def _term(word: _Word, problems: list[Problem]) -> Term | None:
     return Term(name or TEXT, tuple(dict.fromkeys(kept)), negated)
 
 
-def _split(text: str) -> tuple[str, str, str]:
+def _split_field(text: str) -> tuple[str, str, str]:
     """Split a word into the field, the colon and the rest. A bare word has no field and no colon."""
     if "\x00" in text:
         raise _Wrong(_("A search cannot contain NUL characters."))
@@ -361,7 +363,7 @@ def _split(text: str) -> tuple[str, str, str]:
     return "", "", text
 
 
-def _field(name: str) -> Field:
+def _get_field(name: str) -> Field:
     if name.startswith(PAYLOAD) and all(name.removeprefix(PAYLOAD).split(".")):
         if redaction.is_redacting():
             raise _Wrong(_("You cannot search by arguments: they are redacted, and the results would reveal them."))
@@ -376,7 +378,7 @@ def _field(name: str) -> Field:
     raise _Wrong(message % {"name": name, "fields": ", ".join(FIELDS)})
 
 
-def _values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
+def _parse_values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
     """Parse the values of a term. In a bare word, commas are ordinary characters."""
     pattern = r'"((?:[^"\\]|\\.)*)"|([^",]+)' if is_list else r'"((?:[^"\\]|\\.)*)"|([^"]+)'
     values: list[Value] = []
@@ -386,10 +388,10 @@ def _values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
         if between != ("," if values else ""):
             break
         quoted, plain = match.groups()
-        values.append(Value(plain) if quoted is None else Value(_unescaped(quoted), exact=True))
+        values.append(Value(plain) if quoted is None else Value(_unescape(quoted), exact=True))
         end = match.end()
     if end < len(text) or not values:
-        raise _malformed(text, is_word=not is_list)
+        raise _syntax_error(text, is_word=not is_list)
     if len(values) > most:
         raise _Wrong(
             ngettext("This field takes only one value.", "This field takes at most %(most)s values.", most)
@@ -398,11 +400,11 @@ def _values(text: str, most: int, *, is_list: bool) -> tuple[Value, ...]:
     return tuple(values)
 
 
-def _unescaped(quoted: str) -> str:
+def _unescape(quoted: str) -> str:
     return re.sub(r"\\(.)", r"\1", quoted, flags=re.DOTALL)
 
 
-def _malformed(text: str, *, is_word: bool) -> _Wrong:
+def _syntax_error(text: str, *, is_word: bool) -> _Wrong:
     if not text:
         return _Wrong(_("Expected a word here.") if is_word else _("Expected a value after the colon."))
     if text.replace('\\"', "").count('"') % 2:

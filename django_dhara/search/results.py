@@ -20,12 +20,12 @@ from django.db.models import Q
 from django.utils import timezone
 
 from django_dhara.database.sql import TooSlow, time_limit
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.models import Task, TaskQuerySet
 from django_dhara.search.conditions import conditions
 from django_dhara.search.language import PAYLOAD, Search
-from django_dhara.search.sources import GATHER, Source, source, time_of, uncovered
-from django_dhara.search.times import readable
+from django_dhara.search.sources import GATHER, Source, choose_source, remaining_terms, time_from_id
+from django_dhara.search.times import parse_iso_time
 
 #: The maximum number of rows to read for a page. If large payloads make a window too slow, the next smaller one is
 #: tried.
@@ -65,7 +65,7 @@ class Page:
     looked: ScanExtent
 
 
-class Found(NamedTuple):
+class MatchCount(NamedTuple):
     """The number of tasks that match."""
 
     number: int
@@ -83,7 +83,7 @@ class _Cursor(NamedTuple):
     is_newer: bool = False
 
     def __str__(self) -> str:
-        parts = [utc(value).isoformat() if isinstance(value, datetime) else str(value) for value in self.place]
+        parts = [to_utc(value).isoformat() if isinstance(value, datetime) else str(value) for value in self.place]
         return "~".join(["newer" if self.is_newer else "older", *parts])
 
 
@@ -99,10 +99,10 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
         TooSlow: the search takes too long even for a few rows.
     """
     now = now or timezone.now()
-    where = source(search, alias, now)
-    at = _read_cursor(cursor, where) if cursor else _Cursor()
-    matching = conditions(uncovered(search, where), alias, now)
-    return _within_time(alias, search, lambda window: _page(alias, where, matching, at, size, window))
+    where = choose_source(search, alias, now)
+    at = _parse_cursor(cursor, where) if cursor else _Cursor()
+    matching = conditions(remaining_terms(search, where), alias, now)
+    return _run_with_time_limit(alias, search, lambda window: _read_page(alias, where, matching, at, size, window))
 
 
 #: The index already returns the rows in order. Without this setting, missing or stale statistics can make the planner
@@ -111,7 +111,7 @@ def page(alias: str, search: Search, *, cursor: str = "", size: int = 100, now: 
 _PRESORTED = {"enable_sort": "off"}
 
 
-def _within_time(alias: str, search: Search, ask: Callable[[int], _Answer]) -> _Answer:
+def _run_with_time_limit(alias: str, search: Search, ask: Callable[[int], _Answer]) -> _Answer:
     """Call `ask` with the largest window that is fast enough. Only payload searches need the smaller windows."""
     windows = WINDOWS if any(term.field.startswith(PAYLOAD) for term in search.terms) else WINDOWS[:1]
     for window in windows[:-1]:
@@ -124,22 +124,22 @@ def _within_time(alias: str, search: Search, ask: Callable[[int], _Answer]) -> _
         return ask(windows[-1])
 
 
-def _page(alias: str, where: Source, matching: Q, at: _Cursor, size: int, window: int) -> Page:
+def _read_page(alias: str, where: Source, matching: Q, at: _Cursor, size: int, window: int) -> Page:
     found = _keys(alias, where, matching, at, size + 1, window)
-    end = None if len(found) > size else _end(where, at, window)
+    end = None if len(found) > size else _window_end(where, at, window)
     is_full = len(found) > size
     found = found[:size]
     if at.is_newer:
         if end is None and not is_full:
-            return _page(alias, where, matching, _Cursor(), size, window)
+            return _read_page(alias, where, matching, _Cursor(), size, window)
         return _newer_page(found[::-1], at, end, window)
     older = found[-1] if is_full else end
-    newer = found[0] if found else _next_to(at.place, -1)
+    newer = found[0] if found else _adjacent_position(at.place, -1)
     return Page(
         ids=[key[-1] for key in found],
         older=str(_Cursor(older)) if older else "",
         newer=str(_Cursor(newer, is_newer=True)) if at.place else "",
-        looked=_looked(where, end, window, is_full=is_full),
+        looked=_scan_extent(where, end, window, is_full=is_full),
     )
 
 
@@ -148,36 +148,36 @@ def _newer_page(found: Sequence[_Key], at: _Cursor, end: _Key | None, window: in
     first = end or found[0]
     return Page(
         ids=[key[-1] for key in found],
-        older=str(_Cursor(found[-1] if found else _next_to(at.place, 1))),
+        older=str(_Cursor(found[-1] if found else _adjacent_position(at.place, 1))),
         newer=str(_Cursor(first, is_newer=True)),
         looked=ScanExtent(complete=False, rows=window, until=None),
     )
 
 
-def _next_to(place: _Key, step: int) -> _Key:
+def _adjacent_position(place: _Key, step: int) -> _Key:
     """The position next to `place`, so that a page in the opposite direction includes the row at `place`."""
     return (*place[:-1], UUID(int=min(max(place[-1].int + step, 0), 2**128 - 1))) if place else ()
 
 
-def _looked(where: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
+def _scan_extent(where: Source, end: _Key | None, window: int, *, is_full: bool) -> ScanExtent:
     if where.gathered:
         return ScanExtent(complete=not is_full, rows=GATHER, until=None)
-    return ScanExtent(complete=end is None and not is_full, rows=window, until=_time(end))
+    return ScanExtent(complete=end is None and not is_full, rows=window, until=_position_time(end))
 
 
-def _time(key: _Key | None) -> datetime | None:
+def _position_time(key: _Key | None) -> datetime | None:
     if not key:
         return None
-    return key[0] if len(key) > 1 else time_of(key[0])
+    return key[0] if len(key) > 1 else time_from_id(key[0])
 
 
-def _read_cursor(text: str, where: Source) -> _Cursor:
+def _parse_cursor(text: str, where: Source) -> _Cursor:
     way, *parts = text.split("~")
     try:
-        place = (*(map(readable, parts[:-1])), UUID(parts[-1]))
+        place = (*(map(parse_iso_time, parts[:-1])), UUID(parts[-1]))
     except (ValueError, IndexError) as error:
         raise CursorError(text) from error
-    if way not in ("older", "newer") or len(place) != len(_columns(where)):
+    if way not in ("older", "newer") or len(place) != len(_sort_columns(where)):
         raise CursorError(text)
     return _Cursor(place, way == "newer")
 
@@ -190,7 +190,7 @@ def count(
     now: datetime | None = None,
     below: UUID | None = None,
     until: datetime | None = None,
-) -> Found:
+) -> MatchCount:
     """Count matching tasks. The count is exact up to `most`, if one window contains all rows.
 
     Args:
@@ -200,18 +200,18 @@ def count(
         TooSlow: the search takes too long even for a few rows.
     """
     now = now or timezone.now()
-    where = source(search, alias, now, by_id=below is not None)
-    matching = conditions(uncovered(search, where), alias, now) & _enqueued(until)
+    where = choose_source(search, alias, now, by_id=below is not None)
+    matching = conditions(remaining_terms(search, where), alias, now) & _enqueued_until(until)
     at = _Cursor((below,)) if below else _Cursor()
 
-    def ask(window: int) -> Found:
-        number = _count(alias, where, matching, at, most + 1, window)
-        end = None if number > most else _end(where, at, window)
+    def count_window(window: int) -> MatchCount:
+        number = _count_in_window(alias, where, matching, at, most + 1, window)
+        end = None if number > most else _window_end(where, at, window)
         more = number > most or end is not None
-        looked = _looked(where, end, window, is_full=number > most)
-        return Found(min(number, most), more, _estimate(alias, search, now) if number > most else None, looked)
+        looked = _scan_extent(where, end, window, is_full=number > most)
+        return MatchCount(min(number, most), more, _estimate(alias, search, now) if number > most else None, looked)
 
-    return _within_time(alias, search, ask)
+    return _run_with_time_limit(alias, search, count_window)
 
 
 def _estimate(alias: str, search: Search, now: datetime) -> int | None:
@@ -243,36 +243,36 @@ def walk(alias: str, search: Search, *, below: UUID, size: int, until: datetime 
         TooSlow: the search takes too long even for a few rows.
     """
     now = until or timezone.now()
-    where = source(search, alias, now, by_id=True)
-    matching = conditions(uncovered(search, where), alias, now) & _enqueued(until)
+    where = choose_source(search, alias, now, by_id=True)
+    matching = conditions(remaining_terms(search, where), alias, now) & _enqueued_until(until)
     at = _Cursor((below,))
 
-    def ask(window: int) -> ScanBatch:
+    def scan_window(window: int) -> ScanBatch:
         found = _keys(alias, where, matching, at, size, window)
         if len(found) == size:
             return ScanBatch([id_ for [id_] in found], found[-1][0])
-        end = _end(where, at, window)
+        end = _window_end(where, at, window)
         return ScanBatch([id_ for [id_] in found], end[0] if end else None)
 
-    return _within_time(alias, search, ask)
+    return _run_with_time_limit(alias, search, scan_window)
 
 
-def _enqueued(until: datetime | None) -> Q:
+def _enqueued_until(until: datetime | None) -> Q:
     return Q(enqueued_at__lte=until) if until else Q()
 
 
 # The rows
 
 
-def _columns(where: Source) -> tuple[str, ...]:
+def _sort_columns(where: Source) -> tuple[str, ...]:
     return ("id",) if where.key == "id" else (where.key, "id")
 
 
-def _order(where: Source, at: _Cursor) -> list[str]:
-    return [name if at.is_newer else f"-{name}" for name in _columns(where)]
+def _ordering(where: Source, at: _Cursor) -> list[str]:
+    return [name if at.is_newer else f"-{name}" for name in _sort_columns(where)]
 
 
-def _beyond(where: Source, at: _Cursor) -> Q:
+def _beyond_cursor(where: Source, at: _Cursor) -> Q:
     """Rows beyond the cursor. The first column also has a condition of its own, which the index can use."""
     if not at.place:
         return Q()
@@ -283,44 +283,46 @@ def _beyond(where: Source, at: _Cursor) -> Q:
     return Q((f"{where.key}__{than}e", time)) & (Q((f"{where.key}__{than}", time)) | Q((f"id__{than}", id_)))
 
 
-def _window(where: Source, at: _Cursor, window: int) -> list[TaskQuerySet]:
+def _window_querysets(where: Source, at: _Cursor, window: int) -> list[TaskQuerySet]:
     """The rows to read."""
     if where.gathered:
         # `source` found at most GATHER rows; a few may have been added since.
         return [part[: 2 * GATHER] for part in where.parts]
     [rows] = where.parts
-    return [rows.filter(_beyond(where, at)).order_by(*_order(where, at))[:window]]
+    return [rows.filter(_beyond_cursor(where, at)).order_by(*_ordering(where, at))[:window]]
 
 
-def _end(where: Source, at: _Cursor, window: int) -> _Key | None:
+def _window_end(where: Source, at: _Cursor, window: int) -> _Key | None:
     """The position of the last row of a full window; None if there are fewer rows."""
     if where.gathered:
         return None
     [rows] = where.parts
-    ordered = rows.filter(_beyond(where, at)).order_by(*_order(where, at))
-    return ordered.values_list(*_columns(where))[window - 1 : window].first()
+    ordered = rows.filter(_beyond_cursor(where, at)).order_by(*_ordering(where, at))
+    return ordered.values_list(*_sort_columns(where))[window - 1 : window].first()
 
 
 def _keys(alias: str, where: Source, matching: Q, at: _Cursor, limit: int, window: int) -> list[_Key]:
     """The positions of the first `limit` matching rows in the window."""
     tasks = Task.objects.using(alias).filter(matching)
-    tasks = tasks.filter(_beyond(where, at)) if where.gathered else tasks
-    wanted = tasks.order_by(*_order(where, at)).values_list(*_columns(where))[:limit]
-    return _rows(alias, wanted, _window(where, at, window))
+    tasks = tasks.filter(_beyond_cursor(where, at)) if where.gathered else tasks
+    wanted = tasks.order_by(*_ordering(where, at)).values_list(*_sort_columns(where))[:limit]
+    return _query_parts(alias, wanted, _window_querysets(where, at, window))
 
 
-def _count(alias: str, where: Source, matching: Q, at: _Cursor, limit: int, window: int) -> int:
+def _count_in_window(alias: str, where: Source, matching: Q, at: _Cursor, limit: int, window: int) -> int:
     tasks = Task.objects.using(alias).filter(matching)
-    tasks = tasks.filter(_beyond(where, at)) if where.gathered else tasks
+    tasks = tasks.filter(_beyond_cursor(where, at)) if where.gathered else tasks
     wanted = tasks.order_by().values_list("id")[:limit]
-    [[number]] = _rows(alias, wanted, _window(where, at, window), around="SELECT count(*) FROM ({}) AS found") or [(0,)]
+    [[number]] = _query_parts(
+        alias, wanted, _window_querysets(where, at, window), around="SELECT count(*) FROM ({}) AS found"
+    ) or [(0,)]
     return int(number)
 
 
 _TABLE = ' FROM "dhara_task"'
 
 
-def _rows(alias: str, wanted: Any, parts: Sequence[TaskQuerySet], around: str = "{}") -> list[_Key]:
+def _query_parts(alias: str, wanted: Any, parts: Sequence[TaskQuerySet], around: str = "{}") -> list[_Key]:
     """Run the query `wanted` on these parts of the table only.
 
     The parts replace the table's name in the statement. Each has a LIMIT, and the planner does not move conditions into

@@ -13,12 +13,12 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import TooSlow, on, time_limit
 from django_dhara.models import Task, TaskQuerySet
-from django_dhara.search.conditions import HELD_KINDS, id_range, is_word_an_id, workers
+from django_dhara.search.conditions import HELD_KINDS, find_worker_ids, id_range, looks_like_id
 from django_dhara.search.language import TEXT, Search
-from django_dhara.search.times import moment
+from django_dhara.search.times import parse_moment
 from django_dhara.states import FINAL, QUEUED, State
 
 #: The maximum number of rows in a gathered source.
@@ -28,7 +28,7 @@ GATHER = 50_000
 TIMEOUT_SECONDS = 1.0
 
 #: The tolerated error of the time in an id, which comes from the caller's clock.
-SLACK = timedelta(minutes=10)
+CLOCK_TOLERANCE = timedelta(minutes=10)
 
 Key = Literal["id", "finished_at"]
 
@@ -46,31 +46,33 @@ class Source:
     of_states: bool = False
 
 
-def source(search: Search, alias: str, now: datetime, *, by_id: bool = False) -> Source:
+def choose_source(search: Search, alias: str, now: datetime, *, by_id: bool = False) -> Source:
     """Choose the rows to read for a search.
 
     Args:
         by_id: sort by id, whatever the search is.
     """
     tasks = Task.objects.using(alias)
-    if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and can_hold(on(alias)):
+    if any(term.field == "is" and HELD_KINDS.keys() & term.texts for term in search.terms) and supports_held_tasks(
+        on(alias)
+    ):
         tasks = tasks.defer(None)  # conditions see only the columns that the source selects
     return (
-        _by_key(search, tasks, alias)
-        or _by_parent(search, tasks)
-        or _by_state(search, tasks, alias, now, by_id=by_id)
-        or Source((_between(search, tasks, now),))
+        _source_by_key(search, tasks, alias)
+        or _source_by_parent(search, tasks)
+        or _source_by_state(search, tasks, alias, now, by_id=by_id)
+        or Source((_filter_by_id_range(search, tasks, now),))
     )
 
 
-def uncovered(search: Search, where: Source) -> Search:
+def remaining_terms(search: Search, where: Source) -> Search:
     """Drop the terms that the source already guarantees. Dropping the state may allow an index-only scan."""
     if not where.of_states:
         return search
     return Search(tuple(term for term in search.terms if term.field != "state" or term.negated))
 
 
-def _by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
+def _source_by_key(search: Search, tasks: TaskQuerySet, alias: str) -> Source | None:
     """Use the unique index of keys. Its first column is the function, so all functions with keys are tried."""
     keys = [term for term in search.of("key") if all(value.exact or "*" not in value.text for value in term.values)]
     if not keys:
@@ -100,7 +102,7 @@ SELECT function FROM keyed LIMIT %(most)s
 """
 
 
-def _by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
+def _source_by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
     parents = search.of("parent")
     if not parents:
         return None
@@ -108,22 +110,26 @@ def _by_parent(search: Search, tasks: TaskQuerySet) -> Source | None:
     return Source((children.order_by("parent_id", "id"),), gathered=True)
 
 
-def _by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *, by_id: bool) -> Source | None:
-    states = _states(search)
+def _source_by_state(search: Search, tasks: TaskQuerySet, alias: str, now: datetime, *, by_id: bool) -> Source | None:
+    states = _possible_states(search)
     if states == {State.RUNNING}:
-        return _if_few((_running(search, tasks, alias),))
+        return _gather_if_small((_running_tasks(search, tasks, alias),))
     if states and states <= set(QUEUED):
-        pending = _pending(search, tasks) if State.PENDING in states else ()
-        held = _held(search, tasks) if State.HELD in states and can_hold(on(alias)) else ()
-        return _if_few((*pending, *held)) if pending or held else None
+        pending = _pending_querysets(search, tasks) if State.PENDING in states else ()
+        held = _held_querysets(search, tasks) if State.HELD in states and supports_held_tasks(on(alias)) else ()
+        return _gather_if_small((*pending, *held)) if pending or held else None
     if len(states) == 1 and states < set(FINAL):
-        ended = _ended(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
-        return _if_few((ended.order_by("finished_at"),)) if by_id else Source((ended,), "finished_at", of_states=True)
+        ended = _filter_by_finish_time(search, tasks.filter(state=states.pop(), finished_at__isnull=False), now)
+        return (
+            _gather_if_small((ended.order_by("finished_at"),))
+            if by_id
+            else Source((ended,), "finished_at", of_states=True)
+        )
     return None
 
 
 #: The states that each value of `is:` implies. Values that are not listed imply PENDING.
-_STATES_OF: dict[str, tuple[State, ...]] = {
+_IMPLIED_STATES: dict[str, tuple[State, ...]] = {
     "late": (State.RUNNING,),
     "stopping": (State.RUNNING,),
     "retrying": QUEUED,
@@ -131,17 +137,17 @@ _STATES_OF: dict[str, tuple[State, ...]] = {
 }
 
 
-def _states(search: Search) -> set[State]:
+def _possible_states(search: Search) -> set[State]:
     """The states that a matching task can have."""
     states = set(State)
     for term in search.of("state"):
         states &= {State(text.upper()) for text in term.texts}
     for term in search.of("is"):
-        states &= {state for text in term.texts for state in _STATES_OF.get(text, (State.PENDING,))}
+        states &= {state for text in term.texts for state in _IMPLIED_STATES.get(text, (State.PENDING,))}
     return states
 
 
-def _if_few(parts: tuple[TaskQuerySet, ...]) -> Source | None:
+def _gather_if_small(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     """Return a gathered source, or None if there are too many rows.
 
     `enable_sort` is turned off so that the planner reads the index instead of sorting.
@@ -155,24 +161,26 @@ def _if_few(parts: tuple[TaskQuerySet, ...]) -> Source | None:
     return Source(parts, gathered=True, of_states=True)
 
 
-def _running(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
+def _running_tasks(search: Search, tasks: TaskQuerySet, alias: str) -> TaskQuerySet:
     running = tasks.running().order_by("worker_id")
     for term in search.of("worker"):
-        if not any(is_word_an_id(value) for value in term.values):
-            running = running.filter(worker_id__in=[id_ for value in term.values for id_ in workers(value, alias)])
+        if not any(looks_like_id(value) for value in term.values):
+            running = running.filter(
+                worker_id__in=[id_ for value in term.values for id_ in find_worker_ids(value, alias)]
+            )
     return running
 
 
-def _pending(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
+def _pending_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
     """Use the index of ready and scheduled tasks, and the index of suspects."""
-    pending = _in_queues(search, tasks.pending())
+    pending = _filter_by_queue(search, tasks.pending())
     return (
         pending.trusted().order_by("backend", "queue", "priority", "run_at", "id"),
         pending.suspects().order_by("backend", "-priority", "run_at", "id"),
     )
 
 
-def _held(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
+def _held_querysets(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
     """Use the indexes of tasks that wait under a limit and of tasks that wait for other tasks.
 
     Tasks that wait for other tasks have never run, so they cannot match `is:retrying`.
@@ -182,52 +190,52 @@ def _held(search: Search, tasks: TaskQuerySet) -> tuple[TaskQuerySet, ...]:
         ({"awaiting"}, tasks.awaiting().order_by("id")),
     ]
     asked = [set(term.texts) for term in search.of("is")]
-    return tuple(_in_queues(search, part) for kinds, part in parts if all(kinds & each for each in asked))
+    return tuple(_filter_by_queue(search, part) for kinds, part in parts if all(kinds & each for each in asked))
 
 
-def _in_queues(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
+def _filter_by_queue(search: Search, tasks: TaskQuerySet) -> TaskQuerySet:
     for term in search.of("queue"):
         if all(value.exact or "*" not in value.text for value in term.values):
             tasks = tasks.filter(queue__in=term.texts)
     return tasks
 
 
-def _ended(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
+def _filter_by_finish_time(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
     """Use the index of finished tasks. `after` also narrows it, because no task finishes before it is enqueued."""
     for term in (*search.of("after"), *search.of("finished_after")):
-        tasks = tasks.filter(finished_at__gte=moment(term.texts[0], now))
+        tasks = tasks.filter(finished_at__gte=parse_moment(term.texts[0], now))
     for term in search.of("finished_before"):
-        tasks = tasks.filter(finished_at__lt=moment(term.texts[0], now))
+        tasks = tasks.filter(finished_at__lt=parse_moment(term.texts[0], now))
     return tasks
 
 
-def _between(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
+def _filter_by_id_range(search: Search, tasks: TaskQuerySet, now: datetime) -> TaskQuerySet:
     """Limit the ids to the range that can match."""
     for low, high in _id_ranges(search):
         tasks = tasks.filter(id__gte=low, id__lte=high)
     for term in search.of("after"):
-        tasks = tasks.filter(id__gte=_id_at(moment(term.texts[0], now) - SLACK))
+        tasks = tasks.filter(id__gte=_min_id_at(parse_moment(term.texts[0], now) - CLOCK_TOLERANCE))
     for term in search.of("before"):
-        tasks = tasks.filter(id__lte=_id_at(moment(term.texts[0], now) + SLACK))
+        tasks = tasks.filter(id__lte=_min_id_at(parse_moment(term.texts[0], now) + CLOCK_TOLERANCE))
     return tasks
 
 
 def _id_ranges(search: Search) -> Any:
     ids = [term.texts for term in search.of("id")]
-    ids += [term.texts for term in search.of(TEXT) if is_word_an_id(term.values[0])]
+    ids += [term.texts for term in search.of(TEXT) if looks_like_id(term.values[0])]
     for texts in ids:
         ranges = [id_range(text) for text in texts]
         yield min(low for low, _ in ranges), max(high for _, high in ranges)
 
 
-def _id_at(when: datetime) -> UUID:
+def _min_id_at(when: datetime) -> UUID:
     """The smallest id for this time. It has no version, because it is only compared."""
     return UUID(int=max(round(when.timestamp() * 1000), 0) << 80)
 
 
-def time_of(id_: UUID) -> datetime | None:
+def time_from_id(id_: UUID) -> datetime | None:
     """The time in an id; None if it is not a UUIDv7."""
     return datetime.fromtimestamp((id_.int >> 80) / 1000, UTC) if id_.version == 7 else None
 
 
-__all__ = ["GATHER", "Source", "source", "time_of", "uncovered"]
+__all__ = ["GATHER", "Source", "choose_source", "remaining_terms", "time_from_id"]

@@ -7,52 +7,52 @@ from datetime import UTC, datetime, time, timedelta
 
 from django.utils import timezone
 
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.models import READABLE
 from django_dhara.tasks.options import MAX_DELAY
 
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
-_AGO = re.compile(r"(?:\d{1,9}[smhdw])+")
-_OF_TODAY = re.compile(r"\d{1,2}:\d{2}(:\d{2})?")
+_DURATION = re.compile(r"(?:\d{1,9}[smhdw])+")
+_TIME_OF_DAY = re.compile(r"\d{1,2}:\d{2}(:\d{2})?")
 
 
-def moment(text: str, now: datetime) -> datetime:
+def parse_moment(text: str, now: datetime) -> datetime:
     """Parse a time relative to `now`. Without an offset it is in Django's current time zone.
 
     Raises:
         ValueError: the text is not a time.
     """
     try:
-        return _moment(text.strip(), utc(now))
+        return _parse_moment(text.strip(), to_utc(now))
     except OverflowError as error:
         raise ValueError("too far away") from error
 
 
-def duration(text: str) -> float:
+def parse_duration_seconds(text: str) -> float:
     """Parse a duration such as 90s, 2h or 1d12h, and return it in seconds.
 
     Raises:
         ValueError: the text is not a duration.
     """
-    if not _AGO.fullmatch(text.strip()):
+    if not _DURATION.fullmatch(text.strip()):
         raise ValueError("not a duration")
     return float(sum(int(part[:-1]) * _UNITS[part[-1]] for part in re.findall(r"\d+\w", text)))
 
 
-def end(text: str, now: datetime) -> datetime | timedelta:
+def parse_pause_end(text: str, now: datetime) -> datetime | timedelta:
     """Parse the end of a pause: a duration from now on, or a time.
 
     Raises:
         ValueError: the text is neither, or the end is not in the next hundred years.
     """
-    when = None if _AGO.fullmatch(text.strip()) else moment(text, now)
-    seconds = (when - utc(now)).total_seconds() if when else duration(text)
+    when = None if _DURATION.fullmatch(text.strip()) else parse_moment(text, now)
+    seconds = (when - to_utc(now)).total_seconds() if when else parse_duration_seconds(text)
     if not 1 <= seconds <= MAX_DELAY.total_seconds():
         raise ValueError("not in the next hundred years")
     return when or timedelta(seconds=seconds)
 
 
-def readable(text: str) -> datetime:
+def parse_iso_time(text: str) -> datetime:
     """Parse an ISO time from a URL and convert it to UTC, because PostgreSQL accepts no offset of 16 hours or more.
 
     Raises:
@@ -64,18 +64,18 @@ def readable(text: str) -> datetime:
     return when.astimezone(UTC)
 
 
-def _moment(text: str, now: datetime) -> datetime:
-    if _AGO.fullmatch(text):
-        return now - timedelta(seconds=duration(text))
+def _parse_moment(text: str, now: datetime) -> datetime:
+    if _DURATION.fullmatch(text):
+        return now - timedelta(seconds=parse_duration_seconds(text))
     here = timezone.localtime(now)
     if text in ("today", "yesterday"):
-        return _aware(datetime.combine(here.date() - timedelta(days=text == "yesterday"), time()))
-    if _OF_TODAY.fullmatch(text):
-        return _aware(datetime.combine(here.date(), time.fromisoformat(text.rjust(5, "0"))))
-    return _aware(datetime.fromisoformat(text))
+        return _to_checked_utc(datetime.combine(here.date() - timedelta(days=text == "yesterday"), time()))
+    if _TIME_OF_DAY.fullmatch(text):
+        return _to_checked_utc(datetime.combine(here.date(), time.fromisoformat(text.rjust(5, "0"))))
+    return _to_checked_utc(datetime.fromisoformat(text))
 
 
-def _aware(when: datetime) -> datetime:
+def _to_checked_utc(when: datetime) -> datetime:
     aware = timezone.make_aware(when) if when.tzinfo is None else when
     if not 1970 <= aware.year <= 9000:
         raise ValueError("out of the range of what PostgreSQL and an id can hold")

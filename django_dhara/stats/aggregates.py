@@ -16,7 +16,7 @@ from uuid import UUID
 
 from django_dhara.database import sql
 from django_dhara.database.sql import Execute
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.stats.histogram import percentile
 from django_dhara.stats.record import COUNTED
 from django_dhara.stats.rollup import HOURS, ORIGIN, QUARTERS_RETENTION
@@ -45,7 +45,7 @@ RANGES = {
     )
 }
 
-By = Literal["queue", "function", "worker"]
+GroupBy = Literal["queue", "function", "worker"]
 
 
 @dataclass(slots=True)
@@ -121,29 +121,29 @@ class History:
 
     @property
     def total(self) -> Tally:
-        return _sum(self.pairs.values())
+        return _sum_tallies(self.pairs.values())
 
     @property
     def queues(self) -> dict[str, Tally]:
-        return self._by(0)
+        return self._group_by(0)
 
     @property
     def functions(self) -> dict[str, Tally]:
-        return self._by(1)
+        return self._group_by(1)
 
     @property
     def seconds(self) -> float:
         """The length of the range, including the elapsed part of its last step."""
         return sum(point.seconds for point in self.points)
 
-    def _by(self, place: int) -> dict[str, Tally]:
+    def _group_by(self, place: int) -> dict[str, Tally]:
         found: dict[str, Tally] = defaultdict(Tally)
         for pair, tally in self.pairs.items():
             found[pair[place]].add(tally)
         return dict(sorted(found.items()))
 
 
-def _sum(tallies: Any) -> Tally:
+def _sum_tallies(tallies: Any) -> Tally:
     total = Tally()
     for tally in tallies:
         total.add(tally)
@@ -160,9 +160,9 @@ def history(alias: str, backend: str | None, range_: Range) -> History:
     Raises:
         TooSlow: it would take longer than `LIMIT_SECONDS`.
     """
-    with _reading(alias) as execute:
+    with _time_limited_executor(alias) as execute:
         window = _Window.now(execute, range_, {"backend": backend, "queue": None, "function": None, "worker": None})
-        found = _grouped(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
+        found = _read_tallies(execute, window, (("point",), ("queue", "function"), ("worker_id",)))
     points, pairs, workers = (found[part] for part in (("point",), ("queue", "function"), ("worker_id",)))
     return History(
         range_,
@@ -177,7 +177,7 @@ def series(
     alias: str,
     backend: str | None,
     range_: Range,
-    by: By | None = None,
+    by: GroupBy | None = None,
     *,
     queue: str | None = None,
     function: str | None = None,
@@ -194,10 +194,10 @@ def series(
         TooSlow: it would take longer than `LIMIT_SECONDS`.
     """
     column = {"queue": ("queue",), "function": ("function",), "worker": ("worker_id",), None: ()}[by]
-    with _reading(alias) as execute:
+    with _time_limited_executor(alias) as execute:
         only = {"backend": backend, "queue": queue, "function": function, "worker": worker}
         window = _Window.now(execute, range_, only, by_worker=by == "worker")
-        [found] = _grouped(execute, window, ((*column, "point"),)).values()
+        [found] = _read_tallies(execute, window, ((*column, "point"),)).values()
     tallies: dict[str, dict[datetime, Tally]] = defaultdict(dict)
     for (*name, start), tally in found.items():
         tallies[str(name[0]) if name else ""][start] = tally
@@ -205,14 +205,20 @@ def series(
 
 
 def totals(
-    alias: str, backend: str | None, range_: Range, by: By, *, queue: str | None = None, function: str | None = None
+    alias: str,
+    backend: str | None,
+    range_: Range,
+    by: GroupBy,
+    *,
+    queue: str | None = None,
+    function: str | None = None,
 ) -> dict[str, Tally]:
     """Return the totals of a range by queue, function or worker. See `series` for the arguments."""
     column = "worker_id" if by == "worker" else by
-    with _reading(alias) as execute:
+    with _time_limited_executor(alias) as execute:
         only = {"backend": backend, "queue": queue, "function": function, "worker": None}
         window = _Window.now(execute, range_, only, by_worker=by == "worker")
-        [found] = _grouped(execute, window, ((column,),)).values()
+        [found] = _read_tallies(execute, window, ((column,),)).values()
     return {str(name): tally for (name,), tally in sorted(found.items(), key=str) if name}
 
 
@@ -223,7 +229,7 @@ _SETTINGS = {"work_mem": "64MB", "enable_memoize": "off", "max_parallel_workers_
 
 
 @contextmanager
-def _reading(alias: str) -> Iterator[Execute]:
+def _time_limited_executor(alias: str) -> Iterator[Execute]:
     with sql.time_limit(alias, LIMIT_SECONDS, **_SETTINGS):
         yield sql.on(alias)
 
@@ -240,16 +246,16 @@ class _Window(NamedTuple):
     @classmethod
     def now(cls, execute: Execute, range_: Range, only: dict[str, Any], *, by_worker: bool = False) -> _Window:
         step = timedelta(seconds=range_.step)
-        [[now, current, there]] = execute(_NOW, {"step": step})
-        since = utc(current) - timedelta(seconds=range_.seconds)
+        [[now, current, table_exists]] = execute(_NOW, {"step": step})
+        since = to_utc(current) - timedelta(seconds=range_.seconds)
         # The rows of `dhara_quarter` do not record the worker.
-        has_quarters = there and range_.seconds > _HOUR and not only["worker"] and not by_worker
+        has_quarters = table_exists and range_.seconds > _HOUR and not only["worker"] and not by_worker
         return cls(range_, since, now, {**only, "step": step, "since": since}, has_quarters)
 
     def points(self, tallies: dict[datetime, Tally]) -> list[Point]:
         """Return a point for each step, including steps in which nothing happened."""
         step, found, start = timedelta(seconds=self.range.step), [], self.since
-        known, ends = {utc(when): tally for when, tally in tallies.items()}, utc(self.ends)
+        known, ends = {to_utc(when): tally for when, tally in tallies.items()}, to_utc(self.ends)
         while start <= ends:
             seconds = min(step, ends - start).total_seconds()
             found.append(Point(start, seconds, known.get(start) or Tally()))
@@ -295,25 +301,25 @@ GROUP BY GROUPING SETS ({sets})
 """
 
 
-def _grouped(
+def _read_tallies(
     execute: Execute, window: _Window, sets: tuple[tuple[str, ...], ...]
 ) -> dict[tuple[str, ...], dict[tuple[Any, ...], Tally]]:
     """Tallies for each grouping set, by the values of its columns."""
     found: dict[tuple[str, ...], dict[tuple[Any, ...], Tally]] = {each: defaultdict(Tally) for each in sets}
-    for names, values, (run, wait, since, *counts) in _rows(execute, window, _COUNTS, sets):
+    for names, values, (run, wait, since, *counts) in _query_grouping_sets(execute, window, _COUNTS, sets):
         tally = found[names][values]
         tally.run_seconds, tally.wait_seconds, tally.failing_since = run, wait, since
         tally.counts.update(dict(zip(COUNTED, counts, strict=True)))
     # `rollup` merges the histograms of a minute into one worker's row, so they cannot be grouped by worker.
     timed = tuple(each for each in sets if "worker_id" not in each)
     if timed:
-        for names, values, (code, count) in _rows(execute, window, _HISTOGRAMS, timed, "code"):
+        for names, values, (code, count) in _query_grouping_sets(execute, window, _HISTOGRAMS, timed, "code"):
             tally, (key, is_wait) = found[names][values], divmod(code, 2)
             (tally.wait if is_wait else tally.run)[key] = int(count)
     return found
 
 
-def _rows(
+def _query_grouping_sets(
     execute: Execute, window: _Window, statement: str, sets: tuple[tuple[str, ...], ...], *more: str
 ) -> Iterator[tuple[tuple[str, ...], tuple[Any, ...], Sequence[Any]]]:
     """Run a statement, and yield for each row its grouping set, the values of that set's columns, and the sums.

@@ -14,7 +14,7 @@ from django.db.models import Count, Q
 from django.db.models.functions import Now
 
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.models import AWAITING, IN_LINE, WAITING, Task, TaskQuerySet
 from django_dhara.operate import fleet
 from django_dhara.states import State
@@ -61,23 +61,23 @@ def standing(alias: str, backend: str | None) -> StatusCounts:
     tasks: TaskQuerySet = Task.objects.using(alias)
     tasks = tasks if backend is None else tasks.filter(backend=backend)
     with sql.time_limit(alias, LIMIT_SECONDS):
-        has_held = can_hold(sql.on(alias))
+        has_held = supports_held_tasks(sql.on(alias))
         return StatusCounts(
-            ready=_capped(tasks.ready().trusted()),
-            scheduled=_capped(tasks.scheduled().trusted()),
-            running=_capped(tasks.running()),
-            suspects=_capped(tasks.pending().suspects()),
-            dead=_capped(tasks.filter(state=State.DEAD, finished_at__isnull=False)),
-            awaiting=min(sum(row[2] for row in _awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
+            ready=_capped_count(tasks.ready().trusted()),
+            scheduled=_capped_count(tasks.scheduled().trusted()),
+            running=_capped_count(tasks.running()),
+            suspects=_capped_count(tasks.pending().suspects()),
+            dead=_capped_count(tasks.filter(state=State.DEAD, finished_at__isnull=False)),
+            awaiting=min(sum(row[2] for row in _count_awaiting(alias, backend)), COUNT_LIMIT) if has_held else 0,
             in_line=tasks.in_line().order_by("backend", "queue").values("id")[:COUNT_LIMIT].count() if has_held else 0,
         )
 
 
-def _capped(tasks: TaskQuerySet) -> int:
+def _capped_count(tasks: TaskQuerySet) -> int:
     return tasks.order_by().values("id")[:COUNT_LIMIT].count()
 
 
-class Waiting(NamedTuple):
+class QueueBacklog(NamedTuple):
     """The waiting tasks of a queue. Empty queues are left out, unless they are paused.
 
     Each count stops at `DEPTH_LIMIT` for each priority, and `is_capped` is then true.
@@ -163,7 +163,7 @@ FROM waiting FULL JOIN paused USING (backend, name) ORDER BY backend, name
 """
 
 
-def waiting(alias: str, backend: str | None) -> list[Waiting]:
+def waiting(alias: str, backend: str | None) -> list[QueueBacklog]:
     """Read the waiting tasks by queue. If there are more than `LANES` lanes, only the earliest due are included.
 
     Raises:
@@ -172,10 +172,14 @@ def waiting(alias: str, backend: str | None) -> list[Waiting]:
     execute = sql.on(alias)
     with sql.time_limit(alias, LIMIT_SECONDS):
         rows = execute(_WAITING, {"backend": backend})
-        held = [*_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})] if can_hold(execute) else []
-    queues = {row[:2]: Waiting(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
+        held = (
+            [*_count_awaiting(alias, backend), *execute(_IN_LINE, {"backend": backend})]
+            if supports_held_tasks(execute)
+            else []
+        )
+    queues = {row[:2]: QueueBacklog(*row[:2], *map(int, row[2:5]), *row[5:]) for row in rows}
     for row in held:
-        known = queues.get(row[:2]) or Waiting._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
+        known = queues.get(row[:2]) or QueueBacklog._make([*row[:2], 0, 0, 0, False, None, None, None, 0, 0, False])
         awaiting, in_line, is_capped = row[2:]
         queues[row[:2]] = known._replace(
             awaiting=known.awaiting + awaiting,
@@ -212,11 +216,11 @@ WHERE %(backend)s::text IS NULL OR backend = %(backend)s
 """
 
 
-def _awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
+def _count_awaiting(alias: str, backend: str | None) -> Sequence[tuple[Any, ...]]:
     return sql.on(alias)(_AWAITING, {"backend": backend, "most": MAX_AWAITING})
 
 
-class WorkerSeen(NamedTuple):
+class WorkerInfo(NamedTuple):
     """A worker that is running, late, or was lost within `LOST_SECONDS`; see `fleet.Status`."""
 
     id: UUID
@@ -246,11 +250,13 @@ class WorkerSeen(NamedTuple):
     def serves(self, backend: str, queue: str) -> bool:
         """Whether it currently claims tasks from this queue."""
         return (
-            self.status == "alive" and self.backend == backend and fleet.takes(queue, self.queues, self.exclude_queues)
+            self.status == "alive"
+            and self.backend == backend
+            and fleet.serves_queue(queue, self.queues, self.exclude_queues)
         )
 
 
-_SEEN = (
+_WORKER_FIELDS = (
     "id",
     "backend",
     "name",
@@ -264,7 +270,7 @@ _SEEN = (
 )
 
 
-def workers(alias: str, backend: str | None) -> list[WorkerSeen]:
+def workers(alias: str, backend: str | None) -> list[WorkerInfo]:
     """Read the running and late workers, and those lost within the last hour.
 
     Raises:
@@ -277,9 +283,11 @@ def workers(alias: str, backend: str | None) -> list[WorkerSeen]:
         counts: Any = Task.objects.using(alias).running().order_by().values_list("worker_id")
         running = dict(counts.annotate(number=Count("pk")))
         # In alphabetical order of the status, running workers come first and lost ones last.
-        found = list(rows.order_by("status", "-heartbeat_at").values_list(*_SEEN, "status")[:WORKERS])
+        found = list(rows.order_by("status", "-heartbeat_at").values_list(*_WORKER_FIELDS, "status")[:WORKERS])
     seen = [
-        WorkerSeen._make([*row[:5], *map(fleet.names, row[5:7]), *row[7:10], row[10].lower(), running.get(row[0], 0)])
+        WorkerInfo._make(
+            [*row[:5], *map(fleet.parse_queue_names, row[5:7]), *row[7:10], row[10].lower(), running.get(row[0], 0)]
+        )
         for row in found
     ]
     return sorted(seen, key=lambda worker: (worker.host, worker.pid, worker.started_at, worker.id))
@@ -306,13 +314,13 @@ GROUP BY function ORDER BY count(*) DESC, function
 """
 
 
-def died(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
+def count_recently_dead(alias: str, backend: str | None, seconds: float) -> list[DeadTasks]:
     """Count the tasks that became DEAD in the last `seconds`, by function. At most the last `DEPTH_LIMIT` are counted.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    return [DeadTasks(*row) for row in _bounded(alias, _DIED, {"backend": backend, "seconds": seconds})]
+    return [DeadTasks(*row) for row in _query_with_time_limit(alias, _DIED, {"backend": backend, "seconds": seconds})]
 
 
 class SnapshotHolder(NamedTuple):
@@ -354,13 +362,13 @@ ORDER BY since NULLS LAST, transactions DESC LIMIT 20
 """
 
 
-def holders(alias: str) -> list[SnapshotHolder]:
+def find_snapshot_holders(alias: str) -> list[SnapshotHolder]:
     """Find what keeps vacuum from removing rows in this database, the oldest first.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    return [SnapshotHolder(*row) for row in _bounded(alias, _HOLDERS, {})]
+    return [SnapshotHolder(*row) for row in _query_with_time_limit(alias, _HOLDERS, {})]
 
 
 _HIDES = f"""/* dhara:stats_hidden */
@@ -370,15 +378,15 @@ SELECT EXISTS (SELECT FROM pg_stat_activity
 
 
 def hides_sessions(alias: str) -> bool:
-    """Whether there are sessions in this database whose snapshots `holders` cannot see.
+    """Whether there are sessions in this database whose snapshots `find_snapshot_holders` cannot see.
 
     Raises:
         TooSlow: it takes longer than `LIMIT_SECONDS`.
     """
-    [[hides]] = _bounded(alias, _HIDES, {})
+    [[hides]] = _query_with_time_limit(alias, _HIDES, {})
     return bool(hides)
 
 
-def _bounded(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
+def _query_with_time_limit(alias: str, statement: str, parameters: dict[str, Any]) -> Sequence[tuple[Any, ...]]:
     with sql.time_limit(alias, LIMIT_SECONDS):
         return sql.on(alias)(statement, parameters)

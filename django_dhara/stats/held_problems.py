@@ -10,15 +10,15 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_dhara.database.link_sql import DEAD
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.sql import Execute, array
-from django_dhara.humanize import grouped, isolated
+from django_dhara.humanize import format_number, isolate_name
 from django_dhara.limits import rules
-from django_dhara.limits.keys import key_of, keys_of
+from django_dhara.limits.keys import make_limit_key, split_line
 from django_dhara.models import PAUSED
 from django_dhara.stats import limits
-from django_dhara.stats.limit_backlog import Backlog, Depth, total
-from django_dhara.stats.limits import LimitsSummary, Paused
+from django_dhara.stats.limit_backlog import Backlog, Depth, sum_depths
+from django_dhara.stats.limits import LimitsSummary, PauseInfo
 
 #: Seconds after which due tasks that no worker can take are reported.
 UNCLAIMED_SECONDS = 60
@@ -34,7 +34,7 @@ Reason = Literal[
 
 
 class HeldProblem(NamedTuple):
-    """Held tasks that need attention for one reason; see `sentence`."""
+    """Held tasks that need attention for one reason; see `describe_problem`."""
 
     reason: Reason
     backend: str
@@ -47,7 +47,7 @@ class HeldProblem(NamedTuple):
     note: str = ""
 
 
-class Held(NamedTuple):
+class HeldSummary(NamedTuple):
     """The limits of a backend, and what its held tasks wait for."""
 
     backend: str
@@ -60,7 +60,7 @@ class Held(NamedTuple):
 _BACKENDS = "/* dhara:stats_limited */ SELECT backend FROM dhara_limit UNION SELECT backend FROM dhara_override"
 
 
-def of_database(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[Held]:
+def read_held_summaries(alias: str, backend: str | None, with_held_tasks: Collection[str] = ()) -> list[HeldSummary]:
     """Read one backend or, if `backend` is None, every backend that has limits or held tasks.
 
     Returns an empty list if the tables do not exist yet.
@@ -68,16 +68,18 @@ def of_database(alias: str, backend: str | None, with_held_tasks: Collection[str
     Raises:
         TooSlow: a statement takes longer than `LIMIT_SECONDS`.
     """
-    with limits.reading(alias) as execute:
-        if not can_hold(execute):
+    with limits.time_limited_executor(alias) as execute:
+        if not supports_held_tasks(execute):
             return []
         backends = [backend] if backend else sorted({*with_held_tasks, *(row[0] for row in execute(_BACKENDS, {}))})
-        return [of_backend(execute, each) for each in backends]
+        return [read_held_summary(execute, each) for each in backends]
 
 
-def of_backend(execute: Execute, backend: str) -> Held:
-    survey = limits.survey(execute, backend)
-    return Held(backend, survey, list(_due(execute, backend, survey)), _behind_dead(execute, backend))
+def read_held_summary(execute: Execute, backend: str) -> HeldSummary:
+    survey = limits.summarize_limits(execute, backend)
+    return HeldSummary(
+        backend, survey, list(_due_backlogs(execute, backend, survey)), _count_blocked_by_dead(execute, backend)
+    )
 
 
 _PAUSED_KEYS = f"""/* dhara:stats_paused_keys */
@@ -87,14 +89,14 @@ LIMIT {limits.MAX_KEYS}
 """
 
 
-def _due(execute: Execute, backend: str, survey: LimitsSummary) -> Iterator[Backlog]:
+def _due_backlogs(execute: Execute, backend: str, survey: LimitsSummary) -> Iterator[Backlog]:
     names = [limit.name for limit in survey.limits if limit.paused_keys or limit.whole.change.pause]
     rows = execute(_PAUSED_KEYS, {"backend": backend, "names": array(names)}) if names else ()
-    keys, functions = {key_of(*row) for row in rows}, {each.function for each in survey.paused_functions}
+    keys, functions = {make_limit_key(*row) for row in rows}, {each.function for each in survey.paused_functions}
     for each in survey.backlogs:
         if each.is_queue_paused or each.lane.function in functions or keys & each.names:
             continue
-        if first := next((line for line in each.lines if line.is_due and keys.isdisjoint(keys_of(line.text))), None):
+        if first := next((line for line in each.lines if line.is_due and keys.isdisjoint(split_line(line.text))), None):
             yield each._replace(depth=each.depth._replace(since=first.run_at))
 
 
@@ -136,7 +138,7 @@ GROUP BY function ORDER BY function
 """
 
 
-def _behind_dead(execute: Execute, backend: str) -> list[HeldProblem]:
+def _count_blocked_by_dead(execute: Execute, backend: str) -> list[HeldProblem]:
     """Count the tasks that wait directly for a dead task, by the dead task's function.
 
     Tasks further down the flow are not counted.
@@ -145,7 +147,7 @@ def _behind_dead(execute: Execute, backend: str) -> list[HeldProblem]:
     return [HeldProblem("upstream_dead", backend, Depth(*depth), function=function) for function, *depth in rows]
 
 
-def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iterator[HeldProblem]:
+def find_held_problems(held: HeldSummary, now: datetime, is_served: Callable[[str], bool]) -> Iterator[HeldProblem]:
     """Yield the groups of held tasks that need attention.
 
     Args:
@@ -155,63 +157,63 @@ def holdups(held: Held, now: datetime, is_served: Callable[[str], bool]) -> Iter
     for queue in sorted({each.lane.queue for each in late}):
         lanes = [each for each in late if each.lane.queue == queue]
         if is_served(queue):
-            yield from _of_served(held, now, queue, lanes)
+            yield from _served_queue_problems(held, now, queue, lanes)
         else:
-            yield HeldProblem("held_unserved", held.backend, _total(lanes), queue)
-    yield from _pauses(held, now)
+            yield HeldProblem("held_unserved", held.backend, _total_depth(lanes), queue)
+    yield from _pause_problems(held, now)
     yield from held.behind_dead
 
 
-def _of_served(held: Held, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
+def _served_queue_problems(held: HeldSummary, now: datetime, queue: str, lanes: list[Backlog]) -> Iterator[HeldProblem]:
     """Yield the problems of a queue that has a worker.
 
     Workers declare the limits in their code. Workers of the first release declare none, and claim no held tasks.
     """
-    unknown = rules.in_code(held.backend).keys() - {limit.name for limit in held.survey.limits if limit.is_live}
+    unknown = rules.limits_in_code(held.backend).keys() - {limit.name for limit in held.survey.limits if limit.is_live}
     for function in sorted({each.lane.function for each in lanes}):
         own = [each for each in lanes if each.lane.function == function]
         if names := {name for each in own for name in each.names & unknown}:
-            yield HeldProblem("limit_unknown", held.backend, _total(own), queue, function, min(names))
-        elif _has_lasted(_total(own).since, now, LONG_SECONDS):
-            yield HeldProblem("line_behind", held.backend, _total(own), queue, function)
+            yield HeldProblem("limit_unknown", held.backend, _total_depth(own), queue, function, min(names))
+        elif _has_lasted(_total_depth(own).since, now, LONG_SECONDS):
+            yield HeldProblem("line_behind", held.backend, _total_depth(own), queue, function)
 
 
-def _pauses(held: Held, now: datetime) -> Iterator[HeldProblem]:
-    def of(pause: Paused, waiting: Depth, **what: str) -> HeldProblem:
+def _pause_problems(held: HeldSummary, now: datetime) -> Iterator[HeldProblem]:
+    def make_problem(pause: PauseInfo, waiting: Depth, **what: str) -> HeldProblem:
         is_forgotten = waiting.since and pause.until is None and _has_lasted(pause.since, now, LONG_SECONDS)
         reason: Reason = "pause_forgotten" if is_forgotten else "limit_paused"
         return HeldProblem(reason, held.backend, waiting._replace(since=pause.since), note=pause.reason, **what)
 
     for each in held.survey.paused_functions:
-        yield of(each.pause, each.waiting, function=each.function)
+        yield make_problem(each.pause, each.waiting, function=each.function)
     for limit in held.survey.limits:
         if limit.whole.change.pause:
-            yield of(limit.whole.change.pause, limit.whole.waiting, limit=limit.name)
+            yield make_problem(limit.whole.change.pause, limit.whole.waiting, limit=limit.name)
         elif limit.paused_keys:
             yield HeldProblem("keys_paused", held.backend, Depth(limit.paused_keys), limit=limit.name)
 
 
-def _total(lanes: Iterable[Backlog]) -> Depth:
-    return total(each.depth for each in lanes)
+def _total_depth(lanes: Iterable[Backlog]) -> Depth:
+    return sum_depths(each.depth for each in lanes)
 
 
 def _has_lasted(since: datetime | None, now: datetime, seconds: float) -> bool:
     return since is not None and (now - since).total_seconds() >= seconds
 
 
-def sentence(seen: HeldProblem) -> str:
+def describe_problem(seen: HeldProblem) -> str:
     """Describe the problem in the active language."""
-    name, number = isolated(seen.limit or seen.function or seen.queue), seen.depth.number
+    name, number = isolate_name(seen.limit or seen.function or seen.queue), seen.depth.number
     if seen.reason == "keys_paused":
-        told = ngettext("%(number)s key of %(name)s is paused.", "%(number)s keys of %(name)s are paused.", number)
-        return told % {"number": grouped(number), "name": name}
-    told = {
+        message = ngettext("%(number)s key of %(name)s is paused.", "%(number)s keys of %(name)s are paused.", number)
+        return message % {"number": format_number(number), "name": name}
+    message = {
         "held_unserved": _("No worker serves queue %(name)s."),
         "limit_unknown": _("No live worker has the limit %(name)s: deploy this code to the workers."),
         "line_behind": _("Tasks of %(name)s have waited for more than an hour: raise its limits, or add workers."),
         "pause_forgotten": _("%(name)s is still paused%(reason)s, with no end time."),
         "limit_paused": _("%(name)s is paused%(reason)s."),
         "upstream_dead": _("Dead tasks of %(name)s are blocking their flows: retry or discard them."),
-    }[seen.reason] % {"name": name, "reason": f" ({isolated(seen.note)})" if seen.note else ""}
+    }[seen.reason] % {"name": name, "reason": f" ({isolate_name(seen.note)})" if seen.note else ""}
     tasks = ngettext("%s task is held.", "%s tasks are held.", number) % seen.depth.shown
-    return f"{told} {tasks}" if number else told
+    return f"{message} {tasks}" if number else message

@@ -34,12 +34,12 @@ def percentile(histogram: Mapping[int, int], share: float) -> float | None:
     for number in sorted(histogram):
         count = histogram[number]
         if count and seen + count >= share * total:
-            return _within(number, (share * total - seen) / count)
+            return _interpolate(number, (share * total - seen) / count)
         seen += count
     return None
 
 
-def _within(number: int, fraction: float) -> float:
+def _interpolate(number: int, fraction: float) -> float:
     """The time at a fraction of a bucket. The first bucket starts at 0, and the last has no upper bound."""
     if number == 0:
         return upper_bound(0) * fraction

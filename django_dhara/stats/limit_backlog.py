@@ -14,9 +14,9 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django_dhara.database.sql import Execute, array
-from django_dhara.humanize import grouped
+from django_dhara.humanize import format_number
 from django_dhara.limits import claimer
-from django_dhara.limits.keys import Lane, keys_of, split
+from django_dhara.limits.keys import Lane, split_key, split_line
 from django_dhara.models import IN_LINE
 from django_dhara.stats.current import COUNT_LIMIT, LANES
 
@@ -47,10 +47,10 @@ class Depth(NamedTuple):
 
     @property
     def shown(self) -> str:
-        return grouped(self.number) + "+" * self.is_capped
+        return format_number(self.number) + "+" * self.is_capped
 
 
-def total(depths: Iterable[Depth]) -> Depth:
+def sum_depths(depths: Iterable[Depth]) -> Depth:
     parts = list(depths)
     since = min((each.since for each in parts if each.since), default=None)
     return Depth(sum(each.number for each in parts), any(each.is_capped for each in parts), since)
@@ -94,33 +94,35 @@ ORDER BY run_at
 
 def backlogs(execute: Execute, backend: str, name: str | None = None) -> list[Backlog]:
     """Return the lanes that have held tasks. With `name`, return only lanes under that limit, and read more lines."""
-    found = _read(execute, backend, dict(list(claimer.lanes(execute, backend).items())[:LANES]), FEW_LINES)
+    found = _read_lanes(
+        execute, backend, dict(list(claimer.waiting_lanes(execute, backend).items())[:LANES]), FEW_LINES
+    )
     if name is None:
         return found
     found = [each for each in found if name in each.names]
     if any(each.has_more_lines for each in found):
-        return _read(execute, backend, {each.lane: each.is_queue_paused for each in found}, MANY_LINES)
+        return _read_lanes(execute, backend, {each.lane: each.is_queue_paused for each in found}, MANY_LINES)
     return found
 
 
-def _read(execute: Execute, backend: str, paused: Mapping[Lane, bool], most_lines: int) -> list[Backlog]:
+def _read_lanes(execute: Execute, backend: str, paused: Mapping[Lane, bool], most_lines: int) -> list[Backlog]:
     if not (lanes := list(paused)):
         return []
     most = min(COUNT_LIMIT, COUNTED_TASKS // len(lanes))
-    counts = [count for (count,) in execute(_COUNT_LANES, {**_given(backend, lanes), "most": most})]
+    counts = [count for (count,) in execute(_COUNT_LANES, {**_lane_parameters(backend, lanes), "most": most})]
     shares = _divide_budget(most_lines, [most_lines if count == most else count + 1 for count in counts])
     heads: list[list[Line]] = [[] for _ in lanes]
-    for place, *line in execute(_HEADS, _given(backend, lanes, shares)):
+    for place, *line in execute(_HEADS, _lane_parameters(backend, lanes, shares)):
         heads[place - 1].append(Line(lanes[place - 1], *line))
     return [
-        _backlog(lines, Depth(count, count == most), is_paused=paused[lines[0].lane], has_more=len(lines) == share)
+        _make_backlog(lines, Depth(count, count == most), is_paused=paused[lines[0].lane], has_more=len(lines) == share)
         for lines, count, share in zip(heads, counts, shares, strict=True)
         if lines
     ]
 
 
-def _backlog(lines: list[Line], depth: Depth, *, is_paused: bool, has_more: bool) -> Backlog:
-    names = frozenset(split(key)[0] for line in lines for key in keys_of(line.text))
+def _make_backlog(lines: list[Line], depth: Depth, *, is_paused: bool, has_more: bool) -> Backlog:
+    names = frozenset(split_key(key)[0] for line in lines for key in split_line(line.text))
     return Backlog(lines[0].lane, is_paused, depth._replace(since=_due_since(lines[0])), names, lines, has_more)
 
 
@@ -137,13 +139,13 @@ def _divide_budget(budget: int, wanted: Sequence[int]) -> list[int]:
     return shares
 
 
-def _given(backend: str, lanes: Sequence[Lane], detail: Sequence[object] = ()) -> dict[str, str]:
+def _lane_parameters(backend: str, lanes: Sequence[Lane], detail: Sequence[object] = ()) -> dict[str, str]:
     columns = {name: array([getattr(lane, name) for lane in lanes]) for name in Lane._fields}
     return {**columns, "backend": backend, "detail": array(detail)}
 
 
-def _given_lines(backend: str, lines: Sequence[Line], most: int) -> dict[str, object]:
-    return {**_given(backend, [line.lane for line in lines], [line.text for line in lines]), "most": most}
+def _line_parameters(backend: str, lines: Sequence[Line], most: int) -> dict[str, object]:
+    return {**_lane_parameters(backend, [line.lane for line in lines], [line.text for line in lines]), "most": most}
 
 
 _FIRST_IN_LINE = f"{_IN_LANE} AND line = given.line ORDER BY run_at, id LIMIT %(most)s"
@@ -152,12 +154,14 @@ SELECT (SELECT count(*) FROM (SELECT {_FIRST_IN_LINE}) AS few) FROM {_LINES} ORD
 """
 
 
-def depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
+def count_line_depths(execute: Execute, backend: str, lines: Sequence[Line]) -> dict[Line, Depth]:
     """Count the tasks in each line. Lines beyond the first `COUNTED_LINES` are reported as "one or more"."""
     found = {line: Depth(1, is_capped=True, since=_due_since(line)) for line in lines}
     if counted := lines[:COUNTED_LINES]:
         most = min(COUNT_LIMIT, COUNTED_TASKS // len(counted))
-        for line, (count,) in zip(counted, execute(_COUNT_LINES, _given_lines(backend, counted, most)), strict=True):
+        for line, (count,) in zip(
+            counted, execute(_COUNT_LINES, _line_parameters(backend, counted, most)), strict=True
+        ):
             found[line] = Depth(count, count == most, _due_since(line))
     return found
 
@@ -168,8 +172,10 @@ ORDER BY run_at, id LIMIT %(most)s
 """
 
 
-def oldest(execute: Execute, backend: str, lines: Iterable[Line], most: int) -> list[tuple[Line, UUID, datetime]]:
+def find_oldest_tasks(
+    execute: Execute, backend: str, lines: Iterable[Line], most: int
+) -> list[tuple[Line, UUID, datetime]]:
     """Return the line, id and `run_at` of the earliest due tasks in these lines."""
     first = sorted(lines, key=lambda line: line.run_at)[:most]
-    rows = execute(_OLDEST, _given_lines(backend, first, most)) if first else ()
+    rows = execute(_OLDEST, _line_parameters(backend, first, most)) if first else ()
     return [(first[place - 1], id_, run_at) for place, id_, run_at in rows]

@@ -5,7 +5,7 @@
         detail(execute, backend, "pdf")      # one limit with its keys and tasks
 
 These functions need the tables that `can_hold` checks for. Key values come from task arguments, so show them through
-`shown_value`, and do not look one up for a user while `redaction.is_redacting()`.
+`redact_key_value`, and do not look one up for a user while `redaction.is_redacting()`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from django_dhara.database import sql
 from django_dhara.database.sql import Execute, array
 from django_dhara.limits import rules
 from django_dhara.limits.capacity import SLOT_HOLDERS, Capacities, KeyCapacity
-from django_dhara.limits.keys import key_of, keys_of, split
-from django_dhara.limits.rules import Declared, Rule
+from django_dhara.limits.keys import make_limit_key, split_key, split_line
+from django_dhara.limits.rules import DeclaredLimit, Rule
 from django_dhara.models import PAUSED
 from django_dhara.stats import limit_backlog
 from django_dhara.stats.aggregates import LIMIT_SECONDS
-from django_dhara.stats.limit_backlog import Backlog, Depth, Line, total
+from django_dhara.stats.limit_backlog import Backlog, Depth, Line, sum_depths
 from django_dhara.tasks import registry
 
-#: The number of keys and of tasks that `detail` returns by default.
+#: The number of keys and of tasks that `read_limit_detail` returns by default.
 KEYS, TASKS = 50, 20
 #: The maximum numbers of paused functions to read, of keys of each kind to choose from, and of table rows to search.
 MAX_PAUSES, MAX_KEYS, MAX_ROWS = 1_000, 20_000, 200_000
@@ -40,7 +40,7 @@ Status = Literal["open", "full", "throttled", "paused"]
 
 
 @contextmanager
-def reading(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
+def time_limited_executor(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
     """Run statements with a time limit, and without JIT, which takes longer than they do.
 
     Raises:
@@ -50,7 +50,7 @@ def reading(database: str, seconds: float = LIMIT_SECONDS) -> Iterator[Execute]:
         yield sql.on(database)
 
 
-def shown_value(value: str) -> str | None:
+def redact_key_value(value: str) -> str | None:
     """Return a key's value, or None if it must be hidden.
 
     A key may be computed from any argument, so all values are hidden whenever redaction is on.
@@ -58,7 +58,7 @@ def shown_value(value: str) -> str | None:
     return None if value and redaction.is_redacting() else value
 
 
-class Paused(NamedTuple):
+class PauseInfo(NamedTuple):
     """A pause that is in force."""
 
     since: datetime
@@ -66,13 +66,13 @@ class Paused(NamedTuple):
     reason: str
 
 
-class Change(NamedTuple):
+class OverrideInfo(NamedTuple):
     """The override that an operator has set on this particular limit or key."""
 
     #: The id of the row in `dhara_override`.
     id: int | None = None
     number: int | None = None
-    pause: Paused | None = None
+    pause: PauseInfo | None = None
 
 
 class KeyState(NamedTuple):
@@ -81,7 +81,7 @@ class KeyState(NamedTuple):
     value: str
     #: `room.number` is the number in force, and `room.pause` may be that of the whole limit.
     room: KeyCapacity
-    change: Change
+    change: OverrideInfo
     running: int
     waiting: Depth
 
@@ -129,7 +129,7 @@ class PausedFunction(NamedTuple):
 
     backend: str
     function: str
-    pause: Paused
+    pause: PauseInfo
     waiting: Depth
 
 
@@ -141,19 +141,19 @@ class LimitsSummary(NamedTuple):
     backlogs: list[Backlog]
 
 
-def survey(execute: Execute, backend: str) -> LimitsSummary:
+def summarize_limits(execute: Execute, backend: str) -> LimitsSummary:
     """Read all limits, without their keys."""
     lanes = limit_backlog.backlogs(execute, backend)
-    limits = _limits(execute, backend, known(execute, backend), lanes)
+    limits = _read_limit_states(execute, backend, declared_limits(execute, backend), lanes)
     return LimitsSummary(limits, _paused_functions(execute, backend, lanes), lanes)
 
 
-def known(execute: Execute, backend: str) -> dict[str, Declared]:
+def declared_limits(execute: Execute, backend: str) -> dict[str, DeclaredLimit]:
     """Return the limits that workers or this process have declared, by name."""
     with suppress(Exception):  # limits must be visible while a module is broken
         registry.discover()
-    stored = rules.declared(execute, backend)
-    own = {name: each._replace(is_live=False) for name, each in rules.in_code(backend).items()}
+    stored = rules.read_declared_limits(execute, backend)
+    own = {name: each._replace(is_live=False) for name, each in rules.limits_in_code(backend).items()}
     return stored | own | {name: each for name, each in stored.items() if each.is_live}
 
 
@@ -179,22 +179,24 @@ SELECT name, rank, count(*) FROM ({_MARKED}) AS marked WHERE rank < {_USED} GROU
 """
 
 
-def _limits(execute: Execute, backend: str, limits: dict[str, Declared], lanes: Sequence[Backlog]) -> list[LimitState]:
+def _read_limit_states(
+    execute: Execute, backend: str, limits: dict[str, DeclaredLimit], lanes: Sequence[Backlog]
+) -> list[LimitState]:
     if not (names := sorted(limits)):
         return []
     rooms = Capacities(execute, backend, {name: each.rule for name, each in limits.items()}, names)
-    changes = _changes(execute, backend, names)
+    changes = _read_overrides(execute, backend, names)
     rows = execute(_COUNTS, {"backend": backend, "names": array(names)})
     counts = Counter({(name, rank): count for name, rank, count in rows})
 
-    def seen(name: str) -> LimitState:
-        waiting = total(lane.depth for lane in lanes if name in lane.names)
+    def make_state(name: str) -> LimitState:
+        waiting = sum_depths(lane.depth for lane in lanes if name in lane.names)
         whole = KeyState("", rooms[name], changes[name], counts[name, _RUNNING], waiting)
         return LimitState(
             backend, name, *limits[name], whole, counts[name, _CHANGED], counts[name, _PAUSED], counts[name, _THROTTLED]
         )
 
-    return [seen(name) for name in names]
+    return [make_state(name) for name in names]
 
 
 _CHANGES = f"""/* dhara:stats_overrides */
@@ -205,9 +207,12 @@ FROM unnest(%(keys)s::text[]) AS key LEFT JOIN dhara_override
 """
 
 
-def _changes(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, Change]:
+def _read_overrides(execute: Execute, backend: str, keys: Sequence[str]) -> dict[str, OverrideInfo]:
     rows = execute(_CHANGES, {"backend": backend, "keys": array(keys)})
-    return {key: Change(id_, number, Paused(*pause) if paused else None) for key, id_, number, paused, *pause in rows}
+    return {
+        key: OverrideInfo(id_, number, PauseInfo(*pause) if paused else None)
+        for key, id_, number, paused, *pause in rows
+    }
 
 
 _FUNCTIONS = f"""/* dhara:stats_paused_functions */
@@ -218,7 +223,9 @@ WHERE backend = %(backend)s AND is_function AND {PAUSED} ORDER BY name LIMIT {MA
 
 def _paused_functions(execute: Execute, backend: str, lanes: Sequence[Backlog]) -> list[PausedFunction]:
     return [
-        PausedFunction(backend, path, Paused(*pause), total(each.depth for each in lanes if each.lane.function == path))
+        PausedFunction(
+            backend, path, PauseInfo(*pause), sum_depths(each.depth for each in lanes if each.lane.function == path)
+        )
         for path, *pause in execute(_FUNCTIONS, {"backend": backend})
     ]
 
@@ -236,7 +243,7 @@ class TaskUnderLimit(NamedTuple):
     worker_id: UUID | None = None
 
 
-class Detail(NamedTuple):
+class LimitWithKeys(NamedTuple):
     """One limit with its keys and tasks."""
 
     limit: LimitState
@@ -254,9 +261,9 @@ class Detail(NamedTuple):
     paused_queues: list[str]
 
 
-def detail(
+def read_limit_detail(
     execute: Execute, backend: str, name: str, *, value: str = "", offset: int = 0, keys: int = KEYS, tasks: int = TASKS
-) -> Detail | None:
+) -> LimitWithKeys | None:
     """Read the details of one limit. Returns None if there is no limit with this name.
 
     Args:
@@ -264,30 +271,30 @@ def detail(
         offset, keys: which keys to return.
         tasks: the maximum number of tasks in `holders`, and in `waiters`.
     """
-    if (declared := known(execute, backend).get(name)) is None:
+    if (declared := declared_limits(execute, backend).get(name)) is None:
         return None
     lanes = limit_backlog.backlogs(execute, backend, name)
-    [limit] = _limits(execute, backend, {name: declared}, lanes)
-    lines, is_partial = _by_value(name, lanes), any(lane.has_more_lines for lane in lanes)
-    values = [value] if value else _values(execute, limit, list(lines))
+    [limit] = _read_limit_states(execute, backend, {name: declared}, lanes)
+    lines, is_partial = _lines_by_key_value(name, lanes), any(lane.has_more_lines for lane in lanes)
+    values = [value] if value else _read_key_values(execute, limit, list(lines))
     shown = {each: lines.get(each, []) for each in values[offset : offset + keys]}
-    return Detail(
+    return LimitWithKeys(
         limit,
-        _keys(execute, limit, shown, is_partial=is_partial),
+        _read_key_states(execute, limit, shown, is_partial=is_partial),
         len(values),
         not value and bool(values) and (is_partial or len(values) >= MAX_KEYS),
-        _holders(execute, limit, value, tasks),
-        _waiters(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
+        _read_slot_holders(execute, limit, value, tasks),
+        _read_waiting_tasks(execute, backend, {value: lines.get(value, [])} if value else lines, tasks),
         [each for each in _paused_functions(execute, backend, lanes) if each.function in limit.functions],
         sorted({each.lane.queue for each in lanes if each.is_queue_paused}),
     )
 
 
-def _by_value(name: str, lanes: Sequence[Backlog]) -> dict[str, list[Line]]:
+def _lines_by_key_value(name: str, lanes: Sequence[Backlog]) -> dict[str, list[Line]]:
     """The lines of each key of a limit, the oldest first."""
     found: dict[str, list[Line]] = {}
     for line in sorted((line for lane in lanes for line in lane.lines), key=lambda line: line.run_at):
-        if (value := dict(map(split, keys_of(line.text))).get(name)) is not None:
+        if (value := dict(map(split_key, split_line(line.text))).get(name)) is not None:
             found.setdefault(value, []).append(line)
     return found
 
@@ -298,7 +305,7 @@ GROUP BY value ORDER BY min(rank), value COLLATE "C" LIMIT {MAX_KEYS}
 """
 
 
-def _values(execute: Execute, limit: LimitState, waiting: list[str]) -> list[str]:
+def _read_key_values(execute: Execute, limit: LimitState, waiting: list[str]) -> list[str]:
     if not limit.rule.per:
         return []
     rows: Any = execute(_VALUES, {"backend": limit.backend, "names": array([limit.name])})
@@ -306,13 +313,15 @@ def _values(execute: Execute, limit: LimitState, waiting: list[str]) -> list[str
     return [value for value in dict.fromkeys([*closed, *waiting, *dict(rows)]) if value]
 
 
-def _keys(execute: Execute, limit: LimitState, lines: dict[str, list[Line]], *, is_partial: bool) -> list[KeyState]:
-    if not (keys := {key_of(limit.name, value): value for value in lines}):
+def _read_key_states(
+    execute: Execute, limit: LimitState, lines: dict[str, list[Line]], *, is_partial: bool
+) -> list[KeyState]:
+    if not (keys := {make_limit_key(limit.name, value): value for value in lines}):
         return []
     rooms = Capacities(execute, limit.backend, {limit.name: limit.rule}, keys)
-    changes = _changes(execute, limit.backend, list(keys))
-    depths = limit_backlog.depths(execute, limit.backend, [line for own in lines.values() for line in own])
-    waiting = {value: total([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
+    changes = _read_overrides(execute, limit.backend, list(keys))
+    depths = limit_backlog.count_line_depths(execute, limit.backend, [line for own in lines.values() for line in own])
+    waiting = {value: sum_depths([Depth(0, is_partial), *map(depths.__getitem__, own)]) for value, own in lines.items()}
     return [
         KeyState(value, rooms[key], changes[key], rooms[key].running, waiting[value]) for key, value in keys.items()
     ]
@@ -327,14 +336,16 @@ WHERE %(key)s IN (key, split_part(key, E'\\t', 1)) ORDER BY since, id LIMIT %(mo
 """
 
 
-def _holders(execute: Execute, limit: LimitState, value: str, most: int) -> list[TaskUnderLimit]:
-    given = {"backend": limit.backend, "key": key_of(limit.name, value), "most": most}
+def _read_slot_holders(execute: Execute, limit: LimitState, value: str, most: int) -> list[TaskUnderLimit]:
+    given = {"backend": limit.backend, "key": make_limit_key(limit.name, value), "most": most}
     return [TaskUnderLimit(*row) for row in execute(_HOLDING, given)]
 
 
-def _waiters(execute: Execute, backend: str, lines: dict[str, list[Line]], most: int) -> list[TaskUnderLimit]:
+def _read_waiting_tasks(
+    execute: Execute, backend: str, lines: dict[str, list[Line]], most: int
+) -> list[TaskUnderLimit]:
     values = {line: value for value, own in lines.items() for line in own}
-    found = limit_backlog.oldest(execute, backend, values, most)
+    found = limit_backlog.find_oldest_tasks(execute, backend, values, most)
     return [
         TaskUnderLimit(id_, line.lane.function, line.lane.queue, values[line], run_at) for line, id_, run_at in found
     ]

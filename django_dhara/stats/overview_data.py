@@ -11,10 +11,10 @@ from django_dhara.database import sql
 from django_dhara.database.sql import TooSlow
 from django_dhara.stats import aggregates, current, problems
 from django_dhara.stats.aggregates import RANGES, History, Range
-from django_dhara.stats.current import StatusCounts, Waiting, WorkerSeen
-from django_dhara.stats.held_problems import Held, of_database
-from django_dhara.stats.problems import Facts, Item
-from django_dhara.stats.schedules import ScheduleOverview, agenda
+from django_dhara.stats.current import QueueBacklog, StatusCounts, WorkerInfo
+from django_dhara.stats.held_problems import HeldSummary, read_held_summaries
+from django_dhara.stats.problems import AttentionItem, Facts
+from django_dhara.stats.schedules import ScheduleOverview, read_schedule_overview
 
 _Part = TypeVar("_Part")
 
@@ -27,18 +27,18 @@ class Overview:
     range: Range
     past: History | None = None
     standing: StatusCounts | None = None
-    waiting: list[Waiting] | None = None
-    workers: list[WorkerSeen] | None = None
+    waiting: list[QueueBacklog] | None = None
+    workers: list[WorkerInfo] | None = None
     agenda: ScheduleOverview | None = None
-    attention: list[Item] = field(default_factory=list)
+    attention: list[AttentionItem] = field(default_factory=list)
     #: Whether sessions of other roles are hidden, so that an old snapshot may go unnoticed.
     hides_sessions: bool = False
     #: Names of the parts that took too long.
     slow: list[str] = field(default_factory=list)
-    held: list[Held] | None = None
+    held: list[HeldSummary] | None = None
 
     @property
-    def alive(self) -> list[WorkerSeen]:
+    def alive(self) -> list[WorkerInfo]:
         """Workers that claim tasks, or are draining."""
         return [worker for worker in self.workers or () if worker.lives]
 
@@ -62,27 +62,29 @@ def overview(alias: str, backend: str | None, range_: Range) -> Overview:
     """
     [[now]] = sql.on(alias)("/* dhara:stats_time */ SELECT statement_timestamp()", {})
     found = Overview(now, range_)
-    found.past = _part(found, "past", lambda: aggregates.history(alias, backend, range_))
-    found.standing = _part(found, "standing", lambda: current.standing(alias, backend))
-    found.waiting = _part(found, "waiting", lambda: current.waiting(alias, backend))
-    found.workers = _part(found, "workers", lambda: current.workers(alias, backend))
-    found.agenda = _part(found, "schedules", lambda: agenda(alias, backend))
+    found.past = _read_unless_slow(found, "past", lambda: aggregates.history(alias, backend, range_))
+    found.standing = _read_unless_slow(found, "standing", lambda: current.standing(alias, backend))
+    found.waiting = _read_unless_slow(found, "waiting", lambda: current.waiting(alias, backend))
+    found.workers = _read_unless_slow(found, "workers", lambda: current.workers(alias, backend))
+    found.agenda = _read_unless_slow(found, "schedules", lambda: read_schedule_overview(alias, backend))
     holding = {queue.backend for queue in found.waiting or () if queue.held}
-    found.held = _part(found, "limits", lambda: of_database(alias, backend, holding))
-    died = _part(found, "died", lambda: current.died(alias, backend, range_.seconds))
-    holders = _part(found, "holders", lambda: current.holders(alias))
-    found.hides_sessions = bool(_part(found, "holders", lambda: current.hides_sessions(alias)))
+    found.held = _read_unless_slow(found, "limits", lambda: read_held_summaries(alias, backend, holding))
+    died = _read_unless_slow(found, "died", lambda: current.count_recently_dead(alias, backend, range_.seconds))
+    holders = _read_unless_slow(found, "holders", lambda: current.find_snapshot_holders(alias))
+    found.hides_sessions = bool(_read_unless_slow(found, "holders", lambda: current.hides_sessions(alias)))
     shortest = range_ == RANGES["5m"]
     lately = (
-        found.past if shortest else _part(found, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
+        found.past
+        if shortest
+        else _read_unless_slow(found, "lately", lambda: aggregates.history(alias, backend, RANGES["5m"]))
     )
-    now_seen = (found.standing, found.waiting, found.workers)
-    facts = Facts(now, range_, found.past, *now_seen, died, holders, lately, found.agenda, found.held)
-    found.attention = problems.attention(facts)
+    current_state = (found.standing, found.waiting, found.workers)
+    facts = Facts(now, range_, found.past, *current_state, died, holders, lately, found.agenda, found.held)
+    found.attention = problems.find_attention_items(facts)
     return found
 
 
-def _part(found: Overview, name: str, read: Callable[[], _Part]) -> _Part | None:
+def _read_unless_slow(found: Overview, name: str, read: Callable[[], _Part]) -> _Part | None:
     try:
         return read()
     except TooSlow:

@@ -14,17 +14,17 @@ from typing import Any, Literal, NamedTuple, get_args
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.humanize import capped, grouped, isolated, span
+from django_dhara.humanize import format_capped_count, format_duration, format_number, isolate_name
 from django_dhara.stats import held_problems, schedules
 from django_dhara.stats.aggregates import History, Range, Tally
 from django_dhara.stats.current import (
     COUNT_LIMIT,
     DEPTH_LIMIT,
     DeadTasks,
+    QueueBacklog,
     SnapshotHolder,
     StatusCounts,
-    Waiting,
-    WorkerSeen,
+    WorkerInfo,
 )
 from django_dhara.stats.rules import (  # noqa: F401 - the released path of the thresholds
     BEHIND_SECONDS,
@@ -43,16 +43,16 @@ Kind = Literal[
 ]  # fmt: skip
 
 #: The maximum number of items of one kind that are listed individually.
-NAMED = 5
+MAX_LISTED = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class AttentionItem:
     """Something that needs attention."""
 
     kind: Kind
     level: Level
-    #: In the active language. Names are wrapped in Unicode bidi isolates; see `humanize.plain`.
+    #: In the active language. Names are wrapped in Unicode bidi isolates; see `humanize.strip_isolates`.
     sentence: str
     since: datetime | None
     backend: str = ""
@@ -70,49 +70,61 @@ class Facts:
     range: Range
     past: History | None
     standing: StatusCounts | None
-    waiting: Sequence[Waiting] | None
-    workers: Sequence[WorkerSeen] | None
+    waiting: Sequence[QueueBacklog] | None
+    workers: Sequence[WorkerInfo] | None
     died: Sequence[DeadTasks] | None
     holders: Sequence[SnapshotHolder] | None
     #: The last 5 minutes, which show whether a problem continues.
     lately: History | None
     agenda: schedules.ScheduleOverview | None = None
-    held_tasks: Sequence[held_problems.Held] | None = None
+    held_tasks: Sequence[held_problems.HeldSummary] | None = None
 
 
-def attention(facts: Facts) -> list[Item]:
+def find_attention_items(facts: Facts) -> list[AttentionItem]:
     """Return what needs attention, the worst first."""
-    found: list[Item] = []
-    looks = (_queues, _failing, _failed, _dead, _held, _schedules, _gone, _snapshots, _suspects, _retries, _unheard)
-    for look in looks:
-        items = sorted(look(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
-        found.extend(_few(items))
+    found: list[AttentionItem] = []
+    checks = (
+        _check_queues,
+        _check_current_failures,
+        _check_past_failures,
+        _check_dead_tasks,
+        _check_held_tasks,
+        _check_schedules,
+        _check_missing_workers,
+        _check_snapshots,
+        _check_suspects,
+        _check_retries,
+        _check_unsubscribed_topics,
+    )
+    for check in checks:
+        items = sorted(check(facts), key=lambda item: (_LEVELS.index(item.level), item.since or facts.now))
+        found.extend(_truncate_items(items))
     return sorted(found, key=lambda item: _LEVELS.index(item.level))
 
 
 _LEVELS: tuple[Level, ...] = ("harm", "warning", "notice")
 
 
-def _few(items: list[Item]) -> Iterator[Item]:
+def _truncate_items(items: list[AttentionItem]) -> Iterator[AttentionItem]:
     """Yield the worst items of a kind, and then one item that says how many more there are."""
-    yield from items[:NAMED]
-    if (more := len(items) - NAMED) > 0:
-        last = items[NAMED]
-        yield replace(last, sentence=_MORE[last.kind](more) % more, queue="", function="", number=more)
+    yield from items[:MAX_LISTED]
+    if (more := len(items) - MAX_LISTED) > 0:
+        last = items[MAX_LISTED]
+        yield replace(last, sentence=_OVERFLOW_MESSAGES[last.kind](more) % more, queue="", function="", number=more)
 
 
-def _queues(facts: Facts) -> Iterator[Item]:
-    alone = _without_workers(facts)
+def _check_queues(facts: Facts) -> Iterator[AttentionItem]:
+    alone = _backends_without_workers(facts)
     yield from alone.values()
     for queue in facts.waiting or ():
-        item = _queue(queue, facts)
+        item = _check_queue(queue, facts)
         if item and (item.kind == "paused" or queue.backend not in alone):
             yield item
 
 
-def _without_workers(facts: Facts) -> dict[str, Item]:
+def _backends_without_workers(facts: Facts) -> dict[str, AttentionItem]:
     """An item for each backend that has ready tasks but no running worker."""
-    found: dict[str, Item] = {}
+    found: dict[str, AttentionItem] = {}
     if facts.workers is None or facts.waiting is None:
         return found
     for backend in {queue.backend for queue in facts.waiting} - {
@@ -121,49 +133,51 @@ def _without_workers(facts: Facts) -> dict[str, Item]:
         queues = [queue for queue in facts.waiting if queue.backend == backend and not queue.paused_at]
         since = min((queue.ready_since for queue in queues if queue.ready_since), default=None)
         ready = sum(queue.ready for queue in queues)
-        if since and queue_problem(_seconds(facts, since), is_served=False):
-            told = ngettext(
+        if since and queue_problem(_seconds_since(facts, since), is_served=False):
+            message = ngettext(
                 "No worker is alive, and %(number)s task is ready.",
                 "No worker is alive, and %(number)s tasks are ready.",
                 ready,
-            ) % {"number": capped(ready, COUNT_LIMIT)}
-            found[backend] = Item("no_workers", "harm", told, since, backend, number=ready)
+            ) % {"number": format_capped_count(ready, COUNT_LIMIT)}
+            found[backend] = AttentionItem("no_workers", "harm", message, since, backend, number=ready)
     return found
 
 
-def _queue(queue: Waiting, facts: Facts) -> Item | None:
-    names = {"queue": isolated(queue.queue), "number": _depth(queue)}
+def _check_queue(queue: QueueBacklog, facts: Facts) -> AttentionItem | None:
+    names = {"queue": isolate_name(queue.queue), "number": _format_ready_count(queue)}
     about = {"backend": queue.backend, "queue": queue.queue, "number": queue.ready}
     if queue.paused_at:
         if queue.in_line and not queue.ready:
-            told = _("Queue %(queue)s is paused, and tasks under limits are waiting.") % names
-            return Item("paused", "warning", told, queue.paused_at, queue.backend, queue.queue, number=queue.in_line)
+            message = _("Queue %(queue)s is paused, and tasks under limits are waiting.") % names
+            return AttentionItem(
+                "paused", "warning", message, queue.paused_at, queue.backend, queue.queue, number=queue.in_line
+            )
         if not queue.ready:
-            told = _("Queue %(queue)s is paused. None of its tasks is due.") % names
-            return Item("paused", "notice", told, queue.paused_at, **about)  # type: ignore[arg-type]
-        told = ngettext(
+            message = _("Queue %(queue)s is paused. None of its tasks is due.") % names
+            return AttentionItem("paused", "notice", message, queue.paused_at, **about)  # type: ignore[arg-type]
+        message = ngettext(
             "Queue %(queue)s is paused, and %(number)s task is waiting.",
             "Queue %(queue)s is paused, and %(number)s tasks are waiting.",
             queue.ready,
         )
-        return Item("paused", "warning", told % names, queue.paused_at, **about)  # type: ignore[arg-type]
-    waited = _seconds(facts, queue.ready_since) if queue.ready_since else 0.0
+        return AttentionItem("paused", "warning", message % names, queue.paused_at, **about)  # type: ignore[arg-type]
+    waited = _seconds_since(facts, queue.ready_since) if queue.ready_since else 0.0
     problem = queue_problem(waited, is_served=_is_served(facts, queue.backend, queue.queue))
     if problem == "unserved":
-        told = ngettext(
+        message = ngettext(
             "No worker serves queue %(queue)s, and %(number)s task is ready.",
             "No worker serves queue %(queue)s, and %(number)s tasks are ready.",
             queue.ready,
         )
-        return Item("unserved", "harm", told % names, queue.ready_since, **about)  # type: ignore[arg-type]
+        return AttentionItem("unserved", "harm", message % names, queue.ready_since, **about)  # type: ignore[arg-type]
     if problem == "behind":
-        told = _("Queue %(queue)s is behind: %(number)s ready, the oldest for %(span)s; %(trend)s.")
-        told %= {**names, "span": span(waited), "trend": _trend(queue.queue, facts, waited)}
-        return Item("behind", "harm", told, queue.ready_since, **about)  # type: ignore[arg-type]
+        message = _("Queue %(queue)s is behind: %(number)s ready, the oldest for %(span)s; %(trend)s.")
+        message %= {**names, "span": format_duration(waited), "trend": _describe_trend(queue.queue, facts, waited)}
+        return AttentionItem("behind", "harm", message, queue.ready_since, **about)  # type: ignore[arg-type]
     return None
 
 
-def _trend(queue: str, facts: Facts, waited: float) -> str:
+def _describe_trend(queue: str, facts: Facts, waited: float) -> str:
     """Say whether the wait is growing, compared with the median wait of the last 5 minutes."""
     lately = facts.lately.queues.get(queue) if facts.lately else None
     usual = lately.latency(0.5) if lately else None
@@ -178,12 +192,14 @@ def _is_served(facts: Facts, backend: str, queue: str) -> bool:
     return facts.workers is None or any(worker.serves(backend, queue) for worker in facts.workers)
 
 
-def _held(facts: Facts) -> Iterator[Item]:
+def _check_held_tasks(facts: Facts) -> Iterator[AttentionItem]:
     levels: dict[str, Level] = {"held_unserved": "harm", "limit_paused": "notice", "keys_paused": "notice"}
     for each in facts.held_tasks or ():
-        for seen in held_problems.holdups(each, facts.now, partial(_is_served, facts, each.backend)):
+        for seen in held_problems.find_held_problems(each, facts.now, partial(_is_served, facts, each.backend)):
             level, about = levels.get(seen.reason, "warning"), (seen.backend, seen.queue, seen.function)
-            yield Item(seen.reason, level, held_problems.sentence(seen), seen.depth.since, *about, seen.depth.number)
+            yield AttentionItem(
+                seen.reason, level, held_problems.describe_problem(seen), seen.depth.since, *about, seen.depth.number
+            )
 
 
 class _Failure(NamedTuple):
@@ -201,7 +217,7 @@ class _Failure(NamedTuple):
         return self.lately.failure_share < FAILED_SHARE
 
 
-def _failures(facts: Facts) -> Iterator[_Failure]:
+def _find_failures(facts: Facts) -> Iterator[_Failure]:
     seen = set()
     for past in (facts.lately, facts.past):
         for function, tally in (past.functions if past else {}).items():
@@ -211,90 +227,96 @@ def _failures(facts: Facts) -> Iterator[_Failure]:
                 yield _Failure(function, tally, past.range, lately)
 
 
-def _failing(facts: Facts) -> Iterator[Item]:
-    for failure in _failures(facts):
+def _check_current_failures(facts: Facts) -> Iterator[AttentionItem]:
+    for failure in _find_failures(facts):
         if not failure.is_over:
-            told = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) in %(range)s.")
-            yield _failure(failure, told, _level(failure.tally))
+            message = _("%(function)s is failing: %(failed)s of %(runs)s runs (%(share)s) in %(range)s.")
+            yield _failure_item(failure, message, _failure_severity(failure.tally))
 
 
-def _failed(facts: Facts) -> Iterator[Item]:
+def _check_past_failures(facts: Facts) -> Iterator[AttentionItem]:
     """Report functions that failed earlier in the period.
 
     If a function has succeeded recently, the item is only a notice. Otherwise the function may still be broken.
     """
-    for failure in _failures(facts):
+    for failure in _find_failures(facts):
         if failure.is_over:
-            told = _(
+            message = _(
                 "%(function)s failed: %(failed)s of %(runs)s runs (%(share)s) in %(range)s, "
                 "%(lately)s in the last 5 minutes."
             )
             has_run = failure.lately.completed > 0
-            yield _failure(failure, told, "notice" if has_run else _level(failure.tally))
+            yield _failure_item(failure, message, "notice" if has_run else _failure_severity(failure.tally))
 
 
-def _level(tally: Tally) -> Level:
+def _failure_severity(tally: Tally) -> Level:
     return failure_level(tally.failed, tally.completed) or "warning"
 
 
-def _failure(failure: _Failure, sentence: str, level: Level) -> Item:
+def _failure_item(failure: _Failure, sentence: str, level: Level) -> AttentionItem:
     function, tally, lately = failure.function, failure.tally, failure.lately
-    told = sentence % {
-        "function": isolated(function),
-        "failed": grouped(tally.failed),
-        "runs": grouped(tally.completed + tally.failed),
+    message = sentence % {
+        "function": isolate_name(function),
+        "failed": format_number(tally.failed),
+        "runs": format_number(tally.completed + tally.failed),
         "share": f"{tally.failure_share:.0%}",
-        "range": in_words(failure.range),
+        "range": describe_range(failure.range),
         "lately": _("%(done)s of %(of)s")
-        % {"done": grouped(lately.failed), "of": grouped(lately.completed + lately.failed)},
+        % {"done": format_number(lately.failed), "of": format_number(lately.completed + lately.failed)},
     }
-    return Item("failing", level, told, tally.failing_since, function=function, number=tally.failed)
+    return AttentionItem("failing", level, message, tally.failing_since, function=function, number=tally.failed)
 
 
-def _dead(facts: Facts) -> Iterator[Item]:
+def _check_dead_tasks(facts: Facts) -> Iterator[AttentionItem]:
     if not facts.died:
         return
     number = sum(each.number for each in facts.died)
     more = "+" if number >= DEPTH_LIMIT else ""
-    named = _listed([f"{isolated(each.function)} {grouped(each.number)}{more}" for each in facts.died])
-    told = ngettext(
+    named = _join_names([f"{isolate_name(each.function)} {format_number(each.number)}{more}" for each in facts.died])
+    message = ngettext(
         "%(number)s task died in %(range)s and is still dead: %(named)s.",
         "%(number)s tasks died in %(range)s and are still dead: %(named)s.",
         number,
     ) % {
-        "number": capped(number, DEPTH_LIMIT),
-        "range": in_words(facts.range),
+        "number": format_capped_count(number, DEPTH_LIMIT),
+        "range": describe_range(facts.range),
         "named": named,
     }
     only = facts.died[0].function if len(facts.died) == 1 else ""
-    yield Item("dead", "warning", told, min(each.first for each in facts.died), function=only, number=number)
+    yield AttentionItem(
+        "dead", "warning", message, min(each.first for each in facts.died), function=only, number=number
+    )
 
 
-def _gone(facts: Facts) -> Iterator[Item]:
-    for kind, words in _GONE.items():
+def _check_missing_workers(facts: Facts) -> Iterator[AttentionItem]:
+    for kind, words in _MISSING_WORKER_MESSAGES.items():
         gone = [worker for worker in facts.workers or () if worker.status == kind]
         if not gone:
             continue
         gone.sort(key=lambda worker: worker.heartbeat_at, reverse=True)
-        named = _listed([_worker_label(worker, facts) for worker in gone])
-        told = words(len(gone)) % {"number": len(gone), "named": named}
-        yield Item(kind, "warning", told, min(worker.heartbeat_at for worker in gone), number=len(gone))
+        named = _join_names([_worker_label(worker, facts) for worker in gone])
+        message = words(len(gone)) % {"number": len(gone), "named": named}
+        yield AttentionItem(kind, "warning", message, min(worker.heartbeat_at for worker in gone), number=len(gone))
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """The first three names, and whether there are more."""
     named = ", ".join(names[:3])
     return _("%s and others") % named if len(names) > 3 else named
 
 
-def _worker_label(worker: WorkerSeen, facts: Facts) -> str:
+def _worker_label(worker: WorkerInfo, facts: Facts) -> str:
     """The name of a worker, with host and pid if another one has the same name."""
     namesakes = sum(other.name == worker.name for other in facts.workers or ())
-    return isolated(worker.name) if namesakes < 2 else f"{isolated(worker.name)} ({isolated(worker.host)}:{worker.pid})"
+    return (
+        isolate_name(worker.name)
+        if namesakes < 2
+        else f"{isolate_name(worker.name)} ({isolate_name(worker.host)}:{worker.pid})"
+    )
 
 
 #: Sentences about workers that stopped without notice.
-_GONE: dict[Literal["late", "lost"], Callable[[int], str]] = {
+_MISSING_WORKER_MESSAGES: dict[Literal["late", "lost"], Callable[[int], str]] = {
     "late": lambda number: ngettext(
         "%(number)s worker is late and has sent no heartbeat for longer than its lease: %(named)s.",
         "%(number)s workers are late and have sent no heartbeat for longer than their lease: %(named)s.",
@@ -308,67 +330,78 @@ _GONE: dict[Literal["late", "lost"], Callable[[int], str]] = {
 }
 
 
-def _snapshots(facts: Facts) -> Iterator[Item]:
+def _check_snapshots(facts: Facts) -> Iterator[AttentionItem]:
     for holder in facts.holders or ():
         what = {
             "session": _("Session %(name)s of %(user)s (process %(pid)s)"),
             "prepared": _("Prepared transaction %(name)s of %(user)s"),
             "slot": _("Replication slot %(name)s"),
-        }[holder.kind] % {"name": isolated(holder.name or "?"), "user": isolated(holder.user), "pid": holder.pid}
-        told = _("%(what)s holds an old snapshot. Until it ends, dead rows cannot be removed, and claims get slower.")
-        yield Item("snapshot", "warning", told % {"what": what}, holder.since)
+        }[holder.kind] % {
+            "name": isolate_name(holder.name or "?"),
+            "user": isolate_name(holder.user),
+            "pid": holder.pid,
+        }
+        message = _(
+            "%(what)s holds an old snapshot. Until it ends, dead rows cannot be removed, and claims get slower."
+        )
+        yield AttentionItem("snapshot", "warning", message % {"what": what}, holder.since)
 
 
-def _suspects(facts: Facts) -> Iterator[Item]:
+def _check_suspects(facts: Facts) -> Iterator[AttentionItem]:
     if number := facts.standing.suspects if facts.standing else 0:
-        told = ngettext(
+        message = ngettext(
             "%(number)s pending task was running when a worker died, and may have killed it.",
             "%(number)s pending tasks were running when a worker died, and may have killed it.",
             number,
         )
-        yield Item("suspects", "notice", told % {"number": capped(number, COUNT_LIMIT)}, None, number=number)
+        yield AttentionItem(
+            "suspects", "notice", message % {"number": format_capped_count(number, COUNT_LIMIT)}, None, number=number
+        )
 
 
-def _retries(facts: Facts) -> Iterator[Item]:
+def _check_retries(facts: Facts) -> Iterator[AttentionItem]:
     number = sum(queue.retries for queue in facts.waiting or ())
     times = [queue.next_retry for queue in facts.waiting or () if queue.next_retry]
     if number and times:
-        told = ngettext(
+        message = ngettext(
             "%(number)s failed task is waiting for a retry, due in %(span)s.",
             "%(number)s failed tasks are waiting for a retry. The first is due in %(span)s.",
             number,
         )
-        told %= {"number": grouped(number), "span": span(max((min(times) - facts.now).total_seconds(), 0))}
-        yield Item("retries", "notice", told, None, number=number)
+        message %= {
+            "number": format_number(number),
+            "span": format_duration(max((min(times) - facts.now).total_seconds(), 0)),
+        }
+        yield AttentionItem("retries", "notice", message, None, number=number)
 
 
-def _schedules(facts: Facts) -> Iterator[Item]:
+def _check_schedules(facts: Facts) -> Iterator[AttentionItem]:
     served = {worker.backend for worker in facts.workers or () if worker.status == "alive"}
     for seen in facts.agenda.troubled if facts.agenda else ():
         if seen.reason != "late" or facts.workers is not None:
-            yield of_schedules(seen, served)
+            yield schedule_problem_item(seen, served)
 
 
-def of_schedules(seen: schedules.ScheduleProblem, served: Collection[str]) -> Item:
+def schedule_problem_item(seen: schedules.ScheduleProblem, served: Collection[str]) -> AttentionItem:
     """The item for schedules that need attention.
 
     Args:
         served: the backends that have a worker.
     """
     is_late = seen.reason == "late"
-    remedy = _REMEDIES[schedules.cause(seen, served) if is_late else seen.reason]()
-    told = f"{_SCHEDULES[seen.reason](seen.number)} {remedy}" % {
-        "name": isolated(seen.name),
-        "function": isolated(seen.function),
-        "number": grouped(seen.number),
-        "skipped": grouped(seen.skipped),
+    remedy = _REMEDIES[schedules.diagnose_late_schedule(seen, served) if is_late else seen.reason]()
+    message = f"{_SCHEDULE_MESSAGES[seen.reason](seen.number)} {remedy}" % {
+        "name": isolate_name(seen.name),
+        "function": isolate_name(seen.function),
+        "number": format_number(seen.number),
+        "skipped": format_number(seen.skipped),
     }
     kind: Any = f"schedule_{seen.reason}"
     level: Level = "harm" if is_late else "warning"
-    return Item(kind, level, told, seen.since, seen.backend, function=seen.function, number=seen.number)
+    return AttentionItem(kind, level, message, seen.since, seen.backend, function=seen.function, number=seen.number)
 
 
-_SCHEDULES: dict[str, Callable[[int], str]] = {
+_SCHEDULE_MESSAGES: dict[str, Callable[[int], str]] = {
     "late": lambda number: ngettext(
         "Schedule %(name)s is late.",
         "%(number)s schedules of %(function)s are late, such as %(name)s.",
@@ -396,13 +429,15 @@ _REMEDIES: dict[str, Callable[[], str]] = {
 }
 
 
-def _unheard(facts: Facts) -> Iterator[Item]:
+def _check_unsubscribed_topics(facts: Facts) -> Iterator[AttentionItem]:
     for seen in facts.agenda.unheard if facts.agenda else ():
-        told = _("Topic %(topic)s has no subscribers. Add one, or stop publishing to it.")
-        yield Item("unheard", "notice", told % {"topic": isolated(seen.topic)}, seen.published_at, seen.backend)
+        message = _("Topic %(topic)s has no subscribers. Add one, or stop publishing to it.")
+        yield AttentionItem(
+            "unheard", "notice", message % {"topic": isolate_name(seen.topic)}, seen.published_at, seen.backend
+        )
 
 
-_MORE: dict[Kind, Callable[[int], str]] = {
+_OVERFLOW_MESSAGES: dict[Kind, Callable[[int], str]] = {
     "no_workers": lambda more: ngettext("%s more backend has no worker.", "%s more backends have no worker.", more),
     "unserved": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
     "behind": lambda more: ngettext("%s more queue needs attention.", "%s more queues need attention.", more),
@@ -425,7 +460,7 @@ _MORE: dict[Kind, Callable[[int], str]] = {
 }
 
 
-def in_words(range_: Range) -> str:
+def describe_range(range_: Range) -> str:
     """Name a period in a sentence."""
     return {
         "5m": _("the last 5 minutes"),
@@ -435,9 +470,9 @@ def in_words(range_: Range) -> str:
     }[range_.name]
 
 
-def _depth(queue: Waiting) -> str:
-    return f"{grouped(queue.ready)}+" if queue.is_capped else grouped(queue.ready)
+def _format_ready_count(queue: QueueBacklog) -> str:
+    return f"{format_number(queue.ready)}+" if queue.is_capped else format_number(queue.ready)
 
 
-def _seconds(facts: Facts, since: datetime) -> float:
+def _seconds_since(facts: Facts, since: datetime) -> float:
     return (facts.now - since) / timedelta(seconds=1)

@@ -46,7 +46,7 @@ _COUNTED_AS = {
 }
 
 
-def events_of(run: Run, ending: Ending, state: State, backend: str) -> Iterator[Event]:
+def events_for_run(run: Run, ending: Ending, state: State, backend: str) -> Iterator[Event]:
     """The events that a settled run adds to the statistics."""
     claim, what = run.claim, _COUNTED_AS.get(ending.outcome.verb)
     if state is State.COMPLETED:
@@ -85,18 +85,18 @@ class Counts:
     def plus(self, other: Counts) -> Counts:
         """Return the sum of both as a new object."""
         return Counts(
-            _sum(self.counts, other.counts),
+            _add_counts(self.counts, other.counts),
             self.run_seconds + other.run_seconds,
             self.wait_seconds + other.wait_seconds,
-            _sum(self.run_histogram, other.run_histogram),
-            _sum(self.wait_histogram, other.wait_histogram),
+            _add_counts(self.run_histogram, other.run_histogram),
+            _add_counts(self.wait_histogram, other.wait_histogram),
         )
 
 
 K = TypeVar("K")
 
 
-def _sum(one: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
+def _add_counts(one: Mapping[K, int], other: Mapping[K, int]) -> dict[K, int]:
     """Add the counts. Both are copied first, because another thread may be adding to them."""
     found = dict(one)
     for key, number in dict(other).items():
@@ -165,14 +165,14 @@ class Recorder:
         return sums
 
 
-def added(row: str) -> str:
+def upsert_assignments(row: str) -> str:
     """The SET clause of an upsert that adds `excluded` to the existing row, whose alias is `row`."""
-    histograms = (f"{name} = {_sum_of(f'{row}.{name}', f'excluded.{name}')}" for name in HISTOGRAMS)
+    histograms = (f"{name} = {_add_histograms_sql(f'{row}.{name}', f'excluded.{name}')}" for name in HISTOGRAMS)
     plain = (f"{name} = {row}.{name} + excluded.{name}" for name in ("run_seconds", "wait_seconds", *COUNTED))
     return ", ".join([*plain, *histograms])
 
 
-def _sum_of(one: str, other: str) -> str:
+def _add_histograms_sql(one: str, other: str) -> str:
     return f"""(
         SELECT coalesce(jsonb_object_agg(key, n), '{{}}') FROM (
             SELECT key, sum(value::int) AS n FROM (
@@ -180,7 +180,7 @@ def _sum_of(one: str, other: str) -> str:
             ) AS part GROUP BY key) AS added)"""
 
 
-def merged(column: str) -> str:
+def merge_histograms_sql(column: str) -> str:
     """A column for a SELECT with GROUP BY that merges the histograms of each group."""
     return f"""(
         SELECT coalesce(jsonb_object_agg(key, n), '{{}}') FROM (
@@ -197,5 +197,5 @@ SELECT date_trunc('minute', statement_timestamp()), %(worker)s, new.* FROM unnes
     %(backend)s::text[], %(queue)s::text[], %(function)s::text[], %(run_seconds)s::float8[], %(wait_seconds)s::float8[],
     %(run_histogram)s::text[]::jsonb[], %(wait_histogram)s::text[]::jsonb[],
     {", ".join(f"%({name})s::int[]" for name in COUNTED)}) AS new
-ON CONFLICT (minute, worker_id, backend, queue, function) DO UPDATE SET {added("minute")}
+ON CONFLICT (minute, worker_id, backend, queue, function) DO UPDATE SET {upsert_assignments("minute")}
 """

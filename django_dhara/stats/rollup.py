@@ -7,7 +7,7 @@ so nothing is lost or counted twice, even if several workers do it at once or on
 from __future__ import annotations
 
 from django_dhara.database.sql import Execute
-from django_dhara.stats.record import COUNTED, added, merged
+from django_dhara.stats.record import COUNTED, merge_histograms_sql, upsert_assignments
 
 #: How long rows for one minute, 15 minutes and two hours are kept. Charts show up to an hour by the minute, and up to a
 #: day by 15 minutes; the rows are kept a little longer.
@@ -34,7 +34,8 @@ WITH part AS MATERIALIZED (
     ORDER BY minute, backend, queue, function, id LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ),
 keeper AS (
-    SELECT min(id) AS id, array_agg(id) AS ids, {merged("run_histogram")}, {merged("wait_histogram")}
+    SELECT min(id) AS id, array_agg(id) AS ids, {merge_histograms_sql("run_histogram")},
+        {merge_histograms_sql("wait_histogram")}
     FROM part GROUP BY minute, backend, queue, function HAVING count(*) > 1
 )
 UPDATE dhara_minute AS minute SET
@@ -63,7 +64,7 @@ SELECT count(*) FROM gone
 """
 
 
-def _move(source: str, time: str, step: str, old: str) -> str:
+def _build_move_sql(source: str, time: str, step: str, old: str) -> str:
     return _MOVE.format(
         source=source,
         time=time,
@@ -72,23 +73,25 @@ def _move(source: str, time: str, step: str, old: str) -> str:
         origin=ORIGIN,
         columns=", ".join(COUNTED),
         sums=", ".join(f"sum({name})" for name in COUNTED),
-        run_histogram=merged("run_histogram"),
-        wait_histogram=merged("wait_histogram"),
-        added=added("quarter"),
+        run_histogram=merge_histograms_sql("run_histogram"),
+        wait_histogram=merge_histograms_sql("wait_histogram"),
+        added=upsert_assignments("quarter"),
     )
 
 
-def _before(step: str, stay: str) -> str:
+def _cutoff_sql(step: str, stay: str) -> str:
     return f"date_bin('{step}', statement_timestamp() - interval '{stay}', {ORIGIN})"
 
 
-_MINUTES = _move("dhara_minute", "minute", "15 minutes", f"minute < {_before('15 minutes', MINUTES_RETENTION)}")
-_QUARTERS = _move(
+_MINUTES = _build_move_sql(
+    "dhara_minute", "minute", "15 minutes", f"minute < {_cutoff_sql('15 minutes', MINUTES_RETENTION)}"
+)
+_QUARTERS = _build_move_sql(
     "dhara_quarter",
     "start",
     HOURS,
     # The row for the first 15 minutes of each two hours receives the other rows, so it is not deleted.
-    f"start < {_before(HOURS, QUARTERS_RETENTION)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
+    f"start < {_cutoff_sql(HOURS, QUARTERS_RETENTION)} AND start <> date_bin('{HOURS}', start, {ORIGIN})",
 )
 _PRUNE = f"""/* dhara:prune_quarters */
 WITH gone AS (
@@ -106,8 +109,8 @@ def roll_up(execute: Execute) -> int:
 
     It does nothing until migration 0003 is applied. Until then rows for one minute are kept for eight days.
     """
-    [[is_there]] = execute(_HAS_QUARTERS, {})
-    if not is_there:
+    [[table_exists]] = execute(_HAS_QUARTERS, {})
+    if not table_exists:
         return 0
     limit = {"limit": BATCH}
     execute(_FOLD, {"limit": 5 * BATCH})

@@ -21,7 +21,7 @@ SLOT_LATE_SECONDS = 60
 #: A schedule needs attention once it has skipped this many slots in a row.
 SKIPPED_SLOTS = 3
 #: A topic without subscribers is reported only if its last event is at most this many seconds old.
-UNHEARD_SECONDS = 86_400
+RECENT_EVENT_SECONDS = 86_400
 #: The number of upcoming slots to show, and the maximum number of functions and topics to read.
 NEXT, MAX_ROWS = 3, 1000
 
@@ -39,7 +39,7 @@ SCHEDULE_STATUS = f"""CASE WHEN paused_at IS NOT NULL THEN 'PAUSED' WHEN due_at 
      ELSE 'ACTIVE' END"""
 
 
-class Schedules(NamedTuple):
+class ScheduleCounts(NamedTuple):
     """The number of schedules by status."""
 
     active: int
@@ -69,13 +69,13 @@ def has_tables(execute: Execute) -> bool:
     return bool(exists)
 
 
-def schedules(execute: Execute, backend: str | None) -> Schedules:
+def count_schedules(execute: Execute, backend: str | None) -> ScheduleCounts:
     """Count the schedules of a backend; None for all in the database."""
     [row] = execute(_SCHEDULES, {"backend": backend})
-    return Schedules(*row)
+    return ScheduleCounts(*row)
 
 
-class Next(NamedTuple):
+class UpcomingSlot(NamedTuple):
     """An upcoming slot."""
 
     name: str
@@ -90,9 +90,9 @@ ORDER BY due_at, name LIMIT {NEXT}
 """
 
 
-def next_slots(execute: Execute, backend: str | None) -> list[Next]:
+def next_slots(execute: Execute, backend: str | None) -> list[UpcomingSlot]:
     """Return the next few upcoming slots."""
-    return [Next(*row) for row in execute(_NEXT, {"backend": backend})]
+    return [UpcomingSlot(*row) for row in execute(_NEXT, {"backend": backend})]
 
 
 class ScheduleProblem(NamedTuple):
@@ -138,7 +138,7 @@ WHERE holds GROUP BY reason, backend, function ORDER BY min(since), function LIM
 """
 
 
-def troubled(execute: Execute, backend: str | None, name: str | None = None) -> list[ScheduleProblem]:
+def find_schedule_problems(execute: Execute, backend: str | None, name: str | None = None) -> list[ScheduleProblem]:
     """Return the schedules that need attention. With `name`, check only that schedule."""
     return [ScheduleProblem(*row) for row in execute(_SCHEDULE_PROBLEMS, {"backend": backend, "name": name})]
 
@@ -147,7 +147,7 @@ def troubled(execute: Execute, backend: str | None, name: str | None = None) -> 
 Cause = Literal["no_worker", "failed", "no_function", "workers"]
 
 
-def cause(late: ScheduleProblem, served: Collection[str]) -> Cause:
+def diagnose_late_schedule(late: ScheduleProblem, served: Collection[str]) -> Cause:
     """Why no worker takes the slots of these schedules, as far as this process can tell.
 
     Args:
@@ -168,7 +168,7 @@ def cause(late: ScheduleProblem, served: Collection[str]) -> Cause:
     return "workers"
 
 
-class Published(NamedTuple):
+class TopicActivity(NamedTuple):
     """A topic, and its last event."""
 
     backend: str
@@ -176,7 +176,7 @@ class Published(NamedTuple):
     published_at: datetime
     #: Whether the last event had a subscriber.
     was_heard: bool
-    #: Whether the last event is younger than `UNHEARD_SECONDS`.
+    #: Whether the last event is younger than `RECENT_EVENT_SECONDS`.
     is_recent: bool
 
 
@@ -193,7 +193,7 @@ WITH RECURSIVE known AS (
         ORDER BY backend, topic LIMIT 1) AS following
 )
 SELECT known.backend, known.topic, last.published_at, last.tasks <> '{{}}' AS was_heard,
-       last.published_at > statement_timestamp() - interval '{UNHEARD_SECONDS} seconds' AS is_recent
+       last.published_at > statement_timestamp() - interval '{RECENT_EVENT_SECONDS} seconds' AS is_recent
 FROM (SELECT * FROM known LIMIT {MAX_ROWS}) AS known CROSS JOIN LATERAL (
     SELECT published_at, tasks FROM dhara_event AS event
     WHERE (event.backend, event.topic) = (known.backend, known.topic)
@@ -202,18 +202,18 @@ ORDER BY known.backend, known.topic
 """
 
 
-def published(execute: Execute, backend: str | None) -> list[Published]:
+def read_topic_activity(execute: Execute, backend: str | None) -> list[TopicActivity]:
     """Return the topics that have stored events, with the last event of each."""
-    return [Published(*row) for row in execute(_PUBLISHED, {"backend": backend})]
+    return [TopicActivity(*row) for row in execute(_PUBLISHED, {"backend": backend})]
 
 
-def unheard(execute: Execute, backend: str | None) -> list[Published]:
+def find_unsubscribed_topics(execute: Execute, backend: str | None) -> list[TopicActivity]:
     """Return the topics that had a recent event but have no subscribers."""
-    found = [each for each in published(execute, backend) if each.is_recent and not each.was_heard]
-    return [each for each in found if each.topic not in _subscribed()] if found else []
+    found = [each for each in read_topic_activity(execute, backend) if each.is_recent and not each.was_heard]
+    return [each for each in found if each.topic not in _subscribed_topics()] if found else []
 
 
-def _subscribed() -> Collection[str]:
+def _subscribed_topics() -> Collection[str]:
     try:
         return topics.names()
     except Exception:  # noqa: BLE001 - an import can raise anything; rely on the stored events instead
@@ -223,13 +223,13 @@ def _subscribed() -> Collection[str]:
 class ScheduleOverview(NamedTuple):
     """What the overview shows of schedules and topics."""
 
-    schedules: Schedules
-    next_slots: list[Next]
+    schedules: ScheduleCounts
+    next_slots: list[UpcomingSlot]
     troubled: list[ScheduleProblem]
-    unheard: list[Published]
+    unheard: list[TopicActivity]
 
 
-def agenda(alias: str, backend: str | None) -> ScheduleOverview | None:
+def read_schedule_overview(alias: str, backend: str | None) -> ScheduleOverview | None:
     """Read the overview's data on schedules and topics. Returns None if the tables do not exist yet.
 
     Raises:
@@ -240,8 +240,8 @@ def agenda(alias: str, backend: str | None) -> ScheduleOverview | None:
         if not has_tables(execute):
             return None
         return ScheduleOverview(
-            schedules(execute, backend),
+            count_schedules(execute, backend),
             next_slots(execute, backend),
-            troubled(execute, backend),
-            unheard(execute, backend),
+            find_schedule_problems(execute, backend),
+            find_unsubscribed_topics(execute, backend),
         )

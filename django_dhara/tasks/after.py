@@ -50,7 +50,7 @@ class EmptyStage(list[Any]):
         self.upstreams = upstreams
 
 
-def after_of(given: object) -> After:
+def to_after(given: object) -> After:
     """Convert results, ids, return values of `enqueue_many`, or lists of these, to an `After`.
 
     Raises:
@@ -58,31 +58,31 @@ def after_of(given: object) -> After:
     """
     if isinstance(given, After):
         return given
-    found = dict.fromkeys(_flattened(given))
-    single = of_ids(each for each in found if isinstance(each, str))
+    found = dict.fromkeys(_flatten_upstreams(given))
+    single = after_from_ids(each for each in found if isinstance(each, str))
     return After(single.tasks, (*single.sets, *(each for each in found if isinstance(each, TaskSet))))
 
 
-def of_ids(ids: Iterable[str]) -> After:
+def after_from_ids(ids: Iterable[str]) -> After:
     tasks = tuple(dict.fromkeys(ids))
     return After(tasks) if len(tasks) <= MAX_DIRECT else After(sets=(TaskSet(tasks),))
 
 
-def _flattened(given: Any) -> Iterator[str | TaskSet]:
+def _flatten_upstreams(given: Any) -> Iterator[str | TaskSet]:
     if isinstance(given, (TaskResult, str, UUID)):  # type: ignore[misc]  # a plain class at run time
-        yield _id_of(getattr(given, "id", given))
+        yield _parse_upstream_id(getattr(given, "id", given))
     elif isinstance(known := getattr(given, "upstreams", given), After):
         yield from known.tasks
         yield from known.sets
     elif isinstance(given, Iterable):
         for each in given:
-            yield from _flattened(each)
+            yield from _flatten_upstreams(each)
     else:
         hint = " Enqueue it first, and pass the result." if type(given).__name__ in ("Task", "Call") else ""
         raise InvalidTask(f"after takes results of enqueue(), their ids or lists, not {type(given).__name__}.{hint}")
 
 
-def _id_of(given: object) -> str:
+def _parse_upstream_id(given: object) -> str:
     try:
         return str(UUID(str(given)))
     except ValueError:

@@ -14,7 +14,7 @@ from django_dhara.errors import ArgumentsError
 MAX_FORMS = 100
 
 
-class _Shape(NamedTuple):
+class _CachedSignature(NamedTuple):
     """The arguments that a function accepts."""
 
     signature: Signature | None
@@ -22,7 +22,7 @@ class _Shape(NamedTuple):
     forms: set[tuple[object, ...]]
 
 
-_shapes: WeakKeyDictionary[Callable[..., Any], _Shape] = WeakKeyDictionary()
+_signature_cache: WeakKeyDictionary[Callable[..., Any], _CachedSignature] = WeakKeyDictionary()
 
 
 def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
@@ -31,9 +31,9 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     Raises:
         ArgumentsError: names the function, its signature and the parameter.
     """
-    shape = _shapes.get(task.func)
+    shape = _signature_cache.get(task.func)
     if shape is None:
-        shape = _shapes[task.func] = _Shape(_signature(task.func), set())
+        shape = _signature_cache[task.func] = _CachedSignature(_get_signature(task.func), set())
     form = (len(args) + bool(task.takes_context), *kwargs)
     if form in shape.forms or shape.signature is None:
         return
@@ -61,7 +61,7 @@ def _without_context(found: Signature) -> Signature:
     return found.replace(parameters=[*found.parameters.values()][1:])
 
 
-def _signature(func: Callable[..., Any]) -> Signature | None:
+def _get_signature(func: Callable[..., Any]) -> Signature | None:
     try:
         return signature(func)
     except ValueError:

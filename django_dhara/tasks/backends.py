@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from django_dhara.backend import DharaBackend
 
 
-def aliases() -> list[str]:
+def database_aliases() -> list[str]:
     """The aliases in DATABASES of all DharaBackends in TASKS, without duplicates, in the order of TASKS."""
-    found = dict.fromkeys(alias for alias in _configured() if alias in connections)
+    found = dict.fromkeys(alias for alias in _configured_databases() if alias in connections)
     return list(found) or [DEFAULT_DB_ALIAS]
 
 
-def _configured() -> Iterator[str]:
+def _configured_databases() -> Iterator[str]:
     for alias, parameters in getattr(settings, "TASKS", {}).items():
         try:
             if issubclass(import_string(parameters["BACKEND"]), backend_class()):
-                yield conf.read(alias, parameters.get("OPTIONS", {})).database
+                yield conf.read_options(alias, parameters.get("OPTIONS", {})).database
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
             # The system checks report mistakes in the settings. The other backends stay usable.
             continue
@@ -54,14 +54,14 @@ def wake_at_commit(database: str, alias: str, queue: str) -> None:
     transaction.on_commit(partial(wake, database, alias, queue), using=database, robust=True)
 
 
-def our_backends() -> Iterator[DharaBackend]:
+def dhara_backends() -> Iterator[DharaBackend]:
     """All DharaBackends in TASKS."""
     for backend in task_backends.all():
         if isinstance(backend, backend_class()):
             yield backend
 
 
-def our_backend(alias: str) -> DharaBackend:
+def get_dhara_backend(alias: str) -> DharaBackend:
     """The backend with this alias in TASKS.
 
     Raises:

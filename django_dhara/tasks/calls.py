@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_dhara.compat import TaskResultDoesNotExist
-from django_dhara.tasks.after import After, EmptyStage, When, after_of
+from django_dhara.tasks.after import After, EmptyStage, When, to_after
 from django_dhara.tasks.backends import backend_of
 from django_dhara.tasks.definition import Call, Task
 
@@ -33,9 +33,9 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
         ArgumentsError, PayloadError, IdempotencyConflict: as in `enqueue`, for the first invalid call.
         ValueError: the calls belong to several backends.
     """
-    calls = checked_calls(calls, "enqueue_many")
+    calls = validate_calls(calls, "enqueue_many")
     if after is not None or when is not None:
-        upstreams = None if after is None else after_of(after)
+        upstreams = None if after is None else to_after(after)
         calls = with_upstreams(calls, upstreams, when)
         if upstreams and not calls:
             return EmptyStage(upstreams)
@@ -48,7 +48,7 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
     return backend.enqueue_many(calls)
 
 
-def checked_calls(calls: Iterable[Call], place: str) -> list[Call]:
+def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
     """Return the calls as a list. Raises TypeError for any other item. `place` names the caller in the message."""
     given: object = calls
     found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
@@ -68,7 +68,7 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
     return [Call(copies[id(call.task)], call.args, call.kwargs) for call in calls]
 
 
-def id_of(task: object) -> UUID:
+def to_task_id(task: object) -> UUID:
     """Return the UUID of a task, given either its result or its id."""
     task_id = getattr(task, "id", task)
     if isinstance(task_id, UUID):

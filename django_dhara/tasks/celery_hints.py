@@ -108,7 +108,7 @@ def refuse_options(place: str, given: Iterable[str], known: Container[str]) -> N
             raise TypeError(f"{place} has no option {name!r}. {_OPTIONS[name]}")
 
 
-def explained(function: Callable[P, R]) -> Callable[P, R]:
+def reject_celery_options(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that it rejects Celery's options as keyword arguments, with a hint on what to use."""
     known = signature(function).parameters
 

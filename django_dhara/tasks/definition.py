@@ -17,7 +17,7 @@ from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
 from django_dhara.retry import Backoff
 from django_dhara.tasks import celery_hints, registry
-from django_dhara.tasks.after import After, When, after_of
+from django_dhara.tasks.after import After, When, to_after
 from django_dhara.tasks.arguments import bind_arguments
 from django_dhara.tasks.options import (
     Delay,
@@ -95,15 +95,15 @@ class Task(DjangoTask):
     def __post_init__(self) -> None:
         convert_options(self)
         check_options(self)
-        object.__setattr__(self, "delay", _callable(self.delay))
+        object.__setattr__(self, "delay", _to_delay(self.delay))
         if not self._is_routed:
-            _route(self)
+            _apply_route(self)
         # In a dataclass with slots, super() without arguments fails: it refers to the class before slots were added.
         DjangoTask.__post_init__(self)
         if self.schedule:
-            object.__setattr__(self, "schedule", _schedules(self))
+            object.__setattr__(self, "schedule", _clean_schedules(self))
         if self.limits and not isinstance(self.limits, TaskLimits):
-            object.__setattr__(self, "limits", _limits(self))
+            object.__setattr__(self, "limits", _clean_limits(self))
         registry.register(self)
 
     @property
@@ -114,7 +114,7 @@ class Task(DjangoTask):
     def get_backend(self) -> Any:
         return task_backends[self.backend]  # Django's own method repeats an import on every call
 
-    @celery_hints.explained
+    @celery_hints.reject_celery_options
     def using(
         self,
         *,
@@ -163,7 +163,7 @@ class Task(DjangoTask):
             "max_lost": max_lost,
             "metadata": metadata,
             "unique": unique,
-            "after": None if after is None else after_of(after),
+            "after": None if after is None else to_after(after),
             "when": when,
             "expires": expires,
         }
@@ -192,14 +192,14 @@ class Task(DjangoTask):
         return Call(self, args, kwargs)
 
 
-def _route(task: Task) -> None:
+def _apply_route(task: Task) -> None:
     route = getattr(task.get_backend(), "route", None)
     options = route(task.module_path) if route and isfunction(task.func) else {}
     for name, value in {**options, "_is_routed": True}.items():
         object.__setattr__(task, name, value)
 
 
-def _callable(delay: timedelta | None) -> Delay:
+def _to_delay(delay: timedelta | None) -> Delay:
     if delay is None:
         return NoDelay()
     return delay if isinstance(delay, Delay) else Delay(delay.days, delay.seconds, delay.microseconds)
@@ -249,7 +249,7 @@ def task(
 ) -> Callable[[Callable[..., Any]], Task]: ...
 
 
-@celery_hints.explained
+@celery_hints.reject_celery_options
 def task(
     function: Callable[..., Any] | None = None,
     /,
@@ -319,7 +319,7 @@ def task(
     return decorate if function is None else decorate(function)
 
 
-def _schedules(task: Task) -> tuple[Recurrence, ...]:
+def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     """Return the task's validated schedules. Their arguments must fit the function, and several need distinct names."""
     from django_dhara.schedules.options import to_recurrence  # needed to parse a plain cron string
 
@@ -340,7 +340,7 @@ def _schedules(task: Task) -> tuple[Recurrence, ...]:
     return schedules
 
 
-def _limits(task: Task) -> TaskLimits:
+def _clean_limits(task: Task) -> TaskLimits:
     given: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
     for each in given:
         if not isinstance(each, LimitOption):

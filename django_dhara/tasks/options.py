@@ -81,14 +81,14 @@ def time_or_delay(value: object, option: str) -> datetime | timedelta:
     return converted
 
 
-def _timeout(value: object, option: str) -> float:
+def _convert_timeout(value: object, option: str) -> float:
     seconds = to_seconds(value)
     if not 0 < seconds < math.inf:
         raise InvalidTask(f"{option} must be a positive number of seconds or a timedelta, not {value!r}.")
     return value if isinstance(value, int) else seconds
 
 
-def _backoff(value: object, option: str) -> object:
+def _convert_backoff(value: object, option: str) -> object:
     if callable(value):
         return value
     seconds = to_seconds(value)
@@ -100,24 +100,24 @@ def _backoff(value: object, option: str) -> object:
     return retry.constant(seconds)
 
 
-def _key(value: object, option: str) -> object:
+def _convert_key(value: object, option: str) -> object:
     """Accept a UUID or an integer as text, because primary keys make natural idempotency keys."""
-    return str(value) if isinstance(value, UUID) or _whole(value) else value
+    return str(value) if isinstance(value, UUID) or _is_integer(value) else value
 
 
 _CONVERSIONS: dict[str, Callable[[object, str], object]] = {
-    "timeout": _timeout,
-    "soft_timeout": _timeout,
-    "backoff": _backoff,
+    "timeout": _convert_timeout,
+    "soft_timeout": _convert_timeout,
+    "backoff": _convert_backoff,
     "expires": time_or_delay,
-    "idempotency_key": _key,
+    "idempotency_key": _convert_key,
 }
 
 
 def check_options(task: Task) -> None:
     """Validate the task's options. Raises Django's InvalidTask, with a message that names the invalid value."""
     _check_priority(task.priority)
-    _check_budgets(task)
+    _check_attempts_and_timeouts(task)
     _check_names(task)
     if task.atomic and iscoroutinefunction(task.func):
         raise InvalidTask("atomic=True needs a plain function: Django's transactions do not work in `async def`.")
@@ -127,13 +127,13 @@ def check_options(task: Task) -> None:
         _check_text(task.idempotency_key, "idempotency_key")
     if task.unique is not None:
         _check_unique(task)
-    _check_time(task)
-    _check_waiting(task)
+    _check_run_after(task)
+    _check_after_and_expires(task)
 
 
-def _check_budgets(task: Task) -> None:
+def _check_attempts_and_timeouts(task: Task) -> None:
     for option, count in (("max_attempts", task.max_attempts), ("max_lost", task.max_lost)):
-        if count is not None and not (_whole(count) and 1 <= count <= 10_000):
+        if count is not None and not (_is_integer(count) and 1 <= count <= 10_000):
             raise InvalidTask(f"{option} must be a whole number between 1 and 10000, not {count!r}.")
     if task.soft_timeout and task.timeout and task.soft_timeout > task.timeout:
         raise InvalidTask(f"soft_timeout ({task.soft_timeout:g} s) must not exceed timeout ({task.timeout:g} s).")
@@ -149,7 +149,7 @@ def _check_names(task: Task) -> None:
         _check_text(alias, "each of aliases")
 
 
-def _check_waiting(task: Task) -> None:
+def _check_after_and_expires(task: Task) -> None:
     if task.when is not None and task.when not in WHEN:
         raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
     if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
@@ -190,7 +190,7 @@ def _check_text(text: str, option: str) -> None:
         raise InvalidTask(str(error)) from None
 
 
-def _check_time(task: Task) -> None:
+def _check_run_after(task: Task) -> None:
     if task.delay is not None and not timedelta(0) <= task.delay <= MAX_DELAY:
         raise InvalidTask(f"run_after must be between 0 and {MAX_DELAY.days} days from now, not {task.delay!r}.")
     if task.run_after is not None and not isinstance(task.run_after, datetime):
@@ -201,7 +201,7 @@ def _check_time(task: Task) -> None:
         raise InvalidTask("Backend does not support run_after.")
 
 
-def _whole(value: object) -> bool:
+def _is_integer(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 

@@ -84,7 +84,7 @@ class RowBuilder:
     def __init__(
         self, task: DjangoTask, options: Options, *, has_caller: bool = True, own_metadata: dict[str, Any] | None = None
     ) -> None:
-        metadata = _metadata(task, options, options.hooks if has_caller else ())
+        metadata = _build_metadata(task, options, options.hooks if has_caller else ())
         if own_metadata:
             metadata = rare_options.merged(metadata, own_metadata)
         key, attempts, timeout, delay = None, None, None, None
@@ -112,14 +112,14 @@ class RowBuilder:
         if self._has_conditions and isinstance(task, Task):
             _add_conditions(row, task, input_ids)
             if task.limits:
-                row.line = _line(task, row) if line is None else line or None
+                row.line = _compute_line(task, row) if line is None else line or None
         elif input_ids:
             _add_upstreams(row, input_ids)
         return row
 
 
-def _metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
-    given = hooks.metadata_of(task, paths) if paths else getattr(task, "metadata", None)
+def _build_metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
+    given = hooks.collect_metadata(task, paths) if paths else getattr(task, "metadata", None)
     text = None if given is None else payload.encode_metadata(given, max_bytes=options.max_payload_bytes)
     return rare_options.added(text, task)
 
@@ -152,7 +152,7 @@ def _add_upstreams(row: Row, input_ids: tuple[str, ...]) -> None:
         row.awaits = when or "succeeded"
 
 
-def _line(task: Task, row: Row) -> str:
+def _compute_line(task: Task, row: Row) -> str:
     try:
         line = task.limits[0].line_of(task, row.encoded.args, row.encoded.kwargs)
     except Exception as error:
@@ -206,7 +206,7 @@ def new_task(row: Row) -> NewTask:
         row.function,
         row.task.queue_name,
         int(row.task.priority),
-        _in_utc(row.task.run_after),
+        _to_utc(row.task.run_after),
         row.delay_seconds,
         row.encoded.text,
         row.hash,
@@ -216,12 +216,12 @@ def new_task(row: Row) -> NewTask:
         row.metadata,
         row.line,
         row.awaits,
-        _in_utc(row.expires) if isinstance(row.expires, datetime) else None,
+        _to_utc(row.expires) if isinstance(row.expires, datetime) else None,
         row.expires.total_seconds() if isinstance(row.expires, timedelta) else None,
     )
 
 
-def _in_utc(when: datetime | None) -> datetime | None:
+def _to_utc(when: datetime | None) -> datetime | None:
     """Convert a time to UTC.
 
     Python allows offsets of 16 hours and more. PostgreSQL rejects them, which would abort the caller's transaction.

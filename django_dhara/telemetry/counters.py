@@ -38,7 +38,7 @@ class Counts:
 
     def add(self, *values: str, amount: int = 1) -> None:
         with self._lock:
-            key = values if values in self._counts or len(self._counts) < most_series else fold(values)
+            key = values if values in self._counts or len(self._counts) < most_series else overflow_labels(values)
             self._counts[key] = self._counts.get(key, 0) + amount
         if self.also is not None:
             self.also(key, amount)
@@ -58,7 +58,7 @@ class Counts:
             self.add(*key, amount=amount)
 
 
-def fold(values: tuple[str, ...]) -> tuple[str, ...]:
+def overflow_labels(values: tuple[str, ...]) -> tuple[str, ...]:
     """The labels for a combination that gets no time series of its own. Only the first label, the backend, is kept."""
     return (*values[:1], *[OTHER] * (len(values) - 1))
 

@@ -24,7 +24,7 @@ from django_dhara.encoding.payload import plain
 MAX_CHARACTERS = 500
 #: The initial and the maximum pause, in seconds, between repeats of a throttled message. The pause doubles each time
 #: the message is logged, and is reset when the message has not occurred for twice its current pause.
-PAUSE_SECONDS, LONGEST_SECONDS = 10.0, 600.0
+PAUSE_SECONDS, MAX_PAUSE_SECONDS = 10.0, 600.0
 #: The maximum number of distinct messages that the throttle tracks. Beyond that, the oldest is forgotten.
 MAX_THROTTLED_MESSAGES = 1000
 
@@ -82,7 +82,7 @@ class _ThrottleState:
     left_out: int = 0
 
 
-_throttle = LogThrottle(PAUSE_SECONDS, LONGEST_SECONDS)
+_throttle = LogThrottle(PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,13 +130,13 @@ class Event:
     tell, murmur = log, log_throttled
 
     def _write(self, text: str, values: dict[str, Any], exc_info: Any, stacklevel: int) -> None:
-        fields = {name: field(value) for name, value in values.items()}
+        fields = {name: to_log_value(value) for name, value in values.items()}
         extra = {"dhara_event": self.name, **{f"dhara_{name}": value for name, value in fields.items()}}
         given = [fields] if fields else []
         self.logger.log(self.level, text, *given, exc_info=exc_info, extra=extra, stacklevel=stacklevel + 2)
 
 
-def field(value: Any) -> Any:
+def to_log_value(value: Any) -> Any:
     """Convert a value for a log field. Numbers are unchanged, and other values become a single short line."""
     if value is None or isinstance(value, (bool, int, float)):
         return value
@@ -162,17 +162,17 @@ _RUN = ("task_id", "function", "queue", "attempt", "worker_id", "duration", "out
 _ERROR = ("error_class", "fingerprint")
 
 
-def _of_tasks(name: str, level: int, text: str, *more: str) -> Event:
+def _task_event(name: str, level: int, text: str, *more: str) -> Event:
     return Event(name, level, text, _tasks, more)
 
 
-def _of_workers(name: str, level: int, text: str, *more: str) -> Event:
+def _worker_event(name: str, level: int, text: str, *more: str) -> Event:
     return Event(name, level, text, _worker, more)
 
 
 # ------------------------------------------------------------------------------------------------------------- tasks
 
-RUN_FAILED = _of_tasks(
+RUN_FAILED = _task_event(
     "run.failed",
     INFO,
     "Task %(task_id)s (%(function)s) failed on attempt %(attempt)d: %(error_class)s: %(error_message)s; %(then)s",
@@ -180,20 +180,20 @@ RUN_FAILED = _of_tasks(
     *_ERROR,
     "delay",
 )
-RUNS_FAILED = _of_tasks(
+RUNS_FAILED = _task_event(
     "run.failed.repeated",
     INFO,
     "%(function)s failed %(count)d more time(s) with the same error: %(error_class)s, fingerprint %(fingerprint)s",
 )
-TASK_CANCELED = _of_tasks("task.canceled", INFO, "Task %(task_id)s (%(function)s) was canceled", *_RUN)
-TASK_RESCUED = _of_tasks(
+TASK_CANCELED = _task_event("task.canceled", INFO, "Task %(task_id)s (%(function)s) was canceled", *_RUN)
+TASK_RESCUED = _task_event(
     "task.rescued",
     WARNING,
     "Rescued task %(task_id)s (%(function)s) from a lost worker: now %(state)s",
     "queue",
     "outcome",
 )
-LEASE_LOST = _of_tasks(
+LEASE_LOST = _task_event(
     "lease.lost",
     WARNING,
     "Lease lost: task %(task_id)s (%(function)s), lease %(lease)d; another worker may run it, and the outcome of this "
@@ -208,7 +208,7 @@ TASK_DEAD = Event("task.dead", ERROR, "Task id=… path=… state=FAILED", _djan
 
 # ----------------------------------------------------------------------------------------------------- runs in a worker
 
-RUN_ENDED = _of_workers(
+RUN_ENDED = _worker_event(
     "run.ended",
     DEBUG,
     "Task %(task_id)s (%(function)s) in queue %(queue)s, attempt %(attempt)d: %(outcome)s after %(duration).3f s, now "
@@ -216,160 +216,166 @@ RUN_ENDED = _of_workers(
     "worker_id",
     *_ERROR,
 )
-RESULT_CHANGED = _of_workers("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")
-BACKOFF_FAILED = _of_workers(
+RESULT_CHANGED = _worker_event("run.result_changed", WARNING, "The result of %(function)s %(task_id)s was %(change)s")
+BACKOFF_FAILED = _worker_event(
     "run.backoff_failed", ERROR, "The backoff policy of %(function)s failed; the default was used"
 )
-CHECKPOINTS_LOST = _of_workers(
+CHECKPOINTS_LOST = _worker_event(
     "run.checkpoints_lost",
     WARNING,
     "Task %(task_id)s (%(function)s) snoozed, and all checkpoints of this run were rolled back, so it will repeat its "
     "work. Save each checkpoint in a transaction that commits before the snooze, and do not use atomic=True",
 )
-CONNECTION_LEFT = _of_workers(
+CONNECTION_LEFT = _worker_event(
     "run.left_connection",
     WARNING,
     "%(function)s left %(what)s on connection '%(database)s': it was rolled back and closed",
 )
-CONNECTION_STUCK = _of_workers(
+CONNECTION_STUCK = _worker_event(
     "connection.not_closed", ERROR, "Connection '%(database)s' could not be closed and was discarded"
 )
-CONNECTIONS_STUCK = _of_workers(
+CONNECTIONS_STUCK = _worker_event(
     "run.connections_not_closed", WARNING, "Could not close the connections opened by %(function)s"
 )
-LOOP_BLOCKED = _of_workers(
+LOOP_BLOCKED = _worker_event(
     "run.blocks_loop",
     WARNING,
     "%(function)s (task %(task_id)s) has blocked the event loop for %(duration).1f s: no other `async def` function "
     "can run in the meantime. Await its slow calls, or make it a plain function.",
     "queue",
 )
-LOOP_STOPPED = _of_workers(
+LOOP_STOPPED = _worker_event(
     "loop.stopped", ERROR, "An asyncio task that a function started has stopped the event loop; the loop was restarted"
 )
-FUNCTION_UNKNOWN = _of_workers(
+FUNCTION_UNKNOWN = _worker_event(
     "function.unknown", ERROR, "%(reason)s It is left to other workers for %(seconds)g s.", "function"
 )
-OUTCOME_REFUSED = _of_workers("outcome.refused", ERROR, "Could not store the outcome of task %(task_id)s: %(reason)s")
-OUTCOME_MINIMAL = _of_workers(
+OUTCOME_REFUSED = _worker_event("outcome.refused", ERROR, "Could not store the outcome of task %(task_id)s: %(reason)s")
+OUTCOME_MINIMAL = _worker_event(
     "outcome.minimal", ERROR, "Could not store the outcome of task %(task_id)s; storing a minimal one instead"
 )
-REPORT_REFUSED = _of_workers("report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s")
-TOKEN_LOST = _of_workers("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
-TASK_UNREADABLE = _of_workers(
+REPORT_REFUSED = _worker_event(
+    "report.refused", ERROR, "Could not store the progress or checkpoint of task %(task_id)s"
+)
+TOKEN_LOST = _worker_event("rate.token_lost", WARNING, "Could not return a token to rate limit '%(rate)s': %(reason)s")
+TASK_UNREADABLE = _worker_event(
     "task.unreadable", ERROR, "Task %(task_id)s (%(function)s) cannot be read from the database: %(reason)s"
 )
-STRAYS_RETURNED = _of_workers("claim.strays", INFO, "Requeued %(count)d tasks after a claim got no response")
-RECEIVER_FAILED = _of_workers("receiver.failed", ERROR, "A receiver of task_started raised an exception")
-CELERY_RECEIVER_FAILED = _of_tasks("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
-CELERY_HOOK_FAILED = _of_tasks("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
-CELERY_EAGER_FAILED = _of_tasks("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
-CELERY_LEFT_OUT = _of_tasks("celery.left_out", ERROR, "Left out of Celery's tasks and schedules: %(reason)s")
-CELERY_STARTED_UNTRACKED = _of_tasks(
+STRAYS_RETURNED = _worker_event("claim.strays", INFO, "Requeued %(count)d tasks after a claim got no response")
+RECEIVER_FAILED = _worker_event("receiver.failed", ERROR, "A receiver of task_started raised an exception")
+CELERY_RECEIVER_FAILED = _task_event("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
+CELERY_HOOK_FAILED = _task_event("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
+CELERY_EAGER_FAILED = _task_event("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
+CELERY_LEFT_OUT = _task_event("celery.left_out", ERROR, "Left out of Celery's tasks and schedules: %(reason)s")
+CELERY_STARTED_UNTRACKED = _task_event(
     "celery.started_untracked",
     WARNING,
     "The state of a running task was read. It is STARTED here, but PENDING in Celery without track_started. If your "
     "code handles STARTED, set CELERY_TASK_TRACK_STARTED = True.",
 )
-CELERY_LIMITS_ON_THREADS = _of_workers(
+CELERY_LIMITS_ON_THREADS = _worker_event(
     "celery.limits_on_threads",
     WARNING,
     "%(count)d Celery task(s) have a time limit, such as %(function)s. On threads, a soft limit cannot interrupt "
     "sleep() or a socket call, and a hard limit cannot kill the function. Start the worker with --processes to stop "
     "them as Celery does.",
 )
-TRACER_FAILED = _of_workers("tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span")
-RECEIVERS_SLOW = _of_workers(
+TRACER_FAILED = _worker_event(
+    "tracer.failed", ERROR, "A tracer raised an exception; the run continues without its span"
+)
+RECEIVERS_SLOW = _worker_event(
     "receivers.slow",
     WARNING,
     "%(count)d signals are queued because their receivers are slower than the functions. The worker claims no more "
     "tasks until the receivers have caught up.",
 )
-ANNOUNCEMENT_FAILED = _of_workers(
+ANNOUNCEMENT_FAILED = _worker_event(
     "announcement.failed", ERROR, "A signal could not be sent, or a log record could not be written"
 )
 
 # ------------------------------------------------------------------------------------------------------------ workers
 
-WORKER_STARTED = _of_workers("worker.started", INFO, "%(introduction)s", "worker")
-QUEUE_UNKNOWN = _of_workers(
+WORKER_STARTED = _worker_event("worker.started", INFO, "%(introduction)s", "worker")
+QUEUE_UNKNOWN = _worker_event(
     "worker.queue_unknown",
     WARNING,
     "Worker %(worker)s was given the queue '%(queue)s', which no task, function or setting uses. Is it misspelled?",
 )
-CHECK_WARNS = _of_workers("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
-METRICS_SERVED = _of_workers("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
-WORKER_STOPPED = _of_workers("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")
-WORKER_DRAINS = _of_workers(
+CHECK_WARNS = _worker_event("worker.check_warns", WARNING, "%(reason)s (%(check)s)", "hint")
+METRICS_SERVED = _worker_event("worker.metrics", INFO, "Metrics of worker %(worker)s: http://%(host)s:%(port)d/metrics")
+WORKER_STOPPED = _worker_event("worker.stopped", INFO, "Worker %(worker)s stopped.", "exit_code")
+WORKER_DRAINS = _worker_event(
     "worker.drains",
     INFO,
     "Worker %(worker)s is draining: %(running)d running function(s) have %(seconds)g s to finish; a second signal "
     "interrupts them at once",
 )
-WORKER_RELEASES = _of_workers("worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running tasks")
-CHILDREN_LATE = _of_workers(
+WORKER_RELEASES = _worker_event("worker.releases", WARNING, "Worker %(worker)s is releasing %(running)d running tasks")
+CHILDREN_LATE = _worker_event(
     "worker.children_late",
     WARNING,
     "Worker %(worker)s can run functions in %(ready)d of its %(processes)d child processes: the others are still "
     "starting after several seconds, and may be stuck importing the settings, an app or its tasks",
 )
-WORKER_FAILS = _of_workers("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
-WORKER_DIED = _of_workers("worker.died", ERROR, "The control loop of worker %(worker)s has died")
-THREAD_DIED = _of_workers("worker.thread_died", ERROR, "Thread %(thread)s has died")
-WORKER_SUMMARY = _of_workers("worker.summary", INFO, "Worker %(worker)s settled %(settled)d runs, %(failed)d failed")
-METRICS_FAILED = _of_tasks(
+WORKER_FAILS = _worker_event("worker.fails", ERROR, "Worker %(worker)s is stopping: %(reason)s")
+WORKER_DIED = _worker_event("worker.died", ERROR, "The control loop of worker %(worker)s has died")
+THREAD_DIED = _worker_event("worker.thread_died", ERROR, "Thread %(thread)s has died")
+WORKER_SUMMARY = _worker_event("worker.summary", INFO, "Worker %(worker)s settled %(settled)d runs, %(failed)d failed")
+METRICS_FAILED = _task_event(
     "metrics.failed", WARNING, "Could not collect metrics for the %(part)s in database '%(database)s': %(reason)s"
 )
-HEARTBEAT_FAILED = _of_workers(
+HEARTBEAT_FAILED = _worker_event(
     "worker.heartbeat_failed", WARNING, "The heartbeat file %(path)s cannot be written: %(reason)s"
 )
-STANDIN_FAILED = _of_workers(
+STANDIN_FAILED = _worker_event(
     "worker.standin_failed",
     WARNING,
     "The process that renews leases while a function blocks the interpreter could not be started: %(reason)s",
 )
-SUSPECTS_TOGETHER = _of_workers(
+SUSPECTS_TOGETHER = _worker_event(
     "worker.suspects_together",
     WARNING,
     "Tasks that were running when a worker died will run alongside other tasks instead of in their own process: "
     "%(reason)s",
 )
-LEAVE_FAILED = _of_workers(
+LEAVE_FAILED = _worker_event(
     "worker.leave_failed", WARNING, "Worker %(worker)s could not record its shutdown: %(reason)s"
 )
-OUTCOMES_UNWRITTEN = _of_workers(
+OUTCOMES_UNWRITTEN = _worker_event(
     "worker.outcomes_unwritten", ERROR, "Worker %(worker)s could not write %(count)d outcomes"
 )
 
 # ----------------------------------------------------------------------------------------------------------- database
 
-DATABASE_AWAY = _of_workers("database.away", WARNING, "Worker %(worker)s is waiting for the database: %(reason)s")
-DATABASE_LOST = _of_workers("database.lost", WARNING, "Worker %(worker)s has lost the database connection: %(reason)s")
-DATABASE_BACK = _of_workers("database.back", WARNING, "Worker %(worker)s is connected to the database again")
-MIGRATIONS_MISSING = _of_workers(
+DATABASE_AWAY = _worker_event("database.away", WARNING, "Worker %(worker)s is waiting for the database: %(reason)s")
+DATABASE_LOST = _worker_event(
+    "database.lost", WARNING, "Worker %(worker)s has lost the database connection: %(reason)s"
+)
+DATABASE_BACK = _worker_event("database.back", WARNING, "Worker %(worker)s is connected to the database again")
+MIGRATIONS_MISSING = _worker_event(
     "database.migrations_missing",
     WARNING,
     "Waiting for migrations of dhara: %(migrations)s. Run `manage.py migrate`.",
     "worker",
 )
-STATEMENT_BUSY = _of_workers("statement.busy", INFO, "Worker %(worker)s will try again: %(reason)s")
-STATEMENT_FAILED = _of_workers("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
-SERVICE_WAITS = _of_workers("service.waits", WARNING, "%(service)s will try again: %(reason)s")
-SCHEDULE_REFUSED = _of_workers("schedule.refused", WARNING, "Could not save a schedule declared in code: %(reason)s")
-SCHEDULE_REPLACED = _of_workers(
+STATEMENT_BUSY = _worker_event("statement.busy", INFO, "Worker %(worker)s will try again: %(reason)s")
+STATEMENT_FAILED = _worker_event("statement.failed", ERROR, "Worker %(worker)s: a statement failed")
+SERVICE_WAITS = _worker_event("service.waits", WARNING, "%(service)s will try again: %(reason)s")
+SCHEDULE_REFUSED = _worker_event("schedule.refused", WARNING, "Could not save a schedule declared in code: %(reason)s")
+SCHEDULE_REPLACED = _worker_event(
     "schedule.replaced",
     WARNING,
     "Schedule %(schedule)s is declared in code and replaces the one created through the API",
 )
-SCHEDULE_MISLEADING = _of_tasks(
+SCHEDULE_MISLEADING = _task_event(
     "schedule.misleading", WARNING, "Schedule %(schedule)s may not run when you expect. %(reason)s"
 )
-SCHEDULE_BROKEN = _of_workers(
+SCHEDULE_BROKEN = _worker_event(
     "schedule.broken", ERROR, "Schedule %(schedule)s cannot start its task, and will be tried again: %(reason)s"
 )
-LISTEN_WAITS = _of_workers("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
-LISTEN_LOST = _of_workers("listen.lost", WARNING, "The listening session was lost and will be reopened: %(reason)s")
-LISTEN_DEAF = _of_workers(
+LISTEN_WAITS = _worker_event("listen.waits", INFO, "Not listening for wake-ups yet: %(reason)s")
+LISTEN_LOST = _worker_event("listen.lost", WARNING, "The listening session was lost and will be reopened: %(reason)s")
+LISTEN_DEAF = _worker_event(
     "listen.deaf",
     WARNING,
     "LISTEN receives nothing on this connection, which is typical of a pooler in transaction mode. New tasks are "

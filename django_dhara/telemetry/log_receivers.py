@@ -30,7 +30,7 @@ _deaths = LogThrottle(SAME_FAILURE_SECONDS, SAME_FAILURE_SECONDS)
 @receiver(signals.attempt_failed)
 def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: float | None, **kwargs: Any) -> None:
     function = task_result.task.module_path
-    left_out = _due(_failures, function, error.class_path, error.fingerprint)
+    left_out = _check_throttle(_failures, function, error.class_path, error.fingerprint)
     if left_out is None:
         return
     if left_out:
@@ -46,11 +46,11 @@ def log_attempt_failed(sender: type, *, task_result: Any, error: Any, delay: flo
         "delay": delay,
         "then": "it will not run again" if delay is None else f"it will run again in {delay:.1f} s",
     }
-    log_lines.RUN_FAILED.log(**{**signals.facts.get(), **fields})
+    log_lines.RUN_FAILED.log(**{**signals.current_log_fields.get(), **fields})
 
 
-def _due(repeats: LogThrottle, *alike: str) -> int | None:
-    return repeats.due(alike) if signals.sums_up.is_set() else 0
+def _check_throttle(repeats: LogThrottle, *alike: str) -> int | None:
+    return repeats.due(alike) if signals.summaries_enabled.is_set() else 0
 
 
 @receiver(signals.summed_up)
@@ -67,7 +67,7 @@ def _log_repeated(function: str, error_class: str, fingerprint: str, count: int)
 @receiver(signals.task_canceled)
 def log_task_canceled(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     fields = {"task_id": task_result.id, "function": task_result.task.module_path, "queue": task_result.task.queue_name}
-    log_lines.TASK_CANCELED.log(**{**signals.facts.get(), **fields})
+    log_lines.TASK_CANCELED.log(**{**signals.current_log_fields.get(), **fields})
 
 
 @receiver(signals.task_rescued)
@@ -98,20 +98,20 @@ class EventFieldsFilter(logging.Filter):
         return True
 
     def _add_fields(self, record: logging.LogRecord, event: Event, args: tuple[Any, ...]) -> None:
-        facts = {**signals.facts.get(), "task_id": args[0], "function": args[1]}
+        facts = {**signals.current_log_fields.get(), "task_id": args[0], "function": args[1]}
         record.dhara_event = event.name
         for name, value in facts.items():
-            setattr(record, f"dhara_{name}", log_lines.field(value))
+            setattr(record, f"dhara_{name}", log_lines.to_log_value(value))
         fingerprint = facts.get("fingerprint")
-        if event is log_lines.TASK_DEAD and fingerprint and _due(_deaths, args[1], fingerprint) is None:
+        if event is log_lines.TASK_DEAD and fingerprint and _check_throttle(_deaths, args[1], fingerprint) is None:
             record.exc_info = None
             record.msg = f"{record.msg} (same traceback as in an earlier record with fingerprint {fingerprint})"
 
 
-_named = EventFieldsFilter()
+_event_fields_filter = EventFieldsFilter()
 
 
 def install() -> None:
     """Add the filter to Django's logger and to that of the backport. Further calls have no effect."""
     for name in ("django.tasks", "django_tasks"):
-        logging.getLogger(name).addFilter(_named)
+        logging.getLogger(name).addFilter(_event_fields_filter)

@@ -59,19 +59,19 @@ def use(new: Tracer | None) -> None:
 
 
 @contextmanager
-def running(run: Run) -> Iterator[Callable[[Outcome], None]]:
+def trace_run(run: Run) -> Iterator[Callable[[Outcome], None]]:
     """Call `Tracer.running` of the current tracer. Its exceptions are logged and do not affect the run or the
     worker."""
     assert tracer is not None
     follow, spans = tracer.running, ExitStack()
-    tell = _safely(lambda: spans.enter_context(follow(run)))
+    record_outcome = _call_safely(lambda: spans.enter_context(follow(run)))
     try:
-        yield lambda outcome: _safely(lambda: tell(outcome)) if tell else None
+        yield lambda outcome: _call_safely(lambda: record_outcome(outcome)) if record_outcome else None
     finally:
-        _safely(spans.close)
+        _call_safely(spans.close)
 
 
-def _safely(call: Callable[[], Any]) -> Any:
+def _call_safely(call: Callable[[], Any]) -> Any:
     try:
         return call()
     except Exception:  # noqa: BLE001
@@ -87,7 +87,7 @@ def with_carrier(metadata: str | None, carrier: Carrier) -> str | None:
     return f"{{{trace}{', ' if rest.strip() else ''}{rest}}}"
 
 
-def carried(metadata: str | None) -> dict[str, str]:
+def read_carrier(metadata: str | None) -> dict[str, str]:
     """The tracer's data in a task's metadata; empty if it was enqueued without a tracer, or the value is malformed."""
     found: Any = json.loads(metadata or "null")
     carrier = found.get(TRACE_KEY) if isinstance(found, dict) else None

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 register = template.Library()
 
 #: The maximum number of paused queues to name, and the maximum length of a name.
-NAMED, LETTERS = 5, 60
+MAX_NAMED_QUEUES, MAX_NAME_LENGTH = 5, 60
 
 
 @register.inclusion_tag("admin/dhara/paused.html")
@@ -23,35 +23,41 @@ def paused_queues(request: HttpRequest, asked: Search) -> dict[str, Any]:
     """Show the paused queues whose tasks the search may include, with links to their pages."""
     # Django imports all template tag libraries, even in projects without the admin.
     from django_dhara.admin import audit, databases
-    from django_dhara.admin.queue_pages.queue_data import key
-    from django_dhara.admin.text import name
+    from django_dhara.admin.queue_pages.queue_data import make_key
+    from django_dhara.admin.text import format_name
     from django_dhara.models import Queue
     from django_dhara.operate import fleet
 
-    waits = any(_may_be(asked, "state", state.value) for state in QUEUED)
-    found = fleet.paused_queues(databases.chosen(request)) if waits else []
-    shown = [one for one in found if _may_be(asked, "queue", one.queue)]
-    authors = audit.authors(Queue, [(key(one.backend, one.queue), one.since) for one in shown[:NAMED]]) if shown else {}
+    waits = any(_can_match(asked, "state", state.value) for state in QUEUED)
+    found = fleet.paused_queues(databases.selected_alias(request)) if waits else []
+    shown = [one for one in found if _can_match(asked, "queue", one.queue)]
+    authors = (
+        audit.find_authors(Queue, [(make_key(one.backend, one.queue), one.since) for one in shown[:MAX_NAMED_QUEUES]])
+        if shown
+        else {}
+    )
     named = [
         (
-            name(one.queue, LETTERS),
-            _address(request, one),
-            audit.pause(one.since, one.now, authors.get(key(one.backend, one.queue), "")),
+            format_name(one.queue, MAX_NAME_LENGTH),
+            _queue_url(request, one),
+            audit.format_pause(one.since, one.now, authors.get(make_key(one.backend, one.queue), "")),
         )
-        for one in shown[:NAMED]
+        for one in shown[:MAX_NAMED_QUEUES]
     ]
-    return {"queues": named, "more": shown[NAMED:]}
+    return {"queues": named, "more": shown[MAX_NAMED_QUEUES:]}
 
 
-def _may_be(asked: Search, field: str, value: str) -> bool:
+def _can_match(asked: Search, field: str, value: str) -> bool:
     """Whether the search can match a task whose `field` is `value`."""
     return all(value.lower() in (text.lower() for text in term.texts) for term in asked.of(field))
 
 
-def _address(request: HttpRequest, queue: Any) -> str:
+def _queue_url(request: HttpRequest, queue: Any) -> str:
     from django.contrib.admin.utils import quote
 
     from django_dhara.admin import links
-    from django_dhara.admin.queue_pages.queue_data import key
+    from django_dhara.admin.queue_pages.queue_data import make_key
 
-    return links.to(getattr(request, "current_app", None), "queue_change", quote(key(queue.backend, queue.queue)))
+    return links.admin_url(
+        getattr(request, "current_app", None), "queue_change", quote(make_key(queue.backend, queue.queue))
+    )

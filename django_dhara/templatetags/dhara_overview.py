@@ -28,7 +28,7 @@ def in_its_database(context: Any) -> str:
     # Django imports all template tag libraries, even in projects without the admin.
     from django_dhara.admin import databases
 
-    named = databases.named(databases.chosen(context["request"]))
+    named = databases.query_params(databases.selected_alias(context["request"]))
     return f"?{urlencode(named)}" if named else ""
 
 
@@ -38,4 +38,4 @@ def dhara_overview(context: Any) -> dict[str, Any]:
     # Django imports all template tag libraries, even in projects without the admin.
     from django_dhara.admin.overview_page import page
 
-    return page.context(context["request"])
+    return page.overview_context(context["request"])

@@ -47,7 +47,7 @@ __all__ = [
     "run_one",
 ]
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "asserts": ("assert_enqueued", "assert_not_enqueued", "enqueued"),
     "backends": ("InlineBackend", "ManualBackend"),
     "drain": ("arun_all", "run_all", "run_one"),
@@ -59,7 +59,7 @@ _HOMES = {
 
 def __getattr__(name: str) -> Any:
     """Import names on first use: the pytest plugin loads this package before Django is configured."""
-    for module, names in _HOMES.items():
+    for module, names in _NAMES_BY_MODULE.items():
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

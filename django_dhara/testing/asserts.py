@@ -15,7 +15,7 @@ from django_dhara.tasks import Call, registry
 from django_dhara.testing.backends import MemoryBackend
 
 #: The maximum number of tasks that a failure message lists.
-SHOWN = 20
+MAX_SHOWN = 20
 
 
 def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = None) -> list[TaskResult]:
@@ -29,8 +29,8 @@ def enqueued(task: DjangoTask | str | None = None, /, *, backend: str | None = N
         TaskResults with the current state: `task`, `args`, `kwargs`, `status` and so on.
     """
     alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
-    path = _path(task)
-    return [result for result in _all(alias, path) if path is None or result.task.module_path == path]
+    path = _function_path(task)
+    return [result for result in _all_results(alias, path) if path is None or result.task.module_path == path]
 
 
 def assert_enqueued(
@@ -62,8 +62,9 @@ def assert_enqueued(
     if not found if times is None else len(found) != times:
         wanted = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_call(_path(task), args, kwargs, queue)} should have been enqueued {wanted}, but was enqueued "
-            f"{len(found)} times. {_list_enqueued(task, backend)}"
+            f"{_format_call(_function_path(task), args, kwargs, queue)} should have been enqueued {wanted}, "
+            f"but was enqueued "
+            f"{len(found)} times. {_format_enqueued(task, backend)}"
         )
     return found
 
@@ -86,25 +87,25 @@ def assert_not_enqueued(
     __tracebackhide__ = True
     found = [result for result in enqueued(task, backend=backend) if _matches(result, args, kwargs, queue)]
     if found:
-        what = f"{_call(_path(task), args, kwargs, queue)} should not" if task else "nothing should"
-        raise AssertionError(f"{what} have been enqueued, but found {len(found)}. {_list_enqueued(task, backend)}")
+        what = f"{_format_call(_function_path(task), args, kwargs, queue)} should not" if task else "nothing should"
+        raise AssertionError(f"{what} have been enqueued, but found {len(found)}. {_format_enqueued(task, backend)}")
 
 
-def _path(task: DjangoTask | str | None) -> str | None:
+def _function_path(task: DjangoTask | str | None) -> str | None:
     return task.module_path if isinstance(task, DjangoTask) else task  # type: ignore[misc]
 
 
-def _all(alias: str, path: str | None) -> Iterator[TaskResult]:
+def _all_results(alias: str, path: str | None) -> Iterator[TaskResult]:
     backend = task_backends[alias]
     if isinstance(backend, MemoryBackend):
         yield from backend.calls
     elif isinstance(backend, DharaBackend):
-        yield from _rows(backend, path)
+        yield from _database_results(backend, path)
     else:
         raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
-def _rows(backend: DharaBackend, path: str | None) -> Iterator[TaskResult]:
+def _database_results(backend: DharaBackend, path: str | None) -> Iterator[TaskResult]:
     from django_dhara.models import Task
     from django_dhara.results import read_results
 
@@ -120,11 +121,11 @@ def _matches(result: TaskResult, args: tuple[Any, ...], kwargs: dict[str, Any], 
     if not args and not kwargs:
         return True
     wanted = inputs.encode(Call(result.task, args, kwargs), Options(max_payload_bytes=50_000_000))[0]
-    expected = _bound(result.task, wanted.args, wanted.kwargs)
-    return expected == _bound(result.task, result.args, result.kwargs)
+    expected = _bind_arguments(result.task, wanted.args, wanted.kwargs)
+    return expected == _bind_arguments(result.task, result.args, result.kwargs)
 
 
-def _bound(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -> object:
+def _bind_arguments(task: DjangoTask, args: list[Any], kwargs: dict[str, Any]) -> object:
     """Map arguments to the names of their parameters if the signature allows it."""
     context = (None,) if task.takes_context else ()
     try:
@@ -137,17 +138,19 @@ def _signature(task: DjangoTask) -> Signature:
     return signature(registry.resolve(task.module_path).func)
 
 
-def _list_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:
+def _format_enqueued(task: DjangoTask | str | None, backend: str | None) -> str:
     alias = backend or (task.backend if isinstance(task, DjangoTask) else "default")  # type: ignore[misc]
     everything = enqueued(backend=alias)
     if not everything:
         return f"Nothing was enqueued on backend {alias!r}."
-    shown = [f"  {_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in everything]
-    more = [f"  ... and {len(shown) - SHOWN} more"] if len(shown) > SHOWN else []
-    return "\n".join([f"Enqueued on backend {alias!r}:", *shown[:SHOWN], *more])
+    shown = [
+        f"  {_format_call(r.task.module_path, r.args, r.kwargs, r.task.queue_name)}: {r.state}" for r in everything
+    ]
+    more = [f"  ... and {len(shown) - MAX_SHOWN} more"] if len(shown) > MAX_SHOWN else []
+    return "\n".join([f"Enqueued on backend {alias!r}:", *shown[:MAX_SHOWN], *more])
 
 
-def _call(path: str | None, args: Any, kwargs: Any, queue: str | None) -> str:
+def _format_call(path: str | None, args: Any, kwargs: Any, queue: str | None) -> str:
     given = [repr(arg) for arg in args] + [f"{name}={value!r}" for name, value in kwargs.items()]
     inside = ", ".join(given)
     inside = inside if len(inside) <= 300 else f"{inside[:300]}…"

@@ -29,16 +29,16 @@ from django_dhara.backend import QueueBackend
 from django_dhara.compat import InvalidTask, TaskResultDoesNotExist, task_backends, task_enqueued
 from django_dhara.encoding import payload
 from django_dhara.enqueue.general import as_duplicate, explain_bulk_conflict
-from django_dhara.enqueue.rows import check
+from django_dhara.enqueue.rows import build_row
 from django_dhara.errors import IdempotencyConflict, LeaseLost, WaitTimeout
-from django_dhara.humanize import span
-from django_dhara.signals import announce, task_canceled, task_committed
+from django_dhara.humanize import format_duration
+from django_dhara.signals import send_signal, task_canceled, task_committed
 from django_dhara.states import FINAL, NOT_NEEDED, State
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
 from django_dhara.testing import graph
-from django_dhara.testing.memory import Entry, Memory, start
-from django_dhara.unique.deduplicate import duplicate
+from django_dhara.testing.memory import Entry, Memory, mark_running
+from django_dhara.unique.deduplicate import copy_as_duplicate
 
 if TYPE_CHECKING:
     from django_dhara.flows.wait import Part
@@ -54,7 +54,7 @@ _events: dict[str, list[tuple[str, dict[str, Any]]]] = {}
 
 
 @dataclass(slots=True)
-class _Block:
+class _AtomicBlock:
     """The entries and results that an `atomic()` block has produced so far, and the callbacks that undo them."""
 
     entries: list[Entry] = field(default_factory=list)
@@ -62,11 +62,11 @@ class _Block:
     undo: ExitStack = field(default_factory=ExitStack)
 
 
-_block: ContextVar[_Block | None] = ContextVar("block", default=None)
+_block: ContextVar[_AtomicBlock | None] = ContextVar("block", default=None)
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: Any) -> None:
+def _clear_on_setting_change(*, setting: str, **kwargs: Any) -> None:
     if setting == "TASKS":
         _entries.clear()
         _events.clear()
@@ -102,13 +102,13 @@ class MemoryBackend(QueueBackend):
 
     def enqueue_many(self, calls: Iterable[Call]) -> list[TaskResult]:
         """Validate all calls, then store them in order."""
-        return self.keep([check(self, call) for call in calls])
+        return self.keep([build_row(self, call) for call in calls])
 
     def publish(self, topic: str, receivers: Iterable[Task], arguments: dict[str, Any]) -> list[TaskResult]:
         """Record an event and enqueue a task for each subscriber, unless any of them rejects the arguments."""
         calls = [receiver.bind(**arguments) for receiver in receivers]
         for call in calls:
-            check(backend_of(call.task), call)
+            build_row(backend_of(call.task), call)
         encoded = payload.encode((), arguments, max_bytes=self.settings.max_payload_bytes)
         self.events.append((topic, encoded.kwargs))
         return [backend_of(call.task).enqueue_many([call])[0] for call in calls]
@@ -128,16 +128,16 @@ class MemoryBackend(QueueBackend):
         """Store validated calls in order."""
         with self.atomic() as block:
             try:
-                kept = [self._keep(row, block) for row in rows]
+                kept = [self._store_call(row, block) for row in rows]
             except IdempotencyConflict as error:
                 raise explain_bulk_conflict(error, rows) from None
-            block.results = [entry.result if is_new else _duplicate(row, entry) for row, entry, is_new in kept]
+            block.results = [entry.result if is_new else _duplicate_result(row, entry) for row, entry, is_new in kept]
         return block.results
 
     @contextmanager
-    def atomic(self) -> Iterator[_Block]:
+    def atomic(self) -> Iterator[_AtomicBlock]:
         """Defer signals and runs until the outermost block ends, and undo the block's enqueues on an exception."""
-        outer, block = _block.get(), _Block()
+        outer, block = _block.get(), _AtomicBlock()
         with block.undo:
             token = _block.set(block)
             try:
@@ -152,11 +152,11 @@ class MemoryBackend(QueueBackend):
             outer.results += block.results
             outer.undo.push(undo)
 
-    def _commit(self, block: _Block) -> None:
+    def _commit(self, block: _AtomicBlock) -> None:
         for entry in block.entries:
-            announce(task_enqueued, type(self), task_result=entry.result)
-            announce(task_committed, type(self), task_result=entry.result)
-        proceed(block.entries)
+            send_signal(task_enqueued, type(self), task_result=entry.result)
+            send_signal(task_committed, type(self), task_result=entry.result)
+        release_and_run(block.entries)
 
     def add_parts(self, step: UUID, lease: int, calls: Sequence[Call]) -> list[TaskResult]:
         from django_dhara.flows.link_tasks import CYCLE
@@ -166,8 +166,8 @@ class MemoryBackend(QueueBackend):
             raise LeaseLost(f"this run of task {step} has lost its lease; nothing was added")
         with self.atomic():
             added = self.enqueue_many(calls)
-            parts = _upstreams([result.id for result in added])
-            if graph.wait_for(parts, entry):
+            parts = _find_upstreams([result.id for result in added])
+            if graph.would_form_cycle(parts, entry):
                 raise InvalidTask(CYCLE)
             entry.parts += parts
         return added
@@ -181,7 +181,7 @@ class MemoryBackend(QueueBackend):
         return equal[-1].id == task
 
     def count_flow(self, member: UUID) -> dict[str, int]:
-        return graph.count_flow(_everything().find(member), _everything().entries)
+        return graph.count_flow(_combined_memory().find(member), _combined_memory().entries)
 
     def waits_for(self, task: UUID) -> str | None:
         from django_dhara.flows.explain import describe_progress
@@ -196,7 +196,7 @@ class MemoryBackend(QueueBackend):
             return describe_progress(len(upstreams), done, len(dead), min(dead, default=""))
         seconds = (entry.run_at - timezone.now()).total_seconds()
         return (
-            _("due in %(time)s") % {"time": span(seconds)}
+            _("due in %(time)s") % {"time": format_duration(seconds)}
             if seconds > 0
             else _("waiting for its turn or a free worker")
         )
@@ -210,19 +210,19 @@ class MemoryBackend(QueueBackend):
         Raises:
             TaskResultDoesNotExist: (Django's) there is no such call.
         """
-        return _everything().find(result_id).result
+        return _combined_memory().find(result_id).result
 
-    def _keep(self, row: Row, block: _Block) -> tuple[Row, Entry, bool]:
+    def _store_call(self, row: Row, block: _AtomicBlock) -> tuple[Row, Entry, bool]:
         """Return the entry for a call, and whether it is new."""
         known = self.memory.keyed(row.function, row.key) if row.key is not None else None
         if known is not None:
             as_duplicate(row, known, known.result)
             return row, known, False
-        if row.unique is not None and (twin := self.memory.twin(row.twin_key, row.unique)) is not None:
-            if not twin.claim.lease:
-                block.undo.callback(_restore, twin, copy(twin))
-                _merge(twin, _new_entry(self.alias, row), row.unique)
-            return row, twin, False
+        if row.unique is not None and (existing := self.memory.twin(row.twin_key, row.unique)) is not None:
+            if not existing.claim.lease:
+                block.undo.callback(_copy_call_values, existing, copy(existing))
+                _merge_duplicate(existing, _new_entry(self.alias, row), row.unique)
+            return row, existing, False
         entry = _new_entry(self.alias, row)
         self.memory.entries.append(entry)
         block.entries.append(entry)
@@ -235,7 +235,7 @@ class ManualBackend(MemoryBackend):
 
     def follow(self, ended: Entry) -> None:
         super().follow(ended)
-        proceed()
+        release_and_run()
 
     def run_all(self, **named: Any) -> list[TaskResult]:
         """Run all ready tasks. Takes the arguments of `django_dhara.testing.run_all`."""
@@ -259,7 +259,7 @@ class InlineBackend(MemoryBackend):
     A task with `after` runs as soon as its condition is met. Limits are not enforced.
     """
 
-    def _commit(self, block: _Block) -> None:
+    def _commit(self, block: _AtomicBlock) -> None:
         super()._commit(block)
         for result in block.results:
             result.refresh()
@@ -291,31 +291,31 @@ class _Watch:
         return Part(str(part.id), part.state) if part else None
 
 
-def proceed(new: Iterable[Entry] = ()) -> None:
+def release_and_run(new: Iterable[Entry] = ()) -> None:
     """Release the tasks whose dependencies are met. Run the new and the released tasks of each `InlineBackend`."""
-    entries = [*new, *_released()]
+    entries = [*new, *_release_tasks()]
     for entry in entries:  # the list grows during the loop, so a long chain needs no recursion
         if entry.is_released and isinstance(backend := task_backends[entry.backend], InlineBackend):
-            _run_to_its_end(entry, backend)
-            entries.extend(_released())
+            _run_until_finished(entry, backend)
+            entries.extend(_release_tasks())
 
 
-def _released() -> list[Entry]:
-    decided = graph.decide(_everything().entries)
+def _release_tasks() -> list[Entry]:
+    decided = graph.release_or_cancel(_combined_memory().entries)
     for entry in [entry for entry in decided if entry.reason]:
         backend = cast("MemoryBackend", task_backends[entry.backend])
         if entry.reason != NOT_NEEDED:
-            announce(task_canceled, type(backend), task_result=entry.result)
+            send_signal(task_canceled, type(backend), task_result=entry.result)
         backend.follow(entry)
     return [entry for entry in decided if entry.is_released]
 
 
-def _everything() -> Memory:
+def _combined_memory() -> Memory:
     return Memory(list(chain.from_iterable(_entries.values())))
 
 
-def _upstreams(ids: Sequence[str]) -> list[Entry]:
-    known = {entry.id: entry for entry in _everything().entries} if ids else {}
+def _find_upstreams(ids: Sequence[str]) -> list[Entry]:
+    known = {entry.id: entry for entry in _combined_memory().entries} if ids else {}
     try:
         return [known[UUID(id_)] for id_ in ids]
     except KeyError as error:
@@ -324,33 +324,33 @@ def _upstreams(ids: Sequence[str]) -> list[Entry]:
         ) from None
 
 
-def _duplicate(row: Row, entry: Entry) -> TaskResult:
-    return duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
+def _duplicate_result(row: Row, entry: Entry) -> TaskResult:
+    return copy_as_duplicate(entry.result) if row.key is None else as_duplicate(row, entry, entry.result)
 
 
-def _merge(twin: Entry, new: Entry, unique: Unique) -> None:
+def _merge_duplicate(twin: Entry, new: Entry, unique: Unique) -> None:
     """Give a waiting task the later expiry and, with `replace`, the arguments and the time of a new call."""
     expires_at = twin.expires_at and new.expires_at and max(twin.expires_at, new.expires_at)
     if unique.replace:
-        _restore(twin, new)
+        _copy_call_values(twin, new)
     if unique.max_wait is not None:
         twin.run_at = min(twin.run_at, twin.claim.enqueued_at + timedelta(seconds=unique.max_wait))
     twin.expires_at = expires_at
 
 
-def _restore(twin: Entry, source: Entry) -> None:
+def _copy_call_values(twin: Entry, source: Entry) -> None:
     """Copy the values that a duplicate call can change."""
     twin.args, twin.kwargs, twin.run_at, twin.expires_at = source.args, source.kwargs, source.run_at, source.expires_at
     claim = source.claim
     twin.claim = replace(twin.claim, payload=claim.payload, metadata=claim.metadata, line=claim.line)
 
 
-def _run_to_its_end(entry: Entry, backend: InlineBackend) -> None:
+def _run_until_finished(entry: Entry, backend: InlineBackend) -> None:
     from django_dhara.testing.drain import MAX_RUNS, Drain
 
     drain = Drain(backend, backend.memory, horizon=timedelta(0))
     for _run in range(MAX_RUNS):
-        drain.run(start(entry, drain.worker))
+        drain.run(mark_running(entry, drain.worker))
         if entry.state in FINAL:
             return
     raise RuntimeError(f"{entry.claim.function} has run {MAX_RUNS} times. Does it always snooze?")
@@ -370,6 +370,6 @@ def _new_entry(alias: str, row: Row) -> Entry:
     claim = Claim(**{**values, "run_at": run_at})
     entry = Entry(row.task, alias, claim, row.encoded.args, row.encoded.kwargs, row.hash, run_at, row.twin_key)
     entry.state, entry.awaits, entry.inputs = row.state, row.awaits, row.inputs
-    entry.after = _upstreams([*row.inputs, *(row.after.ids() if row.after else ())])
+    entry.after = _find_upstreams([*row.inputs, *(row.after.ids() if row.after else ())])
     entry.expires_at = now + row.expires if isinstance(row.expires, timedelta) else row.expires
     return entry

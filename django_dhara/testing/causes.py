@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from django.test import SimpleTestCase
 
 #: The maximum number of distinct exceptions in a report.
-SHOWN = 5
+MAX_SHOWN = 5
 
 #: For the current test: the number of failed runs by function and traceback.
 _causes: Counter[tuple[str, str]] = Counter()
 _patched_cases: list[SimpleTestCase] = []
 
 
-def keep(function: str, traceback: str) -> None:
+def record_failure(function: str, traceback: str) -> None:
     """Record the traceback of a failed run until the end of the test."""
-    case, result = _running_case()
+    case, result = _current_test_case()
     if case is not None and case not in _patched_cases:
         _causes.clear()
         _patched_cases.append(case)
@@ -40,7 +40,7 @@ def keep(function: str, traceback: str) -> None:
     _causes[function, traceback.strip()] += 1
 
 
-def forget() -> None:
+def clear_failures() -> None:
     """Clear the records for a new test."""
     _causes.clear()
 
@@ -49,13 +49,13 @@ def format_failures() -> str:
     """The recorded tracebacks, one paragraph each; empty if no task has failed."""
     shown = [
         f"{function} failed{f' {runs} times' if runs > 1 else ''}:\n{traceback}"
-        for (function, traceback), runs in [*_causes.items()][:SHOWN]
+        for (function, traceback), runs in [*_causes.items()][:MAX_SHOWN]
     ]
-    more = [f"... and {len(_causes) - SHOWN} more"] if len(_causes) > SHOWN else []
+    more = [f"... and {len(_causes) - MAX_SHOWN} more"] if len(_causes) > MAX_SHOWN else []
     return "\n\n".join(shown + more)
 
 
-def _running_case() -> tuple[SimpleTestCase | None, TestResult | None]:
+def _current_test_case() -> tuple[SimpleTestCase | None, TestResult | None]:
     """The Django test that is running on this thread, and the object to which unittest reports it.
 
     unittest offers no API for this, so both are read from the stack frame of `TestCase.run`. Under pytest the result is

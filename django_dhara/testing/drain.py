@@ -35,7 +35,7 @@ from django.utils import timezone, translation
 
 from django_dhara.backend import DharaBackend, QueueBackend
 from django_dhara.compat import TaskResultDoesNotExist, task_backends
-from django_dhara.durations import length_of
+from django_dhara.durations import parse_duration
 from django_dhara.lifecycle import Claim
 from django_dhara.limits import rate_tokens
 from django_dhara.results import TaskResult
@@ -107,11 +107,11 @@ def run_all(
         RuntimeError: there are still tasks to run after `max_runs` runs.
         TransactionGone: a function ended the test's transaction.
     """
-    drain = _drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
+    drain = _make_drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
     try:
         while drain.run_next():
             if sum(drain.ran.values()) >= max_runs and drain.has_more():
-                raise RuntimeError(_too_many_runs(drain, max_runs))
+                raise RuntimeError(_too_many_runs_message(drain, max_runs))
     finally:
         drain.end()
     return drain.results()
@@ -125,7 +125,7 @@ def run_one(
     at: datetime | timedelta | float | None = None,
 ) -> TaskResult | None:
     """Run the next task once, and return its result; None if there is none. Takes the arguments of `run_all`."""
-    drain = _drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
+    drain = _make_drain(backend, queues, horizon=_horizon(at, include_scheduled=include_scheduled))
     try:
         drain.run_next()
     finally:
@@ -138,9 +138,9 @@ async def arun_all(**named: Any) -> list[TaskResult]:
     return await sync_to_async(run_all, thread_sensitive=True)(**named)
 
 
-def _drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> Drain:
+def _make_drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> Drain:
     from django_dhara.testing.backends import MemoryBackend
-    from django_dhara.testing.rows import Rows
+    from django_dhara.testing.rows import DatabaseStore
 
     backend, wanted = task_backends[alias], None if queues is None else tuple(queues)
     if isinstance(queues, str):
@@ -148,17 +148,17 @@ def _drain(alias: str, queues: Iterable[str] | None, *, horizon: timedelta) -> D
     if isinstance(backend, MemoryBackend):
         return Drain(backend, backend.memory.on_queues(wanted), horizon=horizon)
     if isinstance(backend, DharaBackend):
-        return Drain(backend, Rows(backend, wanted), horizon=horizon)
+        return Drain(backend, DatabaseStore(backend, wanted), horizon=horizon)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
 def _horizon(at: datetime | timedelta | float | None, *, include_scheduled: bool) -> timedelta:
     if at is None:
         return timedelta.max if include_scheduled else timedelta(0)
-    return at - timezone.now() if isinstance(at, datetime) else length_of(at, "at")
+    return at - timezone.now() if isinstance(at, datetime) else parse_duration(at, "at")
 
 
-def _too_many_runs(drain: Drain, max_runs: int) -> str:
+def _too_many_runs_message(drain: Drain, max_runs: int) -> str:
     counts = Counter[str]()
     for id_, runs in drain.ran.items():
         counts[drain.paths[id_]] += runs
@@ -207,11 +207,15 @@ class Drain:
         if not (claim.is_expired or getattr(run.outcome, "line", None) is not None):  # otherwise it did not run
             self.ran[claim.id], self.paths[claim.id] = self.ran.get(claim.id, 0) + 1, claim.function
             self._runs += 1
-        _keep_cause(run)
+        _record_cause(run)
         if run.unknown:
             logger.error("%s", run.exception)
             self._unknown.add(claim.function)
-        calls = announcements.of_lost(run) if state is None else announcements.of_settled(run, _ended(run), state)
+        calls = (
+            announcements.lost_lease_signals(run)
+            if state is None
+            else announcements.settled_run_signals(run, _get_outcome(run), state)
+        )
         for call in calls:
             with Shield("a signal receiver") as shield:
                 contextvars.copy_context().run(call)
@@ -242,7 +246,7 @@ class Drain:
             backend=type(self._backend),
             alias=self._backend.alias,
             options=self._backend.settings,
-            reporter=_Reports(),
+            reporter=_BufferedReporter(),
             lease_ends=float("inf"),
             taken=monotonic(),
         )
@@ -251,10 +255,10 @@ class Drain:
         while True:
             asked = self._store.now()
             claim = self._store.claim(self.worker, self._unknown)
-            if claim is not None or not self._let_time_pass(asked):
+            if claim is not None or not self._advance_time(asked):
                 return claim
 
-    def _let_time_pass(self, asked: datetime) -> bool:
+    def _advance_time(self, asked: datetime) -> bool:
         """Make the next task due, if it is within the horizon. Tasks that became due after `asked` count too.
 
         `asked` is the time of the last attempt to claim.
@@ -279,7 +283,7 @@ class Drain:
                 if shield.will_roll_back:
                     run.claim.checkpoint = checkpoint
             self._store_reports(run)
-        return run.settled or self._store.settle(run, _ended(run))
+        return run.settled or self._store.settle(run, _get_outcome(run))
 
     def _call(self, run: Run) -> None:
         run.started = monotonic()
@@ -291,13 +295,13 @@ class Drain:
 
     def _store_reports(self, run: Run) -> None:
         reports = run.reporter
-        assert isinstance(reports, _Reports)
+        assert isinstance(reports, _BufferedReporter)
         checkpoint = run.claim.checkpoint if reports.has_checkpoint else None  # a commit may have written a newer one
         if reports.progress_text is not None or checkpoint is not None:
             self._store.report(run, reports.progress_text, checkpoint)
 
 
-class _Reports:
+class _BufferedReporter:
     """Progress and checkpoints of a run. They are stored at its end, because a function may report from any thread."""
 
     def __init__(self) -> None:
@@ -314,14 +318,14 @@ class _Reports:
         self.has_checkpoint = True
 
 
-def _keep_cause(run: Run) -> None:
+def _record_cause(run: Run) -> None:
     if run.unknown:
-        causes.keep(run.claim.function, str(run.exception))
+        causes.record_failure(run.claim.function, str(run.exception))
     elif isinstance(run.outcome, Failed | TimedOut | Discarded):
-        causes.keep(run.claim.function, run.outcome.error.traceback)
+        causes.record_failure(run.claim.function, run.outcome.error.traceback)
 
 
-def _ended(run: Run) -> Outcome:
+def _get_outcome(run: Run) -> Outcome:
     assert run.outcome is not None
     return run.outcome
 

@@ -8,7 +8,7 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.encoding import payload
 from django_dhara.events.topics import Topic
-from django_dhara.testing.asserts import SHOWN
+from django_dhara.testing.asserts import MAX_SHOWN
 from django_dhara.testing.backends import MemoryBackend
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def published(topic: str | Topic, /) -> list[dict[str, Any]]:
     """Return the arguments of each event of a topic that this test can see, in the order of publishing."""
-    return [arguments for name, arguments in _events(topic) if name == _name(topic)]
+    return [arguments for name, arguments in _all_events(topic) if name == _topic_name(topic)]
 
 
 def assert_published(topic: str | Topic, /, *, times: int | None = None, **arguments: Any) -> None:
@@ -32,12 +32,13 @@ def assert_published(topic: str | Topic, /, *, times: int | None = None, **argum
         AssertionError: the message lists what was published.
     """
     __tracebackhide__ = True
-    count = _count(topic, arguments)
+    count = _count_published(topic, arguments)
     if not count if times is None else count != times:
         wanted = "at least once" if times is None else f"{times} times"
         raise AssertionError(
-            f"{_event(_name(topic), arguments)} should have been published {wanted}, but was published {count} times. "
-            f"{_list_published(topic)}"
+            f"{_format_event(_topic_name(topic), arguments)} should have been published {wanted}, "
+            f"but was published {count} times. "
+            f"{_format_published(topic)}"
         )
 
 
@@ -48,34 +49,35 @@ def assert_not_published(topic: str | Topic, /, **arguments: Any) -> None:
         AssertionError: the message lists what was published.
     """
     __tracebackhide__ = True
-    if count := _count(topic, arguments):
+    if count := _count_published(topic, arguments):
         raise AssertionError(
-            f"{_event(_name(topic), arguments)} should not have been published, but was published {count} times. "
-            f"{_list_published(topic)}"
+            f"{_format_event(_topic_name(topic), arguments)} should not have been published, "
+            f"but was published {count} times. "
+            f"{_format_published(topic)}"
         )
 
 
-def _name(topic: str | Topic) -> str:
+def _topic_name(topic: str | Topic) -> str:
     return topic.name if isinstance(topic, Topic) else topic
 
 
-def _count(topic: str | Topic, arguments: dict[str, Any]) -> int:
+def _count_published(topic: str | Topic, arguments: dict[str, Any]) -> int:
     wanted = payload.encode((), arguments, max_bytes=50_000_000).kwargs
     return sum(not arguments or found == wanted for found in published(topic))
 
 
-def _events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
+def _all_events(topic: str | Topic) -> list[tuple[str, dict[str, Any]]]:
     """The topic and the arguments of all events of the topic's backend."""
     alias = topic.backend if isinstance(topic, Topic) else "default"
     backend = task_backends[alias]
     if isinstance(backend, MemoryBackend):
         return backend.events
     if isinstance(backend, DharaBackend):
-        return _rows(backend)
+        return _database_events(backend)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
-def _rows(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
+def _database_events(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
     """Read the events from the database. If an event has no stored payload, use that of a subscriber's task."""
     from django_dhara.models import Event, Task
 
@@ -84,22 +86,22 @@ def _rows(backend: DharaBackend) -> list[tuple[str, dict[str, Any]]]:
     ids = [id_ for event in events if event.payload is None for id_ in event.tasks.values()]
     tasks = Task.objects.using(database).filter(id__in=ids).only("payload")
     payloads = {str(task.id): task.payload for task in tasks}
-    return [(event.topic, _arguments(event, payloads)) for event in events]
+    return [(event.topic, _event_arguments(event, payloads)) for event in events]
 
 
-def _arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
+def _event_arguments(event: Event, payloads: dict[str, Any]) -> dict[str, Any]:
     stored = (event.payload, *(payloads.get(id_) for id_ in event.tasks.values()))
     return next((each["kwargs"] for each in stored if each), {})  # nothing is left if a test has deleted the tasks
 
 
-def _event(name: str, arguments: dict[str, Any]) -> str:
+def _format_event(name: str, arguments: dict[str, Any]) -> str:
     inside = ", ".join([repr(name), *(f"{key}={value!r}" for key, value in arguments.items())])
     return f"publish({inside if len(inside) <= 300 else f'{inside[:300]}…'})"
 
 
-def _list_published(topic: str | Topic) -> str:
-    events = _events(topic)
+def _format_published(topic: str | Topic) -> str:
+    events = _all_events(topic)
     if not events:
         return "Nothing was published."
-    more = [f"  ... and {len(events) - SHOWN} more"] if len(events) > SHOWN else []
-    return "\n".join(["Published:", *(f"  {_event(*each)}" for each in events[:SHOWN]), *more])
+    more = [f"  ... and {len(events) - MAX_SHOWN} more"] if len(events) > MAX_SHOWN else []
+    return "\n".join(["Published:", *(f"  {_format_event(*each)}" for each in events[:MAX_SHOWN]), *more])

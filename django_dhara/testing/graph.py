@@ -14,19 +14,19 @@ if TYPE_CHECKING:
     from django_dhara.testing.memory import Entry
 
 
-def decide(entries: list[Entry]) -> list[Entry]:
+def release_or_cancel(entries: list[Entry]) -> list[Entry]:
     """Release or cancel the tasks whose dependencies have ended, and cancel expired ones. Returns the changed tasks."""
     decided: list[Entry] = []
-    while more := [entry for entry in entries if entry.state in QUEUED and _decide(entry)]:
+    while more := [entry for entry in entries if entry.state in QUEUED and _release_or_cancel_entry(entry)]:
         decided += more
     return decided
 
 
-def _decide(entry: Entry) -> bool:
+def _release_or_cancel_entry(entry: Entry) -> bool:
     if entry.expires_at and entry.expires_at <= timezone.now() and not entry.claim.lease:
         starts, reason = False, EXPIRED
     else:
-        starts, reason = _verdict(entry) if entry.awaits else (False, "")
+        starts, reason = _check_dependencies(entry) if entry.awaits else (False, "")
     if starts:
         entry.awaits = None
         entry.state, entry.run_at = entry.waits_as, max(entry.run_at, timezone.now())
@@ -35,7 +35,7 @@ def _decide(entry: Entry) -> bool:
     return starts or bool(reason)
 
 
-def _verdict(entry: Entry) -> tuple[bool, str]:
+def _check_dependencies(entry: Entry) -> tuple[bool, str]:
     """Return whether the task may start and, if it never can, the reason for canceling it."""
     by_state = {each.state: each for each in reversed(upstreams(entry))}
     have_ended = all(state in FINAL for state in by_state)
@@ -50,12 +50,12 @@ def _verdict(entry: Entry) -> tuple[bool, str]:
 
 def upstreams(entry: Entry) -> list[Entry]:
     """The tasks that this entry waits for, including their parts."""
-    return _reachable(entry.after, _needed_parts)
+    return _find_reachable(entry.after, _needed_parts)
 
 
 def undone_part(step: Entry) -> Entry | None:
     """Return a part that is dead or canceled, or else one that is unfinished; None if all have completed."""
-    undone = [part for part in _reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
+    undone = [part for part in _find_reachable(_needed_parts(step), _needed_parts) if part.state is not State.COMPLETED]
     return min(undone, key=lambda part: part.state not in FINAL, default=None)
 
 
@@ -63,9 +63,9 @@ def _needed_parts(step: Entry) -> list[Entry]:
     return [part for part in step.parts if part.reason != NOT_NEEDED]
 
 
-def wait_for(parts: list[Entry], step: Entry) -> bool:
+def would_form_cycle(parts: list[Entry], step: Entry) -> bool:
     """Whether any of the parts waits for the step, directly or indirectly."""
-    return step in _reachable(parts, lambda each: [*each.after, *each.parts])
+    return step in _find_reachable(parts, lambda each: [*each.after, *each.parts])
 
 
 def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
@@ -74,11 +74,11 @@ def count_flow(member: Entry, entries: list[Entry]) -> dict[str, int]:
     for entry in entries:
         for upstream in (*entry.after, *entry.parts):
             owners[upstream].append(entry)
-    members = _reachable([member], lambda each: [*each.after, *each.parts, *owners[each]])
+    members = _find_reachable([member], lambda each: [*each.after, *each.parts, *owners[each]])
     return Counter(each.state.value for each in members)
 
 
-def _reachable(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
+def _find_reachable(first: list[Entry], neighbours: Callable[[Entry], Iterable[Entry]]) -> list[Entry]:
     found: dict[Entry, None] = {}
     while first:
         found |= dict.fromkeys(first)

@@ -8,11 +8,11 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
-from django_dhara.enqueue.rows import check
+from django_dhara.enqueue.rows import build_row
 from django_dhara.limits import rate_tokens
-from django_dhara.limits.keys import keys_of, split, value_of
+from django_dhara.limits.keys import format_key_value, split_key, split_line
 from django_dhara.limits.options import AnyLimit
-from django_dhara.limits.rules import rule_of
+from django_dhara.limits.rules import make_rule
 from django_dhara.results import TaskResult
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.backends import backend_of
@@ -34,11 +34,11 @@ def assert_limited(call: Call | TaskResult, limit: AnyLimit | str | None = None,
     if not isinstance(given, (Call, TaskResult)):
         raise TypeError(f"assert_limited takes task.bind(...) or the result of enqueue(), not {type(call).__name__}.")
     task = registry.resolve(call.task.module_path)
-    keys = keys_of(check(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
+    keys = split_line(build_row(backend_of(task), Call(task, tuple(call.args), call.kwargs)).line or "")
     if not any(_matches(each, limit, key) for each in keys):
-        found = ", ".join(map(_shown, keys)) or "none"
+        found = ", ".join(map(_format_key, keys)) or "none"
         raise AssertionError(
-            f"This call of {task.module_path} should be under {_named(limit, key)}. Its limits are: {found}."
+            f"This call of {task.module_path} should be under {_format_limit(limit, key)}. Its limits are: {found}."
         )
 
 
@@ -68,29 +68,31 @@ def assert_throttles(
     wanted = None if seconds is None else rate_tokens.throttle_seconds(seconds)
     if not any(_matches(each, limit, key) and wanted in (None, delay) for each, delay in seen):
         time = "" if wanted is None else f" for {wanted:g} s"
-        found = ", ".join(f"{_shown(each)} for {delay:g} s" for each, delay in seen) or "nothing"
-        raise AssertionError(f"The block should have throttled {_named(limit, key)}{time}. It throttled {found}.")
+        found = ", ".join(f"{_format_key(each)} for {delay:g} s" for each, delay in seen) or "nothing"
+        raise AssertionError(
+            f"The block should have throttled {_format_limit(limit, key)}{time}. It throttled {found}."
+        )
 
 
 def _matches(found: str, limit: AnyLimit | str | None, key: object) -> bool:
-    name, value = split(found)
-    if key is not None and value != value_of(key):
+    name, value = split_key(found)
+    if key is not None and value != format_key_value(key):
         return False
     if not isinstance(limit, AnyLimit):
         return limit in (None, name)
-    if declared := _declared(name):
-        return limit.name in ("", name) and rule_of(limit) == rule_of(declared)
+    if declared := _find_declared_limit(name):
+        return limit.name in ("", name) and make_rule(limit) == make_rule(declared)
     return limit.name == name
 
 
-def _declared(name: str) -> AnyLimit | None:
+def _find_declared_limit(name: str) -> AnyLimit | None:
     return next((limit for task in registry.limited.values() for limit in task.limits if limit.name == name), None)
 
 
-def _shown(key: str) -> str:
-    name, value = split(key)
-    return _named(_declared(name) or name, value or None)
+def _format_key(key: str) -> str:
+    name, value = split_key(key)
+    return _format_limit(_find_declared_limit(name) or name, value or None)
 
 
-def _named(limit: AnyLimit | str | None, key: object) -> str:
+def _format_limit(limit: AnyLimit | str | None, key: object) -> str:
     return ("a limit" if limit is None else repr(limit)) + ("" if key is None else f" with the key {key!r}")

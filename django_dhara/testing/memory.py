@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_dhara import results
 from django_dhara.compat import DjangoTask, TaskError, TaskResultDoesNotExist, task_backends
-from django_dhara.limits.keys import keys_of
+from django_dhara.limits.keys import split_line
 from django_dhara.signals import current_task
 from django_dhara.states import FINAL, QUEUED, CalledOff, Completed, Discarded, Failed, Outcome, State, TimedOut
 from django_dhara.tasks.options import MAX_DELAY
@@ -66,7 +66,7 @@ class Entry:
 
     @property
     def fifo_key(self) -> str | None:
-        return keys_of(self.claim.line)[0] if self.claim.line and cast("Task", self.task).limits[0].fifo else None
+        return split_line(self.claim.line)[0] if self.claim.line and cast("Task", self.task).limits[0].fifo else None
 
     @property
     def id(self) -> UUID:
@@ -84,7 +84,7 @@ class Entry:
         errors = [TaskError(exception_class_path=path, traceback=trace) for path, trace, _ in self.history]
         if self.state is State.CANCELED:
             results.append_canceled_error(errors)
-        return results.make(
+        return results.build_result(
             results.enqueued_task(self.task, run_after=self.run_at),
             id=str(claim.id),
             state=self.state,
@@ -132,30 +132,30 @@ class Memory:
     def twin(self, key: bytes | None, unique: Unique) -> Entry | None:
         """The existing task that a new unique call with this key would duplicate, or None."""
         for entry in self.entries:
-            has_let_go = entry.claim.lease and unique.until == "started"
+            has_released_key = entry.claim.lease and unique.until == "started"
             is_expired = not entry.claim.lease and entry.expires_at is not None and entry.expires_at <= timezone.now()
-            counts = entry.state not in FINAL and not has_let_go and not is_expired
+            counts = entry.state not in FINAL and not has_released_key and not is_expired
             if entry.twin_key == key and counts and entry.id != current_task.get():
                 return entry
         return None
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
-        from django_dhara.testing.backends import proceed
+        from django_dhara.testing.backends import release_and_run
 
-        proceed()  # tasks may have expired
+        release_and_run()  # tasks may have expired
         now = timezone.now()
         oldest = {entry.fifo_key: entry for entry in reversed(self.entries) if entry.is_released}
-        due = [entry for entry in self._pending(unknown) if entry.run_at <= now]
+        due = [entry for entry in self._pending_entries(unknown) if entry.run_at <= now]
         ready = [entry for entry in due if entry.fifo_key is None or oldest[entry.fifo_key] is entry]
         # The sort is stable, so ties stay in the order they were enqueued.
         ready.sort(key=lambda entry: (-entry.claim.priority, entry.state is State.HELD, entry.run_at))
-        return start(ready[0], worker) if ready else None
+        return mark_running(ready[0], worker) if ready else None
 
     def settle(self, run: Run, outcome: Outcome) -> State | None:
         entry = self.find(run.claim.id)
         if entry.state is not State.RUNNING or entry.claim.lease != run.claim.lease:
             return None
-        _end(entry, outcome)
+        _apply_outcome(entry, outcome)
         return entry.state
 
     def follow(self, run: Run) -> None:
@@ -170,7 +170,7 @@ class Memory:
 
         if not run.is_atomic:
             return execution.execute(run)
-        run.task = results.changed(cast("Task", run.task), atomic=False)
+        run.task = results.copy_task(cast("Task", run.task), atomic=False)
         try:
             with transaction.atomic(using=run.options.database):
                 outcome = execution.execute(run)
@@ -192,7 +192,7 @@ class Memory:
         return timezone.now()
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
-        due = min((entry.run_at for entry in self._pending(unknown) if entry.run_at > after), default=None)
+        due = min((entry.run_at for entry in self._pending_entries(unknown) if entry.run_at > after), default=None)
         return None if due is None else max(due - timezone.now(), timedelta(0))
 
     def shift(self, back: timedelta) -> None:
@@ -210,14 +210,14 @@ class Memory:
     def result(self, id_: UUID) -> TaskResult:
         return self.find(id_).result
 
-    def _pending(self, unknown: Collection[str]) -> Iterator[Entry]:
+    def _pending_entries(self, unknown: Collection[str]) -> Iterator[Entry]:
         for entry in self.entries:
             is_wanted = self._queues is None or entry.claim.queue in self._queues
             if entry.is_released and is_wanted and entry.claim.function not in unknown:
                 yield entry
 
 
-def start(entry: Entry, worker: UUID) -> Claim:
+def mark_running(entry: Entry, worker: UUID) -> Claim:
     """Mark an entry as running (pending or held -> running), and return its claim."""
     now = timezone.now()
     claim = entry.claim
@@ -232,20 +232,20 @@ def start(entry: Entry, worker: UUID) -> Claim:
     return entry.claim
 
 
-def _end(entry: Entry, outcome: Outcome) -> None:
+def _apply_outcome(entry: Entry, outcome: Outcome) -> None:
     """Apply the outcome of a run to an entry, as `lifecycle.settle` does to a row."""
     error, delay = getattr(outcome, "error", None), getattr(outcome, "delay", 0.0)
     entry.outcome = outcome
     if isinstance(outcome, Failed | TimedOut | Discarded):
         entry.claim = replace(entry.claim, failures=entry.claim.failures + 1)
         entry.history.append((error.class_path, error.traceback, str(entry.worker)) if error else ("", "", ""))
-    is_spent = entry.claim.failures >= entry.claim.max_attempts
+    is_exhausted = entry.claim.failures >= entry.claim.max_attempts
     match outcome:
         case Completed():
             entry.state, entry.reason = State.COMPLETED, outcome.reason
         case Discarded():
             entry.state = State.DEAD
-        case Failed() | TimedOut() if is_spent:
+        case Failed() | TimedOut() if is_exhausted:
             entry.state = State.DEAD
         case CalledOff():
             entry.state, entry.reason = State.CANCELED, outcome.reason

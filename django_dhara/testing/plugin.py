@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Clear the exceptions of the previous test."""
-    causes.forget()
+    causes.clear_failures()
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport() -> Generator[None, Any, None]:
     """Add the exceptions of tasks to the report of a failing test."""
-    made = yield
-    report = made.get_result()
+    outcome = yield
+    report = outcome.get_result()
     if report.failed and (text := causes.format_failures()):
         report.sections.append(("Tasks that failed in this test", text))
 
@@ -49,19 +49,19 @@ def dhara_run_all(db: None) -> Callable[..., list[TaskResult]]:
 @pytest.fixture
 def dhara_inline() -> Iterator[InlineBackend]:
     """Replace our backends in TASKS by `InlineBackend` for this test. Returns the one of "default", or the first."""
-    with _switched("django_dhara.testing.InlineBackend") as backend:
+    with _override_backends("django_dhara.testing.InlineBackend") as backend:
         yield backend
 
 
 @pytest.fixture
 def dhara_manual() -> Iterator[ManualBackend]:
     """Replace our backends in TASKS by `ManualBackend` for this test. Returns the one of "default", or the first."""
-    with _switched("django_dhara.testing.ManualBackend") as backend:
+    with _override_backends("django_dhara.testing.ManualBackend") as backend:
         yield backend
 
 
 @contextmanager
-def _switched(path: str) -> Iterator[Any]:
+def _override_backends(path: str) -> Iterator[Any]:
     from django.conf import settings
     from django.test import override_settings
 

@@ -16,7 +16,7 @@ from django_dhara.database import sql
 from django_dhara.flows.advance import Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.lifecycle import Claim, Ending, Report, Wanted
+from django_dhara.lifecycle import Claim, Ending, QueueSelection, Report
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.lifecycle.expire import expire
 from django_dhara.lifecycle.held import ClaimNotes
@@ -33,7 +33,7 @@ from django_dhara.states import QUEUED, Outcome, State
 LEASE_SECONDS = 86_400.0
 
 
-class _TakerWithoutRates(LimitClaimer):
+class _ClaimerWithoutRates(LimitClaimer):
     """Ignores rates and throttles, so that a test's outcome does not depend on how fast it runs."""
 
     def _rooms(self, execute: sql.Execute, lane: Lane, keys: set[str]) -> Capacities:
@@ -43,7 +43,7 @@ class _TakerWithoutRates(LimitClaimer):
         return rooms
 
 
-class Rows:
+class DatabaseStore:
     """The tasks of a backend, or of some of its queues.
 
     Args:
@@ -54,18 +54,18 @@ class Rows:
         self._backend, self._queues = backend, queues
         self._database = backend.settings.database
         self._execute = sql.on(self._database)
-        self._wanted = Wanted(backend.alias, queues or ())
-        self._taker = _TakerWithoutRates(self._wanted, 0.0)
+        self._wanted = QueueSelection(backend.alias, queues or ())
+        self._taker = _ClaimerWithoutRates(self._wanted, 0.0)
 
     def claim(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         if self._queues == ():
             return None
-        claim = self._next(worker, unknown)
+        claim = self._claim_next(worker, unknown)
         if claim is None and self._sweep():
-            return self._next(worker, unknown)
+            return self._claim_next(worker, unknown)
         return claim
 
-    def _next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
+    def _claim_next(self, worker: UUID, unknown: Collection[str]) -> Claim | None:
         """Claim the task with the highest priority. At equal priority, pending tasks come before held ones."""
         self._taker.look(self._execute)
         while lane := self._taker.next_lane(unknown):
@@ -109,7 +109,7 @@ class Rows:
         return execution.execute(run)
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:
-        lifecycle.report(self._execute, [Report(run.claim.id, run.claim.lease, progress, checkpoint)])
+        lifecycle.store_reports(self._execute, [Report(run.claim.id, run.claim.lease, progress, checkpoint)])
 
     def now(self) -> datetime:
         [[now]] = self._execute("SELECT statement_timestamp()", {})
@@ -117,20 +117,20 @@ class Rows:
 
     def next_due(self, after: datetime, unknown: Collection[str]) -> timedelta | None:
         closed = Queue.objects.using(self._database).filter(backend=self._backend.alias, paused_at__isnull=False)
-        waiting = self._waiting().filter(run_at__gt=after).on_queues(self._queues or ())
+        waiting = self._queued_tasks().filter(run_at__gt=after).on_queues(self._queues or ())
         waiting = waiting.exclude(function__in=unknown).exclude(queue__in=closed.values("name"))
         wait = waiting.order_by("run_at").annotate(wait=F("run_at") - Now()).values_list("wait", flat=True).first()
         return None if wait is None else max(wait, timedelta(0))
 
     def shift(self, back: timedelta) -> None:
-        self._waiting().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
+        self._queued_tasks().update(run_at=F("run_at") - back, expires_at=F("expires_at") - back)
 
     def unshift(self, forth: timedelta) -> None:
-        self._waiting().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
-        self._waiting().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
+        self._queued_tasks().filter(run_at__gt=Now()).update(run_at=F("run_at") + forth)
+        self._queued_tasks().filter(expires_at__gt=Now()).update(expires_at=F("expires_at") + forth)
 
     def result(self, id_: UUID) -> TaskResult:
         return self._backend.get_result(str(id_))
 
-    def _waiting(self) -> TaskQuerySet:
+    def _queued_tasks(self) -> TaskQuerySet:
         return Task.objects.using(self._database).filter(backend=self._backend.alias, state__in=QUEUED)

@@ -12,13 +12,13 @@ from django.conf import settings
 from django.utils import timezone
 
 from django_dhara.compat import DjangoTask
-from django_dhara.database.times import utc
-from django_dhara.durations import length_of
+from django_dhara.database.times import to_utc
+from django_dhara.durations import parse_duration
 from django_dhara.encoding import payload
 from django_dhara.errors import ScheduleError
 from django_dhara.results import TaskResult
 from django_dhara.schedules.options import Recurrence
-from django_dhara.schedules.times import cron_line
+from django_dhara.schedules.times import validate_cron_line
 from django_dhara.testing.slots import FireableSchedule, Fired, fireable_schedules
 
 #: The maximum number of slots that `fire_all` fires for one schedule.
@@ -41,12 +41,12 @@ def fire(schedule: DjangoTask | str, /, *, backend: str | None = None) -> TaskRe
     Raises:
         ScheduleError: there is no such schedule or several, or it is paused or has ended.
     """
-    everything = fireable_schedules(_alias(schedule, backend))
-    found = _matching(everything, schedule)
+    everything = fireable_schedules(_backend_alias(schedule, backend))
+    found = _filter_schedules(everything, schedule)
     if len(found) != 1:
         names = ", ".join(repr(each.name) for each in found or everything) or "none"
         problem = "has several schedules; fire one by its name" if found else "has no schedule; the known schedules are"
-        raise ScheduleError(f"{_path(schedule)!r} {problem}: {names}.")
+        raise ScheduleError(f"{_function_path(schedule)!r} {problem}: {names}.")
     slot = found[0].next_slot()
     if slot is None:
         raise ScheduleError(f"the schedule {found[0].name!r} has no next slot: it is paused or has ended.")
@@ -77,12 +77,16 @@ def fire_all(
     Raises:
         ScheduleError: a schedule has more than 10,000 slots in that time.
     """
-    found = _matching(fireable_schedules(_alias(schedule, backend)), schedule)
-    end = utc(until) if isinstance(until, datetime) else utc(since or timezone.now()) + length_of(until, "until")
+    found = _filter_schedules(fireable_schedules(_backend_alias(schedule, backend)), schedule)
+    end = (
+        to_utc(until)
+        if isinstance(until, datetime)
+        else to_utc(since or timezone.now()) + parse_duration(until, "until")
+    )
     if since is not None:
         for each in found:
-            each.go_to(utc(since))
-    slots = [(each, _slots(each, end)) for each in found]
+            each.go_to(to_utc(since))
+    slots = [(each, _slots_until(each, end)) for each in found]
     return sorted((one for each, due in slots if due for one in each.take(due)), key=lambda one: one[0])
 
 
@@ -99,31 +103,41 @@ def assert_scheduled(
         AssertionError: the message lists the function's schedules.
     """
     __tracebackhide__ = True
-    found = [each for each in fireable_schedules(_alias(task, backend)) if each.function == _path(task)]
+    found = [
+        each for each in fireable_schedules(_backend_alias(task, backend)) if each.function == _function_path(task)
+    ]
     if when is not None:
         args, kwargs = args or tuple(when.args), kwargs or dict(when.kwargs)
     encoded = payload.encode(args, kwargs, max_bytes=50_000_000)
     arguments = {"args": encoded.args, "kwargs": encoded.kwargs} if args or kwargs else None
     if not any(_schedule_matches(each, when, arguments) for each in found):
-        wanted = _text(when, arguments) if when else f"a schedule with {arguments}" if arguments else "a schedule"
-        shown = "".join(f"\n  {each.name}: {_text(each.recurrence, each.arguments)}" for each in found)
-        raise AssertionError(f"{_path(task)} should have {wanted}. It has {f'these:{shown}' if found else 'none.'}")
+        wanted = (
+            _format_recurrence(when, arguments)
+            if when
+            else f"a schedule with {arguments}"
+            if arguments
+            else "a schedule"
+        )
+        shown = "".join(f"\n  {each.name}: {_format_recurrence(each.recurrence, each.arguments)}" for each in found)
+        raise AssertionError(
+            f"{_function_path(task)} should have {wanted}. It has {f'these:{shown}' if found else 'none.'}"
+        )
 
 
 def _schedule_matches(schedule: FireableSchedule, when: Recurrence | None, arguments: dict[str, Any] | None) -> bool:
-    has_times = when is None or _plain(schedule.recurrence) == _plain(when)
+    has_times = when is None or _normalize_recurrence(schedule.recurrence) == _normalize_recurrence(when)
     return has_times and arguments in (None, schedule.arguments)
 
 
-def _path(schedule: DjangoTask | str) -> str:
+def _function_path(schedule: DjangoTask | str) -> str:
     return schedule.module_path if isinstance(schedule, DjangoTask) else schedule  # type: ignore[misc]
 
 
-def _alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
+def _backend_alias(schedule: DjangoTask | str | None, backend: str | None) -> str:
     return backend or (schedule.backend if isinstance(schedule, DjangoTask) else "default")  # type: ignore[misc]
 
 
-def _matching(schedules: Sequence[FireableSchedule], wanted: DjangoTask | str | None) -> list[FireableSchedule]:
+def _filter_schedules(schedules: Sequence[FireableSchedule], wanted: DjangoTask | str | None) -> list[FireableSchedule]:
     """The schedules of a function, or the schedule with a given name, or all of them if `wanted` is None."""
     if wanted is None:
         return list(schedules)
@@ -132,7 +146,7 @@ def _matching(schedules: Sequence[FireableSchedule], wanted: DjangoTask | str | 
     return [each for each in schedules if each.function == wanted.module_path]
 
 
-def _slots(schedule: FireableSchedule, end: datetime) -> list[datetime]:
+def _slots_until(schedule: FireableSchedule, end: datetime) -> list[datetime]:
     """The schedule's slots from the next one up to and including `end`."""
     first = schedule.next_slot()
     if first is None:
@@ -144,20 +158,20 @@ def _slots(schedule: FireableSchedule, end: datetime) -> list[datetime]:
     return found
 
 
-def _plain(when: Recurrence) -> Recurrence:
+def _normalize_recurrence(when: Recurrence) -> Recurrence:
     """Normalize a recurrence for comparison, and drop its name and arguments."""
-    start, end = (None if each is None else utc(each) for each in (when.start, when.end))
-    line, tz = when.line and cron_line(when.line), when.tz or settings.TIME_ZONE
+    start, end = (None if each is None else to_utc(each) for each in (when.start, when.end))
+    line, tz = when.line and validate_cron_line(when.line), when.tz or settings.TIME_ZONE
     return replace(when, line=line, tz=tz, start=start, end=end, name="", args=(), kwargs={})
 
 
-def _text(when: Recurrence, arguments: dict[str, Any] | None) -> str:
+def _format_recurrence(when: Recurrence, arguments: dict[str, Any] | None) -> str:
     """Describe a recurrence in one line, with the options that differ from their defaults."""
-    given = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTIONS}
-    options = [f", {name}={value}" for name, value in given.items() if value != _OPTIONS[name]]
+    given = {each.name: getattr(when, each.name) for each in fields(when) if each.name in _OPTION_DEFAULTS}
+    options = [f", {name}={value}" for name, value in given.items() if value != _OPTION_DEFAULTS[name]]
     rule = f"cron {when.line!r}" if when.line else f"every {when.interval}"
     return "".join([rule, *options, f" with {arguments}" if arguments and any(arguments.values()) else ""])
 
 
-#: The default values of the options that `_text` shows.
-_OPTIONS = {"tz": "", "start": None, "end": None, "missed": 1, "overlaps": False, "jitter": timedelta()}
+#: The default values of the options that `_format_recurrence` shows.
+_OPTION_DEFAULTS = {"tz": "", "start": None, "end": None, "missed": 1, "overlaps": False, "jitter": timedelta()}

@@ -64,7 +64,9 @@ class Shield:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         gone = [kept.connection.alias for kept in reversed(self._kept) if not kept.restore(self._function)]
-        if not self._kept and any(_left_open(connection) for connection in connections.all(initialized_only=True)):
+        if not self._kept and any(
+            _has_open_transaction(connection) for connection in connections.all(initialized_only=True)
+        ):
             isolation.after_run(self._function)
         if gone:
             raise TransactionGone(
@@ -118,18 +120,18 @@ class _SavedTransaction:
         return len(self.connection.atomic_blocks) > self.blocks
 
     @property
-    def is_inside(self) -> bool:
+    def in_own_transaction(self) -> bool:
         """Whether the function has opened a transaction of its own."""
         return len(self.connection.savepoint_ids) > self.depth
 
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
         type(self.connection).on_commit(self.connection, func, robust)
-        if not self.is_inside:
+        if not self.in_own_transaction:
             self.call_hooks()
 
     def savepoint_commit(self, sid: str) -> None:
         type(self.connection).savepoint_commit(self.connection, sid)
-        if not self.is_inside:
+        if not self.in_own_transaction:
             self.call_hooks()
 
     def call_hooks(self) -> None:
@@ -137,7 +139,7 @@ class _SavedTransaction:
         waiting: list[Any] = self.connection.run_on_commit[self.hooks :]
         del self.connection.run_on_commit[self.hooks :]
         for _, hook, robust in waiting:
-            _call(hook, robust=robust)
+            _call_hook(hook, robust=robust)
 
     def restore(self, function: str) -> bool:
         """Restore the transaction as it was before the call. Returns False if it no longer exists."""
@@ -169,12 +171,12 @@ class _SavedTransaction:
         return True
 
 
-def _left_open(connection: BaseDatabaseWrapper) -> bool:
+def _has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
     is_open = connection.connection is not None
     return connection.in_atomic_block or (is_open and connection.autocommit != connection.settings_dict["AUTOCOMMIT"])
 
 
-def _call(hook: Callable[[], Any], *, robust: bool) -> None:
+def _call_hook(hook: Callable[[], Any], *, robust: bool) -> None:
     try:
         hook()
     except Exception:

@@ -12,12 +12,12 @@ from django.utils import timezone
 from django_dhara.backend import DharaBackend
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.database.times import utc
-from django_dhara.results import TaskResult, in_django_time, read_results
+from django_dhara.database.times import to_utc
+from django_dhara.results import TaskResult, read_results, to_django_datetime
 from django_dhara.run import announcements
 from django_dhara.schedules import define, tick
 from django_dhara.schedules.options import Recurrence
-from django_dhara.schedules.slots import TaskSlot, slot_of
+from django_dhara.schedules.slots import TaskSlot, parse_slot
 from django_dhara.tasks import registry
 from django_dhara.testing.backends import MemoryBackend
 
@@ -51,13 +51,13 @@ def fireable_schedules(alias: str) -> Sequence[FireableSchedule]:
     backend = task_backends[alias]
     registry.discover()
     if isinstance(backend, MemoryBackend):
-        return [MemorySchedule(backend, each) for _, each in sorted(define.declared(alias).items())]
+        return [MemorySchedule(backend, each) for _, each in sorted(define.declared_schedules(alias).items())]
     if isinstance(backend, DharaBackend):
-        return _rows(backend)
+        return _database_schedules(backend)
     raise TypeError(f"TASKS[{alias!r}] is {type(backend).__name__}, which is not a backend of django_dhara.")
 
 
-def _rows(backend: DharaBackend) -> list[DatabaseSchedule]:
+def _database_schedules(backend: DharaBackend) -> list[DatabaseSchedule]:
     from django_dhara.models import Schedule
 
     define.write_declared(sql.on(backend.settings.database), backend.alias)
@@ -71,41 +71,41 @@ class DatabaseSchedule:
     def __init__(self, backend: DharaBackend, row: Any) -> None:
         self._backend, self._row, self._database = backend, row, backend.settings.database
         self.name, self.function, self.arguments = row.name, row.function, row.payload
-        self.recurrence = define.recurrence_of(row)
+        self.recurrence = define.load_recurrence(row)
 
     def next_slot(self) -> datetime | None:
         slot = self._row.next_slot
-        return None if slot is None or self._row.paused_at else utc(slot)
+        return None if slot is None or self._row.paused_at else to_utc(slot)
 
     def go_to(self, moment: datetime) -> None:
         from django_dhara.models import Slot
 
         taken = Slot.objects.using(self._database).filter(schedule_id=self._row.id)
-        taken.filter(slot__gt=self._shown(moment)).delete()
+        taken.filter(slot__gt=self._to_django_time(moment)).delete()
         last = taken.filter(outcome=Slot.Outcome.STARTED).order_by("slot").values_list("slot", flat=True).last()
-        self._place(self.recurrence.after(moment), last_slot=last)
+        self._set_next_slot(self.recurrence.after(moment), last_slot=last)
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
         may_overlap = self._row.may_overlap
-        self._place(slots[0], may_overlap=True)  # as if the last task had ended
+        self._set_next_slot(slots[0], may_overlap=True)  # as if the last task had ended
         execute, alias, now = sql.on(self._database), self._backend.alias, slots[-1]
-        due = tick.due(execute, alias, slots[0], limit=MAX_SCHEDULES)
+        due = tick.due_schedules(execute, alias, slots[0], limit=MAX_SCHEDULES)
         mine = [each._replace(makes_up=len(slots)) for each in due if each.id == self._row.id]
         started = tick.tick(execute, alias, self._backend.settings, now, mine)
         self._row.may_overlap = may_overlap
         self._row.save(using=self._database, update_fields=["may_overlap"])
-        for call in announcements.of_started(type(self._backend), self._database, started):
+        for call in announcements.scheduled_task_signals(type(self._backend), self._database, started):
             call()
-        return self._fired([task.id for task in started])
+        return self._read_fired_slots([task.id for task in started])
 
-    def _place(self, slot: datetime | None, **columns: Any) -> None:
+    def _set_next_slot(self, slot: datetime | None, **columns: Any) -> None:
         """Set the row's next slot, without jitter, and any other columns."""
-        self._row.next_slot = self._row.due_at = self._shown(slot)
+        self._row.next_slot = self._row.due_at = self._to_django_time(slot)
         for name, value in columns.items():
             setattr(self._row, name, value)
         self._row.save(using=self._database, update_fields=["next_slot", "due_at", *columns])
 
-    def _fired(self, ids: list[Any]) -> list[Fired]:
+    def _read_fired_slots(self, ids: list[Any]) -> list[Fired]:
         from django_dhara.models import Slot, Task
 
         results = read_results(Task.objects.using(self._database).filter(id__in=ids))
@@ -113,8 +113,8 @@ class DatabaseSchedule:
         slots = Slot.objects.using(self._database).filter(task_id__in=ids).order_by("slot")
         return [(slot.slot, tasks[slot.task_id]) for slot in slots]
 
-    def _shown(self, slot: datetime | None) -> datetime | None:
-        return in_django_time(slot, self._database)
+    def _to_django_time(self, slot: datetime | None) -> datetime | None:
+        return to_django_datetime(slot, self._database)
 
 
 class MemorySchedule:
@@ -123,8 +123,8 @@ class MemorySchedule:
     def __init__(self, backend: MemoryBackend, definition: define.Definition) -> None:
         self._backend, self._definition = backend, definition
         self.name, self.function = definition.name, definition.function
-        self.recurrence, self.arguments = define.recurrence_of(definition), json.loads(definition.payload)
-        self._moment = self._last() or utc(timezone.now())
+        self.recurrence, self.arguments = define.load_recurrence(definition), json.loads(definition.payload)
+        self._moment = self._last_fired_slot() or to_utc(timezone.now())
 
     def next_slot(self) -> datetime | None:
         return self.recurrence.after(self._moment)
@@ -134,16 +134,18 @@ class MemorySchedule:
 
     def take(self, slots: Sequence[datetime]) -> list[Fired]:
         tasks = [self._enqueue(slot) for slot in slots]
-        times = [in_django_time(slot, self._backend.settings.database) or slot for slot in slots]
+        times = [to_django_datetime(slot, self._backend.settings.database) or slot for slot in slots]
         return list(zip(times, tasks, strict=True))
 
     def _enqueue(self, slot: datetime) -> TaskResult:
         registry.resolve(self.function)
-        row = tick.row_of(self._definition, TaskSlot(self.name, slot, self._last(before=slot)), self._backend.settings)
+        row = tick.build_slot_row(
+            self._definition, TaskSlot(self.name, slot, self._last_fired_slot(before=slot)), self._backend.settings
+        )
         return self._backend.keep([row])[0]
 
-    def _last(self, before: datetime | None = None) -> datetime | None:
+    def _last_fired_slot(self, before: datetime | None = None) -> datetime | None:
         """The last slot that has a task."""
-        found = (slot_of(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
+        found = (parse_slot(json.loads(entry.claim.metadata or "{}")) for entry in self._backend.memory.entries)
         slots = [each.slot for each in found if each is not None and each.schedule == self.name]
         return max((slot for slot in slots if before is None or slot < before), default=None)

@@ -27,14 +27,14 @@ def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row],
     Args:
         new_task: returns the column values for a row.
     """
-    calls = by_key(rows)
+    calls = group_by_unique_key(rows)
     existing = find_existing(sql.on(database), calls, new_task)
-    _give_results(database, [row for row in rows if row.twin_key in existing], existing)
-    chosen = {_chosen(equal).id for key, equal in calls.items() if key not in existing}
+    _set_duplicate_results(database, [row for row in rows if row.twin_key in existing], existing)
+    chosen = {_choose_call(equal).id for key, equal in calls.items() if key not in existing}
     return [row for row in rows if row.twin_key is None or row.id in chosen]
 
 
-def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
+def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
     """The unique calls among these rows, grouped by their key."""
     calls = defaultdict(list)
     for row in rows:
@@ -43,7 +43,7 @@ def by_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
     return calls
 
 
-def _chosen(equal: list[Row]) -> Row:
+def _choose_call(equal: list[Row]) -> Row:
     """Choose which of several equal calls supplies the arguments: the last with `replace=True`, or else the first."""
     return next((row for row in reversed(equal) if row.replaces), equal[0])
 
@@ -52,20 +52,20 @@ def find_existing(
     execute: sql.Execute, calls: dict[bytes, list[Row]], new_task: Callable[[Row], NewTask] = new_task
 ) -> dict[bytes, UUID]:
     """Return the existing tasks that these calls duplicate, by key. The other keys are reserved for new tasks."""
-    undecided, existing = {key: _chosen(calls[key]) for key in sorted(calls)}, {}
+    undecided, existing = {key: _choose_call(calls[key]) for key in sorted(calls)}, {}
     while undecided:
-        found = keys.find(execute, current_task.get(), [keys.key_of(row) for row in undecided.values()])
-        for key, twin in sorted(found.items()):  # all bulk enqueues lock in this order, to avoid deadlocks
-            if twin.is_alive and _covers(execute, twin, calls[key], new_task):
-                existing[key] = twin.task
+        found = keys.find(execute, current_task.get(), [keys.lookup_key(row) for row in undecided.values()])
+        for key, candidate in sorted(found.items()):  # all bulk enqueues lock in this order, to avoid deadlocks
+            if candidate.is_alive and _merge_into_existing(execute, candidate, calls[key], new_task):
+                existing[key] = candidate.task
                 del undecided[key]
-        takings = [keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
-        for key in keys.take(execute, takings, found) if takings else ():
+        assignments = [keys.KeyAssignment(key, row.id, row.delay_seconds or 0.0) for key, row in undecided.items()]
+        for key in keys.assign_keys(execute, assignments, found) if assignments else ():
             del undecided[key]
     return existing
 
 
-def _covers(
+def _merge_into_existing(
     execute: sql.Execute, twin: keys.ExistingTask, equal: list[Row], new_task: Callable[[Row], NewTask]
 ) -> bool:
     """Update a waiting task from its duplicate calls. Returns False if it stopped waiting in the meantime.
@@ -74,32 +74,32 @@ def _covers(
     """
     if not twin.is_waiting:
         return True
-    if twin.expires and not keys.extend(execute, twin.task, [*map(new_task, equal)]):
+    if twin.expires and not keys.extend_expiry(execute, twin.task, [*map(new_task, equal)]):
         return False
-    row = _chosen(equal)
+    row = _choose_call(equal)
     if row.unique is None or not row.unique.replace:
         return True
     return keys.replace(execute, twin.task, new_task(row), row.unique.max_wait)
 
 
-def extend_new(execute: sql.Execute, rows: Sequence[Row]) -> None:
+def extend_new_expiries(execute: sql.Execute, rows: Sequence[Row]) -> None:
     """After a bulk insert, give each new unique task the latest expiry of all the calls that were merged into it."""
-    for equal in by_key(rows).values():
-        row = _chosen(equal)
+    for equal in group_by_unique_key(rows).values():
+        row = _choose_call(equal)
         if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):
-            keys.extend(execute, UUID(row.id), [*map(new_task, equal)])
+            keys.extend_expiry(execute, UUID(row.id), [*map(new_task, equal)])
 
 
-def _give_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:
+def _set_duplicate_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:
     if rows:
         found = Task.objects.using(database).filter(id__in=set(existing.values()))
         results = {task.id: result for task, result in read_results(found)}
         for row in rows:
             assert row.twin_key is not None
-            row.result = duplicate(results[existing[row.twin_key]])
+            row.result = copy_as_duplicate(results[existing[row.twin_key]])
 
 
-def duplicate(result: TaskResult) -> TaskResult:
+def copy_as_duplicate(result: TaskResult) -> TaskResult:
     """Return a copy of the result that is marked as a duplicate."""
     result = copy(result)
     object.__setattr__(result, "duplicate", True)

@@ -49,7 +49,7 @@ class ExistingTask(NamedTuple):
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
 #: Whether a running task has the same first limit key. If so, the waiting task is overdue because of its limit, and not
 #: because enqueues keep it locked.
-_IS_BEHIND_A_RUN = f"""EXISTS (
+_IS_BLOCKED_BY_LIMIT = f"""EXISTS (
     SELECT FROM dhara_task WHERE {LIMITED} AND backend = task.backend AND state > 'HELD'
                                  AND {FIRST_KEY} = split_part(task.line, E'\\n', 1) || E'\\n' OFFSET 0)"""
 
@@ -64,7 +64,7 @@ alive AS MATERIALIZED (
     WHERE task.finished_at IS NULL AND task.id IS DISTINCT FROM %(parent)s::uuid
       AND CASE WHEN NOT ({_IS_WAITING}) THEN known.until_ended
                WHEN task.expires_at <= statement_timestamp() THEN false
-               WHEN task.line IS NOT NULL AND {_IS_BEHIND_A_RUN} THEN true
+               WHEN task.line IS NOT NULL AND {_IS_BLOCKED_BY_LIMIT} THEN true
                ELSE task.run_at > statement_timestamp() - make_interval(secs => known.patience) END
     ORDER BY task.id {{lock}}
 )
@@ -74,7 +74,7 @@ FROM known LEFT JOIN alive ON alive.id = known.task_id LEFT JOIN dhara_task AS t
 """
 
 
-def key_of(row: Row) -> tuple[bytes, bool]:
+def lookup_key(row: Row) -> tuple[bytes, bool]:
     """Return a unique call's key, and whether a task with that key prevents duplicates until it has ended."""
     assert row.twin_key is not None
     assert row.unique is not None
@@ -88,7 +88,7 @@ def find(
 
     Args:
         parent: the running task that makes the call. A call never counts as a duplicate of its parent.
-        keys: from `key_of`.
+        keys: from `lookup_key`.
         lock: False for a worker, which has no transaction to protect and must not wait for one.
     """
     statement = _FIND.format(lock="FOR KEY SHARE OF task" if lock else "")
@@ -111,7 +111,7 @@ SET task_id = excluded.task_id, patience = excluded.patience, expires_at = exclu
 WHERE known.task_id = ANY (%(seen)s::uuid[])
 RETURNING key, task_id
 """
-_TAKE = "/* dhara:take_keys */" + TAKE_KEYS.format(condition="true")
+_ASSIGN_KEYS = "/* dhara:take_keys */" + TAKE_KEYS.format(condition="true")
 
 
 class KeyAssignment(NamedTuple):
@@ -122,13 +122,13 @@ class KeyAssignment(NamedTuple):
     delay: float
 
 
-def take(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> set[bytes]:
+def assign_keys(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> set[bytes]:
     """Assign keys to new tasks. Returns the keys that were assigned; another transaction got the others first.
 
     Args:
         seen: the result of `find`.
     """
-    return {bytes(key) for key, _ in execute(_TAKE, assignment_parameters(takings, seen))}
+    return {bytes(key) for key, _ in execute(_ASSIGN_KEYS, assignment_parameters(takings, seen))}
 
 
 def assignment_parameters(takings: Sequence[KeyAssignment], seen: dict[bytes, ExistingTask]) -> dict[str, Any]:
@@ -177,7 +177,7 @@ RETURNING id
 """
 
 
-def extend(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
+def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
     """Postpone a waiting task's expiry to the latest one among `calls`. A call without an expiry removes it.
 
     Returns:

@@ -63,7 +63,7 @@ class Unique(UniqueOption):
         Raises:
             ValueError: a parameter is missing. The message names it and lists the function's parameters.
         """
-        names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIABLE]
+        names = [each.name for each in signature(function).parameters.values() if each.kind not in _VARIADIC_KINDS]
         for name in self.arguments:
             if name not in names:
                 raise ValueError(f"unique={name!r} is not an argument of {function.__qualname__}({', '.join(names)}).")
@@ -83,4 +83,4 @@ class Unique(UniqueOption):
         return blake2b(path.encode() + b"\0" + payload.canonical_hash(chosen), digest_size=16).digest()
 
 
-_VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

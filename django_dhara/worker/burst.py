@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Due, Wanted
+from django_dhara.lifecycle import DueTask, QueueSelection
 
 if TYPE_CHECKING:
-    from django_dhara.run.executors import Fail
+    from django_dhara.run.executors import FailCallback
     from django_dhara.worker.claim_timing import ClaimCoordinator
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
@@ -22,7 +22,7 @@ MAX_WAIT_SECONDS = 10.0
 #: The pause between two checks for locked tasks.
 LOCK_POLL_SECONDS = 0.05
 #: The maximum number of locked tasks that the error message lists.
-MAX_NAMED = 5
+MAX_LISTED_TASKS = 5
 
 
 class Burst:
@@ -34,7 +34,12 @@ class Burst:
     """
 
     def __init__(
-        self, options: Options, wanted: Wanted, claimed: ClaimedRuns, intake: ClaimCoordinator, fail: Fail
+        self,
+        options: Options,
+        wanted: QueueSelection,
+        claimed: ClaimedRuns,
+        intake: ClaimCoordinator,
+        fail: FailCallback,
     ) -> None:
         self._alias, self._wanted, self._fail = options.database, wanted, fail
         self._claimed, self._claim_scope, self._intake = claimed, intake.scope, intake
@@ -55,15 +60,17 @@ class Burst:
             return False
         if self._intake.notes and self._intake.taker.goes_on(demand.left_out, MAX_WAIT_SECONDS):
             return False
-        found = lifecycle.due(execute, self._alias, self._wanted, limit=MAX_NAMED, unknown=demand.left_out)
+        found = lifecycle.get_due_tasks(
+            execute, self._alias, self._wanted, limit=MAX_LISTED_TASKS, unknown=demand.left_out
+        )
         self.is_over = not found
         self._gives_up_at = min(self._gives_up_at, monotonic() + MAX_WAIT_SECONDS)
         if found and monotonic() >= self._gives_up_at:
-            self._fail(f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_listed(found)}")
+            self._fail(f"other transactions have locked due tasks for {MAX_WAIT_SECONDS:g} s: {_format_tasks(found)}")
         self._claim_scope.forget()
         return bool(found)
 
 
-def _listed(found: list[Due]) -> str:
+def _format_tasks(found: list[DueTask]) -> str:
     named = ", ".join(f"{task.id} ({task.function})" for task in found)
-    return f"{named}, maybe more" if len(found) == MAX_NAMED else named
+    return f"{named}, maybe more" if len(found) == MAX_LISTED_TASKS else named

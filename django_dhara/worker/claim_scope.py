@@ -18,7 +18,7 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from django_dhara.lifecycle import Claim, Claimed, ClaimView
+from django_dhara.lifecycle import Claim, ClaimResult, ClaimView
 from django_dhara.tasks import registry
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 #: The pause after a full scan, or after an empty claim that excluded functions, as a multiple of its duration.
 PAUSE_RATIO = 10.0
 #: The pause is capped, because a claim may have been slow only because the worker was frozen.
-LONGEST_PAUSE_SECONDS = 10.0
+MAX_PAUSE_SECONDS = 10.0
 
 
 class ClaimScope:
@@ -55,14 +55,14 @@ class ClaimScope:
         self._was_full_scan = self._view.is_whole or self._claimed_at >= self.whole_at
         return ClaimView(places=self._view.places) if self._was_full_scan else self._view
 
-    def learn(self, demand: Demand, haul: Claimed, *, has_left_some: bool = False) -> None:
+    def learn(self, demand: Demand, haul: ClaimResult, *, has_left_some: bool = False) -> None:
         """Record the result of a claim. `has_left_some` is true if it skipped tasks in favor of held ones."""
         self._view = haul.view
         now = monotonic()
-        pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, LONGEST_PAUSE_SECONDS)
+        pause_ends = now + min((now - self._claimed_at) * PAUSE_RATIO, MAX_PAUSE_SECONDS)
         if self._was_full_scan:
             self.whole_at = pause_ends
-        for kind in _kinds(haul.claims):
+        for kind in _get_claimed_kinds(haul.claims):
             self._absent.pop(kind, None)
         self.found_none_of = frozenset()
         if has_left_some:
@@ -89,6 +89,6 @@ class ClaimScope:
         return min((until for until in self._absent.values() if until > self._claimed_at), default=inf)
 
 
-def _kinds(claims: Iterable[Claim]) -> set[str]:
+def _get_claimed_kinds(claims: Iterable[Claim]) -> set[str]:
     found = {"async" if claim.function in registry.async_paths else "plain" for claim in claims}
     return found | {kind for claim in claims if claim.is_suspect for kind in ("suspect", "repeated suspect")}

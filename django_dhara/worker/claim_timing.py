@@ -21,10 +21,10 @@ from uuid import UUID
 
 from django_dhara.conf import Options
 from django_dhara.database import notify
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
 from django_dhara.database.sql import NOT_MIGRATED, Execute
-from django_dhara.lifecycle import Claim, Wanted
+from django_dhara.lifecycle import Claim, QueueSelection
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.claimer import SEARCH_SECONDS, LimitClaimer
 from django_dhara.models import MIN_PRIORITY
@@ -52,7 +52,7 @@ class ClaimCoordinator:
     def __init__(
         self,
         worker: UUID,
-        wanted: Wanted,
+        wanted: QueueSelection,
         options: Options,
         runs: ClaimedRuns,
         listening: ListeningSession,
@@ -87,7 +87,7 @@ class ClaimCoordinator:
     @property
     def due_at(self) -> float:
         """When to call `claim` next."""
-        return 0.0 if self._may_claim_more() else min(self._claim_at, self._take_at())
+        return 0.0 if self._may_claim_more() else min(self._claim_at, self._next_held_claim_at())
 
     def wake(self) -> None:
         """Claim as soon as possible, because there may be new tasks."""
@@ -115,29 +115,29 @@ class ClaimCoordinator:
         """Check whether the schema supports held tasks. The check is repeated until it does."""
         if self.notes is None and monotonic() >= self._check_tables_at:
             self._check_tables_at = monotonic() + self._options.poll_seconds
-            self.notes = ClaimNotes() if can_hold(execute) else None
+            self.notes = ClaimNotes() if supports_held_tasks(execute) else None
 
     def claim(self, session: Session) -> None:
         """If a claim is due, claim as many tasks as the worker has capacity for."""
-        only_task = self._listen(session)
+        only_task = self._read_notifications(session)
         # A pooler can hide a server crash, so the worker would not know that it has to repeat its claims.
         self._claiming.is_durable = self._options.durable_claims or session.is_pooled or not self.notes
         priority = None
-        if monotonic() >= self._take_at():
-            with self._resting_after_error(self._rest_from_lines):
-                priority = self._look_at_lines(session.execute)
+        if monotonic() >= self._next_held_claim_at():
+            with self._pause_on_error(self._pause_held_claims):
+                priority = self._find_held_priority(session.execute)
         if only_task and priority is None and self.notes:
-            with self._resting_after_error(self.rest):
+            with self._pause_on_error(self.rest):
                 self._claim_one(session.execute, only_task)
         elif monotonic() >= self._claim_at or self._may_claim_more():
-            with self._resting_after_error(self.rest):
+            with self._pause_on_error(self.rest):
                 self._claim_pending(session.execute, priority)
         if priority is not None:
-            with self._resting_after_error(self._rest_from_lines):
-                self._take_held(session.execute)
+            with self._pause_on_error(self._pause_held_claims):
+                self._claim_held(session.execute)
 
     @contextmanager
-    def _resting_after_error(self, rest: Callable[[float], None]) -> Iterator[None]:
+    def _pause_on_error(self, rest: Callable[[float], None]) -> Iterator[None]:
         """Pause after an error. Pending and held claims pause separately, so that errors in one don't block both."""
         try:
             yield
@@ -147,7 +147,7 @@ class ClaimCoordinator:
             rest(BUSY_SECONDS if isinstance(error, (Busy, Disconnected)) else BROKEN_SECONDS)
             raise
 
-    def _listen(self, session: Session) -> UUID | None:
+    def _read_notifications(self, session: Session) -> UUID | None:
         """Read notifications. Return a task's id if it is the only one announced since the queue was last empty."""
         only_task = None
         if self._listening.open(session):
@@ -163,10 +163,10 @@ class ClaimCoordinator:
         return only_task
 
     @property
-    def _most(self) -> int | None:
+    def _claim_limit(self) -> int | None:
         return 0 if self.is_draining else self.tasks_left
 
-    def _start(self, claims: list[Claim], sent_at: float) -> None:
+    def _start_runs(self, claims: list[Claim], sent_at: float) -> None:
         if self.tasks_left is not None:
             self.tasks_left -= len(claims)
         self._runs.take(claims, sent_at + self._options.lease_seconds)
@@ -176,22 +176,22 @@ class ClaimCoordinator:
     def _may_claim_more(self) -> bool:
         if monotonic() < self._paused_until:
             return False
-        demand = self._runs.demand(self._most)
+        demand = self._runs.demand(self._claim_limit)
         return demand.limit > 0 and self.scope.may_bring(demand)
 
     def _claim_one(self, execute: Execute, task: UUID) -> None:
-        sent_at, demand = monotonic(), self._runs.demand(self._most)
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
         if min(demand.limit, self._runs.free_slots) < 2 or self.scope.may_bring(demand):
             return  # a regular claim is due
         claims = self._claiming.claim_one(execute, task, demand)
         counters.CLAIM_SECONDS.observe(monotonic() - sent_at)
         counters.CLAIM_TASKS.observe(len(claims))
-        self._start(claims, sent_at)
-        self._claim_at = self._next_poll(None)
+        self._start_runs(claims, sent_at)
+        self._claim_at = self._next_poll_at(None)
 
     def _claim_pending(self, execute: Execute, held_priority: int | None) -> None:
-        sent_at, demand = monotonic(), self._runs.demand(self._most)
-        if rests := self.scope.rests(demand):
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
+        if must_wait := self.scope.rests(demand):
             demand = demand._replace(limit=0)
         if self.notes:
             self.notes.lowest_priority = self._lowest_priority(held_priority)
@@ -202,14 +202,14 @@ class ClaimCoordinator:
             self.scope.learn(demand, claimed, has_left_some=bool(self.notes and self.notes.has_lower))
         if not (self.notes and self.notes.has_links):
             self.ended.clear()
-        self._start(claimed.claims, sent_at)
+        self._start_runs(claimed.claims, sent_at)
         self._was_pending |= bool(claimed.claims)
         self._was_in_vain = False
         self._has_caught_up = bool(demand.limit and not claimed.claims) and sent_at > self._unannounced_until
         has_all = self.rechecks_left and 0 < len(claimed.claims) < demand.limit
         self._paused_until = monotonic() + START_SECONDS if has_all else 0.0
-        again_at = self.scope.rests_until if rests else self.scope.look_again_at
-        self._claim_at = min(self._next_poll(claimed.due_in), again_at, self._paused_until or inf)
+        retry_at = self.scope.rests_until if must_wait else self.scope.look_again_at
+        self._claim_at = min(self._next_poll_at(claimed.due_in), retry_at, self._paused_until or inf)
         self._commands.obey(execute, claimed.orders)
 
     def _lowest_priority(self, held_priority: int | None) -> int:
@@ -219,7 +219,7 @@ class ClaimCoordinator:
             return MIN_PRIORITY
         return held_priority + 1 if self._was_pending else held_priority
 
-    def _next_poll(self, due_in: float | None) -> float:
+    def _next_poll_at(self, due_in: float | None) -> float:
         """When to claim next: soon after a wake-up, when the next task is due, or after the poll interval."""
         pause = self._options.poll_seconds * random.uniform(0.9, 1.1)
         if self._runs.is_busy and not self._listening.hears:
@@ -233,26 +233,26 @@ class ClaimCoordinator:
 
     # ------------------------------------------------------------------------------------------------------- held tasks
 
-    def _rest_from_lines(self, seconds: float) -> None:
+    def _pause_held_claims(self, seconds: float) -> None:
         self._lines_paused_until, self.may_have_strays = monotonic() + seconds, True
         self.taker.wake()  # the failed claim lost track of the held tasks it was trying, so scan again
 
-    def _take_at(self) -> float:
-        if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._most)).limit):
+    def _next_held_claim_at(self) -> float:
+        if not (self.taker.is_needed and self.notes and (demand := self._runs.demand(self._claim_limit)).limit):
             return inf
         return max(self._lines_paused_until, min(self.taker.look_at, self.taker.due_at(demand.left_out)))
 
-    def _look_at_lines(self, execute: Execute) -> int | None:
+    def _find_held_priority(self, execute: Execute) -> int | None:
         """Return the highest priority at which a held task may be able to start."""
         if monotonic() >= self.taker.look_at:
             self.taker.look(execute)
-        lane = self.taker.next_lane(self._runs.demand(self._most).left_out)
+        lane = self.taker.next_lane(self._runs.demand(self._claim_limit).left_out)
         return None if lane is None else lane.priority
 
-    def _take_held(self, execute: Execute) -> None:
-        sent_at, demand = monotonic(), self._runs.demand(self._most)
+    def _claim_held(self, execute: Execute) -> None:
+        sent_at, demand = monotonic(), self._runs.demand(self._claim_limit)
         if demand.limit:
             claims = self._claiming.take(execute, self.taker, demand)
-            self._start(claims, sent_at)
+            self._start_runs(claims, sent_at)
             self._was_pending &= not claims
             self._was_in_vain = not claims and monotonic() - sent_at > SEARCH_SECONDS

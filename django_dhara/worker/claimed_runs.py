@@ -26,7 +26,7 @@ from django_dhara.telemetry import log_lines
 from django_dhara.worker.endings import Endings
 from django_dhara.worker.held_suspects import HeldSuspects
 from django_dhara.worker.lease_backup import LeaseBackup
-from django_dhara.worker.prefetch import Demand, KindShare, Load, Prefetch
+from django_dhara.worker.prefetch import Demand, Load, MixedClaimSizer, Prefetch
 from django_dhara.worker.unknown_functions import UnknownFunctions
 from django_dhara.worker.waker import Waker
 
@@ -84,16 +84,16 @@ class ClaimedRuns:
 
         self._prefetch = Prefetch(options.slots, options.max_prefetch)
         self._async_prefetch = Prefetch(options.async_concurrency, options.max_prefetch)
-        self._kind_share = KindShare()
+        self._kind_share = MixedClaimSizer()
         self._lease_backup = LeaseBackup(options, alarm, max_held_runs(options))
         self._signal_thread = SignalThread(fail)
         self._loop = AsyncExecutor(max(options.async_concurrency, 1), self._on_ended, fail)
-        self._plain = self._plain_executor(fail)
+        self._plain = self._create_plain_executor(fail)
         max_tasks = options.max_tasks_per_child
         new_process = partial(SuspectProcess, self._on_ended, ring=self._ring, fail=fail, max_tasks=max_tasks)
         self._suspects = HeldSuspects(options.max_suspects, new_process)
 
-    def _plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
+    def _create_plain_executor(self, fail: Callable[[str], None]) -> PlainExecutor:
         options, done, submit_async = self._options, self._on_ended, self._loop.submit
         if not options.processes:
             return ThreadExecutor(options.concurrency, done, submit_async, fail)
@@ -222,14 +222,14 @@ class ClaimedRuns:
             submit(run)
 
     def _submit(self, run: Run) -> None:
-        self._executor_of(run).submit(run)
+        self._get_executor(run).submit(run)
 
-    def _executor_of(self, run: Run) -> Executor:
+    def _get_executor(self, run: Run) -> Executor:
         """Return the executor in which the run is running or waiting."""
         shared = self._loop if run in self._open_async or run.is_async else self._plain
-        return self._suspects.executor_of(run) or shared
+        return self._suspects.get_child_executor(run) or shared
 
-    def _take_back(self) -> list[Run]:
+    def _take_unstarted_runs(self) -> list[Run]:
         return [*self._plain.take_back(), *self._loop.take_back(), *self._suspects.take_back()]
 
     # ------------------------------------------------------------------------------------------------ ending
@@ -257,10 +257,10 @@ class ClaimedRuns:
                 self._close_run(run)
                 self._lease_backup.drop(run)  # its function may have started while the lease was being lost
             elif outcome is not None and is_wanted:
-                self._conclude(run, outcome)
+                self._record_outcome(run, outcome)
         self._plain.are_brief = self._prefetch.is_brief
 
-    def _conclude(self, run: Run, outcome: Outcome) -> None:
+    def _record_outcome(self, run: Run, outcome: Outcome) -> None:
         if run not in self._open:
             return
         if (seconds := run.seconds) is not None:
@@ -307,7 +307,7 @@ class ClaimedRuns:
         self._stop_function(run)
 
     def _stop_function(self, run: Run) -> None:
-        if self._executor_of(run) is self._loop:
+        if self._get_executor(run) is self._loop:
             self._loop.stop(run)
 
     # ------------------------------------------------------------------------------------------------------- checks
@@ -319,7 +319,7 @@ class ClaimedRuns:
         elif run.picked is None:
             tell(stacks.WAITS)
         else:
-            self._executor_of(run).show_stack(run, tell)
+            self._get_executor(run).show_stack(run, tell)
 
     def check(self, now: float) -> None:
         """Look for overdue functions, tasks that have waited too long to start, and functions that block the event
@@ -333,7 +333,7 @@ class ClaimedRuns:
         for run in self._suspects.check(now):
             self._submit(run)
         self._check_receivers()
-        self._check_loop()
+        self._check_event_loop()
         if self._can_block_interpreter:
             self._lease_backup.start()
 
@@ -341,11 +341,11 @@ class ClaimedRuns:
         oldest = waiting.oldest()
         if oldest is not None and now - oldest.taken > STALE_SECONDS:
             prefetch.stalled()
-            self._hand_back(waiting.take_back())
+            self._requeue(waiting.take_back())
 
     def _time_out(self, run: Run) -> None:
         run.abandoned = True
-        executor = self._executor_of(run)
+        executor = self._get_executor(run)
         place = executor.place(run)
         if not executor.replace(run):
             self._abandoned.add(run)
@@ -354,14 +354,14 @@ class ClaimedRuns:
             self._close_run(run)
         elif isinstance(run.task, Task) and run.task.backoff is not None:
             self._signal_thread.submit(
-                partial(self._judge_overdue, run, place)  # the function's own backoff is user code
+                partial(self._build_timeout_outcome, run, place)  # the function's own backoff is user code
             )
         else:
-            stacks.beside(partial(self._judge_overdue, run, place))
+            stacks.run_in_thread(partial(self._build_timeout_outcome, run, place))
 
-    def _judge_overdue(self, run: Run, place: TracebackType | None) -> None:
+    def _build_timeout_outcome(self, run: Run, place: TracebackType | None) -> None:
         outcome, error = execution.time_out(run, place)
-        overdue.stop_if_retried(run, outcome)
+        overdue.supersede_if_retried(run, outcome)
         self._outbox.append((run, outcome, announcements.HeldException(error), True))
         self._ring()
 
@@ -370,7 +370,7 @@ class ClaimedRuns:
             log_lines.RECEIVERS_SLOW.log_throttled("", count=self._signal_thread.FULL)
         self._reported_full = self._signal_thread.is_full
 
-    def _check_loop(self) -> None:
+    def _check_event_loop(self) -> None:
         blocked = self._loop.blocked_by()
         if blocked is None:
             return
@@ -381,15 +381,15 @@ class ClaimedRuns:
             named = {"function": run.claim.function, "task_id": run.claim.id, "queue": run.claim.queue}
             log_lines.LOOP_BLOCKED.log_throttled(run.claim.function, duration=seconds, **named)
 
-    def _hand_back(self, runs: Iterable[Run]) -> None:
+    def _requeue(self, runs: Iterable[Run]) -> None:
         for run in runs:
-            self._conclude(run, HandedBack())
+            self._record_outcome(run, HandedBack())
 
     # ------------------------------------------------------------------------------------------------ stopping
 
     def suspend(self) -> None:
         """Handle a database outage: start no more runs, and tell running functions that their leases are at risk."""
-        self._suspended += self._take_back()
+        self._suspended += self._take_unstarted_runs()
         for run in self._runs:
             run.at_risk = True
 
@@ -403,7 +403,7 @@ class ClaimedRuns:
     def drain(self) -> None:
         """Requeue the tasks that have not started, and tell running functions that the worker is stopping."""
         suspended, self._suspended = self._suspended, []
-        self._hand_back([*suspended, *self._take_back()])
+        self._requeue([*suspended, *self._take_unstarted_runs()])
         for run in self._open:
             run.stopping = True
 
@@ -412,12 +412,12 @@ class ClaimedRuns:
         ignored."""
         self.drain()
         for run in list(self._open):
-            executor = self._executor_of(run)
-            run.abandoned = True  # set before `started` is read; see `executors._may_start`
+            executor = self._get_executor(run)
+            run.abandoned = True  # set before `started` is read; see `executors._try_mark_started`
             if run.lost:
                 self._close_run(run)
             else:
-                self._conclude(run, HandedBack() if run.started is None else execution.interrupt(run))
+                self._record_outcome(run, HandedBack() if run.started is None else execution.interrupt(run))
             executor.stop(run)
 
     def tell(self, *calls: Callable[[], Any]) -> None:

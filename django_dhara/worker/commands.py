@@ -64,12 +64,12 @@ class Commands:
             id_, answer = self._arrived.popleft()
             if self._awaited.pop(id_, None) is not None:
                 self._answers[id_] = json.dumps(answer)
-        self._expire()
+        self._expire_unanswered()
         if answers := dict(self._answers):
             execute(_ANSWER, {"id": list(answers), "answer": list(answers.values())})
             self._answers.clear()
 
-    def _expire(self) -> None:
+    def _expire_unanswered(self) -> None:
         now = monotonic()
         for id_ in [id_ for id_, until in self._awaited.items() if until < now]:
             del self._awaited[id_]
@@ -78,13 +78,13 @@ class Commands:
     def _handle(self, command: WorkerCommand) -> None:
         """Carry out one command. Its row can contain anything, and a malformed command must not stop the worker."""
         try:
-            answer = self._carry_out(command)
+            answer = self._dispatch(command)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
             answer = f"this worker does not understand the argument: {type(error).__name__}"
         if command.id not in self._awaited:
             self._answers[command.id] = json.dumps(answer)
 
-    def _carry_out(self, command: WorkerCommand) -> Any:
+    def _dispatch(self, command: WorkerCommand) -> Any:
         match command.verb:
             case Command.Verb.CANCEL:
                 return self._cancel(command.argument)
@@ -92,31 +92,31 @@ class Commands:
                 self._stop()
                 return "draining"
             case Command.Verb.STACKS:
-                return self._show(command)
+                return self._collect_stacks(command)
         return f"this worker does not know the command {command.verb}"
 
-    def _find(self, argument: Any) -> Any:
+    def _find_run(self, argument: Any) -> Any:
         return self._claimed.find(UUID(argument["task"]), int(argument["lease"]))
 
     def _cancel(self, argument: Any) -> str:
-        run = self._find(argument)
+        run = self._find_run(argument)
         if run is None:
             return "not running here"
         self._claimed.cancel(run)
         return "told"
 
-    def _show(self, command: WorkerCommand) -> Any:
+    def _collect_stacks(self, command: WorkerCommand) -> Any:
         """Collect the stack of one run, if the argument names a task and a lease, or else those of all threads."""
         if command.argument is not None:
-            run = self._find(command.argument)
+            run = self._find_run(command.argument)
             if run is None:
                 return stacks.ELSEWHERE
-            self._ask(command, lambda tell: self._claimed.show_stack(run, tell))
+            self._request_stacks(command, lambda tell: self._claimed.show_stack(run, tell))
         else:
-            self._ask(command, lambda tell: stacks.ask(tell, stacks.of_all))
+            self._request_stacks(command, lambda tell: stacks.request_stack(tell, stacks.format_all_stacks))
         return None
 
-    def _ask(self, command: WorkerCommand, ask: Callable[[stacks.AnswerCallback], None]) -> None:
+    def _request_stacks(self, command: WorkerCommand, ask: Callable[[stacks.AnswerCallback], None]) -> None:
         self._awaited[command.id] = monotonic() + ANSWER_SECONDS
         try:
             ask(partial(self._on_answer, command.id))

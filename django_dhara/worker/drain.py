@@ -45,12 +45,12 @@ class Drain:
             log_lines.WORKER_DRAINS.log(worker=self._worker.name, running=held.running, seconds=self._seconds)
             self._ends = monotonic() + self._seconds
             held.drain()
-        if held.is_busy and self._is_over:
+        if held.is_busy and self._is_past_deadline:
             log_lines.WORKER_RELEASES.log(worker=self._worker.name, running=held.running)
             held.release()
 
     @property
-    def _is_over(self) -> bool:
+    def _is_past_deadline(self) -> bool:
         return self._ends is not None and (self.signals > 1 or monotonic() >= self._ends)
 
     def write(self, execute: Execute) -> None:

@@ -20,7 +20,7 @@ from django_dhara.telemetry.log_lines import one_line
 from django_dhara.worker import registration
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of one check."""
 
     name: str
@@ -31,7 +31,7 @@ class Finding(NamedTuple):
         return {"name": self.name, "status": "ok" if self.is_good else "failed", "reason": self.reason}
 
 
-def backends() -> list[DharaBackend]:
+def get_valid_backends() -> list[DharaBackend]:
     """The queue backends of this project whose settings are valid. System checks report the others."""
     found = []
     for alias in task_backends.settings:
@@ -46,23 +46,23 @@ def backends() -> list[DharaBackend]:
 _DATABASE = "/* dhara:health */ SELECT pg_is_in_recovery()"
 
 
-def database(execute: Execute, alias: str) -> Iterator[Finding]:
+def database(execute: Execute, alias: str) -> Iterator[CheckResult]:
     """Check that the database answers and accepts writes, and has the migrations that this version needs.
 
     Raises:
-        Exception: whatever `execute` raises; see `unreachable`.
+        Exception: whatever `execute` raises; see `unreachable_result`.
     """
     [(recovering,)] = execute(_DATABASE, {})
     reason = f"database '{alias}' is a read-only standby" if recovering else f"database '{alias}' answers"
-    yield Finding("database", not recovering, reason)
+    yield CheckResult("database", not recovering, reason)
     missing = registration.missing_migrations(execute)
     reason = f"missing: {', '.join(missing)}" if missing else "all required migrations are applied"
-    yield Finding("migrations", not missing, f"migrations of database '{alias}': {reason}")
+    yield CheckResult("migrations", not missing, f"migrations of database '{alias}': {reason}")
 
 
-def unreachable(alias: str, error: BaseException) -> Finding:
+def unreachable_result(alias: str, error: BaseException) -> CheckResult:
     """The result of a check that got no answer."""
-    return Finding("database", False, f"database '{alias}' does not answer: {one_line(error)}")
+    return CheckResult("database", False, f"database '{alias}' does not answer: {one_line(error)}")
 
 
 #: By default, a heartbeat is too old after one lease, during which a worker sends at least three. Workers that can run
@@ -82,7 +82,7 @@ LIMIT 1
 """
 
 
-class Wanted(NamedTuple):
+class WorkerFilter(NamedTuple):
     """Selects the worker that must be alive. If several workers match, one live worker is enough.
 
     Args:
@@ -96,7 +96,7 @@ class Wanted(NamedTuple):
     max_age: float | None = None
 
 
-def worker(execute: Execute, backends: list[str], wanted: Wanted) -> Finding:
+def check_worker(execute: Execute, backends: list[str], wanted: WorkerFilter) -> CheckResult:
     """Check that the control loop of a worker runs and that it can run functions.
 
     The worker may be idle, busy or draining. It must not hang or be cut off, and its child processes, if it has any,
@@ -106,21 +106,21 @@ def worker(execute: Execute, backends: list[str], wanted: Wanted) -> Finding:
     if not rows:
         what = f" matching {wanted.who}" if wanted.who else ""
         served = f" that serves queue '{wanted.queue}'" if wanted.queue else ""
-        return Finding("worker", False, f"there is no worker{what}{served} for backend {' or '.join(backends)}")
-    [(name, silent, lease, has_stopped, drains, slots)] = rows
+        return CheckResult("worker", False, f"there is no worker{what}{served} for backend {' or '.join(backends)}")
+    [(name, heartbeat_age, lease, has_stopped, is_draining, slots)] = rows
     limit = lease if wanted.max_age is None else wanted.max_age
     if has_stopped:
-        return Finding("worker", False, f"worker {name} has stopped")
-    if silent > limit:
-        return Finding(
-            "worker", False, f"worker {name} has not sent a heartbeat for {silent:.0f} s (limit {limit:g} s)"
+        return CheckResult("worker", False, f"worker {name} has stopped")
+    if heartbeat_age > limit:
+        return CheckResult(
+            "worker", False, f"worker {name} has not sent a heartbeat for {heartbeat_age:.0f} s (limit {limit:g} s)"
         )
     if not slots:
-        return Finding(
+        return CheckResult(
             "worker", False, f"worker {name} is alive, but cannot run tasks: its child processes do not start"
         )
-    state = "is draining" if drains else "is alive"
-    return Finding("worker", True, f"worker {name} {state}, last heartbeat {max(silent, 0):.0f} s ago")
+    state = "is draining" if is_draining else "is alive"
+    return CheckResult("worker", True, f"worker {name} {state}, last heartbeat {max(heartbeat_age, 0):.0f} s ago")
 
 
 #: An expired lease is rescued within one sweep. After an outage, or while its worker sends heartbeats, it takes up to
@@ -133,7 +133,7 @@ LIMIT 1
 """
 
 
-def reaper(execute: Execute, backend: DharaBackend) -> Finding:
+def check_reaper(execute: Execute, backend: DharaBackend) -> CheckResult:
     """Check that the tasks of lost workers are rescued."""
     seconds = 2 * (backend.settings.lease_seconds + backend.settings.sweep_seconds)
     if execute(_OVERDUE, {"backend": backend.alias, "seconds": seconds}):
@@ -141,11 +141,13 @@ def reaper(execute: Execute, backend: DharaBackend) -> Finding:
             f"the tasks of lost workers of '{backend.alias}' are not being rescued: is a worker or dhara_reaper "
             "running?"
         )
-        return Finding("reaper", False, reason)
-    return Finding("reaper", True, f"no task of '{backend.alias}' has been lost for more than {seconds:g} s")
+        return CheckResult("reaper", False, reason)
+    return CheckResult("reaper", True, f"no task of '{backend.alias}' has been lost for more than {seconds:g} s")
 
 
-def examine(connect: Callable[[str], Execute], chosen: list[DharaBackend], wanted: Wanted | None) -> list[Finding]:
+def run_health_checks(
+    connect: Callable[[str], Execute], chosen: list[DharaBackend], wanted: WorkerFilter | None
+) -> list[CheckResult]:
     """Run all checks.
 
     Args:
@@ -153,26 +155,26 @@ def examine(connect: Callable[[str], Execute], chosen: list[DharaBackend], wante
         wanted: the worker to check for, or None to skip the worker and reaper checks.
     """
     if not chosen:
-        return [Finding("settings", False, "TASKS has no DharaBackend with valid OPTIONS; run `manage.py check`")]
-    found: list[Finding] = []
+        return [CheckResult("settings", False, "TASKS has no DharaBackend with valid OPTIONS; run `manage.py check`")]
+    found: list[CheckResult] = []
     for alias in dict.fromkeys(backend.settings.database for backend in chosen):
-        of_this = [backend for backend in chosen if backend.settings.database == alias]
+        database_backends = [backend for backend in chosen if backend.settings.database == alias]
         try:
-            found += _check_database(connect(alias), alias, of_this, wanted)
+            found += _run_checks_on_database(connect(alias), alias, database_backends, wanted)
         except Exception as error:  # noqa: BLE001  # the project's own database engine may raise anything
-            found.append(unreachable(alias, error))
+            found.append(unreachable_result(alias, error))
     return found
 
 
-def _check_database(
-    execute: Execute, alias: str, chosen: list[DharaBackend], wanted: Wanted | None
-) -> Iterator[Finding]:
-    fit = True
+def _run_checks_on_database(
+    execute: Execute, alias: str, chosen: list[DharaBackend], wanted: WorkerFilter | None
+) -> Iterator[CheckResult]:
+    is_healthy = True
     for finding in database(execute, alias):
-        fit = fit and finding.is_good
+        is_healthy = is_healthy and finding.is_good
         yield finding
-    if fit and wanted is not None:
+    if is_healthy and wanted is not None:
         names = [backend.alias for backend in chosen]
         for group in [names] if wanted.who else [[name] for name in names]:
-            yield worker(execute, group, wanted)
-        yield from (reaper(execute, backend) for backend in chosen)
+            yield check_worker(execute, group, wanted)
+        yield from (check_reaper(execute, backend) for backend in chosen)

@@ -14,7 +14,7 @@ from django_dhara.telemetry import log_lines
 #: The minimum time between two updates of the file's modification time.
 BEAT_SECONDS = 1.0
 #: The first bytes of a heartbeat file.
-_BEGINNING = b'{"pid": '
+_FILE_PREFIX = b'{"pid": '
 #: An idle loop, which may otherwise sleep longer, runs at least this often to update the file.
 IDLE_SECONDS = 5.0
 
@@ -63,18 +63,18 @@ class HeartbeatFile:
             ValueError: a different file exists at the path, or the path is invalid.
         """
         if self._path is not None:
-            if not self._is_free(self._path):
+            if not self._can_overwrite(self._path):
                 raise ValueError("the path already exists and is not a heartbeat file")
             self._write()
 
-    def _is_free(self, path: Path) -> bool:
+    def _can_overwrite(self, path: Path) -> bool:
         """Return whether the path is unused, an empty file, or a heartbeat file."""
         if not path.exists():
             return not path.is_symlink()
         if not path.is_file():
             return False
         with path.open("rb") as file:
-            return file.read(len(_BEGINNING)) in (b"", _BEGINNING)
+            return file.read(len(_FILE_PREFIX)) in (b"", _FILE_PREFIX)
 
     def _write(self) -> None:
         """Replace the file atomically, so that no probe reads half of it."""

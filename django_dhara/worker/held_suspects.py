@@ -19,7 +19,7 @@ from django_dhara.worker import memory
 from django_dhara.worker.prefetch import Demand
 
 #: The memory that a new child is expected to need, as a multiple of the worker's own memory.
-CHILD_SIZE = 1.5
+CHILD_MEMORY_FACTOR = 1.5
 
 
 class HeldSuspects:
@@ -57,7 +57,7 @@ class HeldSuspects:
     def add(self, run: Run, *, needs_child: bool) -> None:
         """Add a claimed suspect. If it needs a child and none can start, it runs together with other functions."""
         if not self._isolated:
-            self._most_children = max(len(self.children) + _children_that_fit(len(self._processes)), 1)
+            self._most_children = max(len(self.children) + _max_children_in_memory(len(self._processes)), 1)
         self._held[run] = run.claim.suspicion
         if needs_child:
             runs = Counter(self._isolated.values())
@@ -65,7 +65,7 @@ class HeldSuspects:
             if process.open():
                 self._isolated[run] = process
 
-    def executor_of(self, run: Run) -> Executor | None:
+    def get_child_executor(self, run: Run) -> Executor | None:
         """The executor of the run's own child, if it has one."""
         process = self._isolated.get(run)
         return process.ground if process else None
@@ -95,8 +95,8 @@ class HeldSuspects:
             process.close()
 
 
-def _children_that_fit(default: int) -> int:
+def _max_children_in_memory(default: int) -> int:
     """Return how many children fit in memory. Too many would kill this worker too, and its tasks would then kill the
     next worker in the same way."""
     available, own = memory.available(), memory.resident()
-    return default if available is None or not own else int(available / (own * CHILD_SIZE))
+    return default if available is None or not own else int(available / (own * CHILD_MEMORY_FACTOR))

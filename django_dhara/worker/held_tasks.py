@@ -22,7 +22,7 @@ from django_dhara.flows import sweep
 from django_dhara.flows.advance import BATCH, Advance
 from django_dhara.flows.follow_up import announce_decided
 from django_dhara.lifecycle import Claim
-from django_dhara.lifecycle.expire import OVERDUE, Decided, expire
+from django_dhara.lifecycle.expire import OVERDUE, DecidedTask, expire
 from django_dhara.limits import rules
 from django_dhara.limits.claim import PENDING_LIMITED, hold_again
 from django_dhara.limits.claimer import FIRST_LANE
@@ -106,7 +106,7 @@ class Releaser:
             return
         if registry.limited and (len(registry.limited) != self._declared or monotonic() >= self._declare_at):
             self._declared, self._declare_at = len(registry.limited), monotonic() + BUSY_SECONDS
-            rules.declare(execute, self._backend, rules.in_code(self._backend), [self._worker])
+            rules.declare(execute, self._backend, rules.limits_in_code(self._backend), [self._worker])
             self._declare_at = monotonic() + DECLARE_SECONDS
         self.follow_up(execute)
         if monotonic() >= self._sweep_at:
@@ -125,7 +125,7 @@ class Releaser:
             self._advance.waiters |= left.waiters
             self._advance.decided += left.decided
         if self._advance:
-            self._tell(execute, self._advance.run(execute, STEP_SECONDS))
+            self._announce_decisions(execute, self._advance.run(execute, STEP_SECONDS))
 
     def follow_up_aside(self, execute: Execute, ended: list[UUID]) -> None:
         """Like `follow_up`, but on the settle thread, so that the control loop can keep claiming."""
@@ -144,7 +144,7 @@ class Releaser:
             self._intake.expect_lines()
         expired = expire(execute, self._backend, limit=BATCH) if has_overdue else []
         self._advance.ended.update(task.id for task in expired)
-        self._tell(execute, expired)
+        self._announce_decisions(execute, expired)
         has_more = has_waiting and self._sweep_links(execute)
         if BATCH in (strays, len(expired)):
             self._sweep_at, has_more = monotonic() + STEP_SECONDS, True
@@ -163,7 +163,7 @@ class Releaser:
         self._sweep_at = monotonic() + pause
         return place is not None
 
-    def _tell(self, execute: Execute, decided: list[Decided]) -> None:
+    def _announce_decisions(self, execute: Execute, decided: list[DecidedTask]) -> None:
         """Count and announce the canceled tasks, and wake the workers of the released ones."""
         if canceled := [task for task in decided if task.reason]:
             self._run_aside(partial(announce_decided, self._options.database, canceled))

@@ -25,7 +25,7 @@ from django.conf import settings
 from django.db import connections
 
 from django_dhara.conf import Options
-from django_dhara.database.session import plain_parameters
+from django_dhara.database.session import serializable_parameters
 from django_dhara.lifecycle.settle import RENEW
 from django_dhara.run.execution import Run
 from django_dhara.telemetry import log_lines
@@ -34,7 +34,7 @@ from django_dhara.worker.lease_backup_process import LOOP_TIMESTAMP, ROW
 from django_dhara.worker.waker import Waker
 
 #: The delay before the backup process is started again after it has died or failed to start.
-AGAIN_SECONDS = 60.0
+RESTART_SECONDS = 60.0
 
 
 class LeaseBackup:
@@ -68,30 +68,30 @@ class LeaseBackup:
             self._shared_runs.turn(monotonic())
 
     def start(self) -> None:
-        """Start the backup process unless it is running. This is checked at most once every `AGAIN_SECONDS`."""
+        """Start the backup process unless it is running. This is checked at most once every `RESTART_SECONDS`."""
         now = monotonic()
         if now >= self._start_at and self._waker.hears_signals:
-            self._start_at = now + AGAIN_SECONDS
+            self._start_at = now + RESTART_SECONDS
             if self._process is None or self._process.poll() is not None:
                 self._start_process()
 
     def close(self) -> None:
         """Stop the backup process."""
-        self._end_process()
+        self._stop_process()
         self._start_at = float("inf")
         if self._shared_runs is not None:
             self._shared_runs.close()
 
     def _start_process(self) -> None:
-        self._end_process()
+        self._stop_process()
         try:
             if self._shared_runs is None:
                 self._shared_runs = SharedRuns(self._size)
-            self._process = self._new_process(self._shared_runs.file)
+            self._process = self._spawn_process(self._shared_runs.file)
         except OSError as error:  # out of memory, file descriptors or processes
             log_lines.STANDIN_FAILED.log_throttled("", reason=error)
 
-    def _new_process(self, file: int) -> subprocess.Popen[bytes]:
+    def _spawn_process(self, file: int) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter
             [sys.executable, "-I", "-S", lease_backup_process.__file__],
             env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE or ""},
@@ -99,11 +99,11 @@ class LeaseBackup:
             stdin=subprocess.PIPE,
         )
         assert process.stdin is not None
-        process.stdin.write(json.dumps(self._settings_of_process(file)).encode() + b"\n")
+        process.stdin.write(json.dumps(self._get_process_settings(file)).encode() + b"\n")
         process.stdin.flush()
         return process
 
-    def _end_process(self) -> None:
+    def _stop_process(self) -> None:
         process, self._process = self._process, None
         if process is not None:
             assert process.stdin is not None
@@ -111,7 +111,7 @@ class LeaseBackup:
             process.wait()
             process.stdin.close()
 
-    def _settings_of_process(self, file: int) -> dict[str, Any]:
+    def _get_process_settings(self, file: int) -> dict[str, Any]:
         """Return the backup process's settings. They are sent through a pipe, because they contain a password."""
         options = self._options
         return {
@@ -121,7 +121,7 @@ class LeaseBackup:
             "path": [*map(str, sys.path)],
             "silence": options.lease_seconds / 6,
             "database": options.database,
-            "parameters": plain_parameters(options.database, options.deadline_seconds),
+            "parameters": serializable_parameters(options.database, options.deadline_seconds),
             "role": connections[options.database].settings_dict.get("OPTIONS", {}).get("assume_role"),
             "statement": RENEW,
             "lease": options.lease_seconds,
@@ -137,7 +137,7 @@ class SharedRuns:
     """
 
     def __init__(self, size: int) -> None:
-        self.file = _new_file()
+        self.file = _create_memory_file()
         os.ftruncate(self.file, LOOP_TIMESTAMP.size + size * ROW.size)
         self._memory = mmap(self.file, 0)
         self._free = deque(range(LOOP_TIMESTAMP.size, LOOP_TIMESTAMP.size + size * ROW.size, ROW.size))
@@ -166,7 +166,7 @@ class SharedRuns:
         os.close(self.file)
 
 
-def _new_file() -> int:
+def _create_memory_file() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("dhara")
     with tempfile.TemporaryFile() as file:

@@ -51,12 +51,12 @@ class Renewer:
         if monotonic() - turned_at < pause:
             self._close()
             return pause
-        runs = self._runs()
+        runs = self._get_active_runs()
         if not runs or not self._is_worker_alive():
             return pause
         return pause if self._renew(runs) else RETRY_SECONDS
 
-    def _runs(self) -> list[tuple[UUID, int]]:
+    def _get_active_runs(self) -> list[tuple[UUID, int]]:
         """The runs whose timeout has not passed."""
         now = monotonic()
         rows = ROW.iter_unpack(self._memory[LOOP_TIMESTAMP.size :])
@@ -65,13 +65,13 @@ class Renewer:
     def _is_worker_alive(self) -> bool:
         """Return whether the worker answers a signal. Python's C handler writes to the worker's pipe no matter which
         thread holds the GIL. A stopped process runs no handler."""
-        before, until = self._unread(), monotonic() + ANSWER_SECONDS
+        before, until = self._count_unread_bytes(), monotonic() + ANSWER_SECONDS
         os.kill(self._given["worker"], SIGNAL)
-        while self._unread() == before and monotonic() < until:
+        while self._count_unread_bytes() == before and monotonic() < until:
             sleep(0.01)
-        return self._unread() != before
+        return self._count_unread_bytes() != before
 
-    def _unread(self) -> int:
+    def _count_unread_bytes(self) -> int:
         [count] = struct.unpack("i", fcntl.ioctl(self._given["answers"], termios.FIONREAD, bytes(4)))
         return int(count)
 
@@ -97,11 +97,11 @@ class Renewer:
         try:
             self._connection = psycopg.connect(autocommit=True, **self._given["parameters"] | own)
         except psycopg.OperationalError:
-            self._connection = psycopg.connect(autocommit=True, **self._new_parameters() | own)
+            self._connection = psycopg.connect(autocommit=True, **self._reload_parameters() | own)
         if role := self._given["role"]:
             self._connection.execute(psycopg.sql.SQL("SET ROLE {}").format(psycopg.sql.Identifier(role)))
 
-    def _new_parameters(self) -> dict[str, Any]:
+    def _reload_parameters(self) -> dict[str, Any]:
         """Fresh parameters from Django, because some services issue passwords that expire within minutes."""
         import site
 

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django_dhara import lifecycle
 from django_dhara.conf import Options
-from django_dhara.database.schema import can_hold
+from django_dhara.database.schema import supports_held_tasks
 from django_dhara.database.session import BUSY_SECONDS, Busy
 from django_dhara.database.sql import Execute
 from django_dhara.lifecycle.reclaim import reclaim
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.claimed_runs import ClaimedRuns
 
 #: The maximum number of leases that one statement renews.
-MAX_RENEWED = 10_000
+MAX_RENEWAL_BATCH = 10_000
 #: No task has a lease with this number, so an outcome written with it is refused.
 NO_LEASE = -1
 
@@ -45,7 +45,7 @@ class Leases:
     ) -> None:
         self._worker, self._claimed, self._options = worker, hand, options
         self._on_lost, self._register = on_lost, register
-        self._batch_size = BatchSize(MAX_RENEWED)
+        self._batch_size = BatchSize(MAX_RENEWAL_BATCH)
         #: When to check again, by the monotonic clock.
         self.due_at = 0.0
         self._heartbeat_at = 0.0
@@ -70,16 +70,16 @@ class Leases:
     def reclaim(self, execute: Execute) -> None:
         """Repeat the claims that a server crash has undone. On a new session, call this before writing to any run."""
         options, runs = self._options, self._claimed.runs
-        if not runs or options.durable_claims or not can_hold(execute):
+        if not runs or options.durable_claims or not supports_held_tasks(execute):
             return
         leases, endings = [run.key for run in runs], self._claimed.endings
         refused = reclaim(execute, self._worker, leases, lease_seconds=options.lease_seconds, max_lost=options.max_lost)
-        self._lose(runs, refused)
+        self._mark_refused_as_lost(runs, refused)
         for run, ending in endings.items():
             if run.key in refused:  # this worker's next claim of the task may get the same number
                 endings[run] = ending._replace(lease=NO_LEASE)
 
-    def _lose(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
+    def _mark_refused_as_lost(self, runs: Iterable[Run], refused: set[tuple[UUID, int]]) -> None:
         # An ended run may have been settled by a statement that got no response. The next settle will detect that.
         for run in runs:
             if run.key in refused and run not in self._claimed.endings:
@@ -90,16 +90,16 @@ class Leases:
         """Renew in one statement if the server is fast enough. Otherwise, start with the leases that expire first."""
         try:
             if self.is_late:
-                lifecycle.beat(execute, self._worker)  # a heartbeat makes the reapers wait
+                lifecycle.write_heartbeat(execute, self._worker)  # a heartbeat makes the reapers wait
             self._batch_size.each(
-                sorted(runs, key=lambda run: run.lease_ends), lambda part: self._renew_part(execute, part)
+                sorted(runs, key=lambda run: run.lease_ends), lambda part: self._renew_batch(execute, part)
             )
         except Busy:
             self.due_at, self.is_late = monotonic() + BUSY_SECONDS, True
             raise
         self.is_late = False
 
-    def _renew_part(self, execute: Execute, runs: Sequence[Run]) -> None:
+    def _renew_batch(self, execute: Execute, runs: Sequence[Run]) -> None:
         sent_at = monotonic()
         leases = [run.key for run in runs]
         answer = lifecycle.renew(execute, self._worker, leases, lease_seconds=self._options.lease_seconds)
@@ -107,6 +107,6 @@ class Leases:
         for run in runs:
             if run.key in answer.renewed:
                 run.lease_ends, run.at_risk = sent_at + self._options.lease_seconds, False
-        self._lose(runs, answer.refused)
+        self._mark_refused_as_lost(runs, answer.refused)
         if not answer.registered:
             self._register(execute)

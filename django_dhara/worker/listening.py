@@ -14,7 +14,7 @@ from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.telemetry import log_lines
 
 #: The initial and maximum pause before a lost session is reopened. The pause doubles with each failure.
-AGAIN_SECONDS, LONGEST_SECONDS = 1.0, 15.0
+RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 15.0
 #: The deadline for statements of this session. It is short, because the control loop waits for them and can also work
 #: without wake-ups.
 DEADLINE_SECONDS = 2.0
@@ -37,7 +37,7 @@ class ListeningSession:
         )
         self._listener: Listener | None = None
         self.open_at = 0.0 if options.notify else float("inf")
-        self._pause = AGAIN_SECONDS
+        self._pause = RETRY_SECONDS
 
     @property
     def socket(self) -> int | None:
@@ -67,7 +67,7 @@ class ListeningSession:
         if monotonic() < self.open_at:
             return False
         self.open_at = monotonic() + self._pause * random.uniform(0.5, 1.5)
-        self._pause = min(self._pause * 2, LONGEST_SECONDS)
+        self._pause = min(self._pause * 2, MAX_RETRY_SECONDS)
         try:
             self._listen(other)
         except (Disconnected, Busy, psycopg.Error) as error:
@@ -78,11 +78,11 @@ class ListeningSession:
     def _listen(self, other: Session) -> None:
         self._session.open()
         if self._session.shares_sessions(other):
-            self._give_up()
+            self._disable_listening()
             return
         self._listener = Listener(self._session.raw, self._alias)
         self._listener.test(other)
-        self._pause = AGAIN_SECONDS
+        self._pause = RETRY_SECONDS
 
     def heard(self) -> list[str]:
         """The queues that were announced since the last call."""
@@ -99,14 +99,14 @@ class ListeningSession:
                 log_lines.LISTEN_LOST.log_throttled("", reason="notifications have stopped arriving")
                 self.close()
             else:
-                self._give_up()
+                self._disable_listening()
         return queues
 
     def hurry(self) -> None:
         """Shorten the statement deadline, because the worker is stopping."""
         self._session.hurry()
 
-    def _give_up(self) -> None:
+    def _disable_listening(self) -> None:
         log_lines.LISTEN_DEAF.log()
         self.close()
         self.open_at = float("inf")

@@ -16,7 +16,7 @@ from typing import Any
 logger = logging.getLogger("django_dhara.worker")
 
 
-class _Redirect(logging.Filter):
+class _RedirectFilter(logging.Filter):
     """Passes records of the thread that created it to `tell`, as long as `is_heard` returns True."""
 
     def __init__(self, tell: Callable[[Callable[[], Any]], None], is_heard: Callable[[], bool]) -> None:
@@ -39,7 +39,7 @@ def redirect_records(tell: Callable[[Callable[[], Any]], None], is_heard: Callab
         tell: schedules a call on the other thread.
         is_heard: returns whether that thread is alive. If it is not, the current thread writes its own records.
     """
-    redirect = _Redirect(tell, is_heard)
+    redirect = _RedirectFilter(tell, is_heard)
     logger.addFilter(redirect)
     try:
         yield

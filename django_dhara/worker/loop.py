@@ -20,7 +20,7 @@ from django.dispatch import Signal
 from django_dhara import signals, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import BUSY_SECONDS, Busy, Disconnected, Session
-from django_dhara.lifecycle import Rescued, Settled, Wanted
+from django_dhara.lifecycle import QueueSelection, RescuedTask, SettleResult
 from django_dhara.run import announcements, isolation
 from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
@@ -66,7 +66,7 @@ class Worker:
         self,
         backend: DharaBackend,
         options: Options,
-        wanted: Wanted,
+        wanted: QueueSelection,
         *,
         name: str = "",
         burst: bool = False,
@@ -87,7 +87,7 @@ class Worker:
             for what in ("worker", "settle")
         )
         self._waker = Waker()
-        self._settle_thread: SettleThread[Settled | Exception] = SettleThread(
+        self._settle_thread: SettleThread[SettleResult | Exception] = SettleThread(
             settle_session, self._waker.ring, self.fail, self._redirect_logs
         )
         self._listening = ListeningSession(options, backend.alias, str(self.id))
@@ -116,28 +116,28 @@ class Worker:
 
     def run(self) -> int:
         """Run tasks until the worker is asked to stop; return the exit code, which is 0 after a clean shutdown."""
-        isolation.watch()
-        self._announce(signals.worker_started)
-        signals.sums_up.set()
+        isolation.watch_connections()
+        self._send_signal(signals.worker_started)
+        signals.summaries_enabled.set()
         try:
             with self._waker.on_signals(self.on_signal), self._redirect_logs():
                 self._serve()
         finally:
-            signals.sums_up.clear()
+            signals.summaries_enabled.clear()
             self.pulse.end()
             self._waker.close()
-            self._announce(signals.worker_stopped)
+            self._send_signal(signals.worker_stopped)
         return self.exit_code
 
-    def _announce(self, signal: Signal) -> None:
+    def _send_signal(self, signal: Signal) -> None:
         if signal.receivers:
-            signals.announce(signal, type(self.backend), worker=self.presence.name, processes=self.options.processes)
+            signals.send_signal(signal, type(self.backend), worker=self.presence.name, processes=self.options.processes)
             isolation.close_all()
 
     def _announce_stopping(self) -> None:
         if not self._is_stopping:
             self._is_stopping = True
-            self.run_aside(lambda: self._announce(signals.worker_stopping))
+            self.run_aside(lambda: self._send_signal(signals.worker_stopping))
 
     def _redirect_logs(self) -> AbstractContextManager[None]:
         return log_queue.redirect_records(self._claimed.tell, self._claimed.is_heard)
@@ -147,7 +147,7 @@ class Worker:
             while not self._is_done():
                 self._iterate()
                 if not self._is_done():  # a burst does not wait for its last poll
-                    self._waker.wait(self._next_due() - monotonic(), self._listening.socket, self._has_news)
+                    self._waker.wait(self._next_due_at() - monotonic(), self._listening.socket, self._has_pending_work)
         except BaseException:
             self.exit_code = 1
             raise
@@ -178,18 +178,18 @@ class Worker:
     def _iterate(self) -> None:
         self.pulse.beat()
         self._claimed.gather()
-        self._check()
+        self._check_runs()
         if self._drain.is_due:
             self._announce_stopping()
         self._drain.follow(self._claimed)
         try:
-            self._attempt(self._settler.take_in)
+            self._call_and_log_errors(self._settler.take_in)
             if self._connector.is_there():
                 self._run_due_statements()
         except Disconnected as error:
             self._on_disconnected(error)
 
-    def _has_news(self) -> bool:
+    def _has_pending_work(self) -> bool:
         return (
             self._claimed.is_urgent
             or self._settler.has_news
@@ -201,13 +201,13 @@ class Worker:
     def _run_due_statements(self) -> None:
         """Send the statements that are due, the most urgent first. While lease renewals are timing out, only settle and
         renew."""
-        self._attempt(self._settle)
+        self._call_and_log_errors(self._settle)
         for action in (
             self._write_resources,
-            self._report,
+            self._write_reports,
             self._answer_commands,
-            self._return_unanswered,
-            self._release,
+            self._requeue_unconfirmed_claims,
+            self._release_held_tasks,
             self._claim,
             self._tick_services,
             self._write_stats,
@@ -215,12 +215,12 @@ class Worker:
             self._check_burst,
         ):
             if monotonic() >= self._leases.due_at:  # any earlier statement may have waited until its deadline
-                self._attempt(self._renew)
+                self._call_and_log_errors(self._renew)
             if self._leases.is_late:
                 return
-            self._attempt(action)
+            self._call_and_log_errors(action)
 
-    def _attempt(self, action: Callable[[], None]) -> None:
+    def _call_and_log_errors(self, action: Callable[[], None]) -> None:
         try:
             action()
         except Busy as busy:
@@ -230,7 +230,7 @@ class Worker:
                 (action.__name__, type(error).__name__), worker=self.presence.name, exc_info=True
             )
 
-    def _next_due(self) -> float:
+    def _next_due_at(self) -> float:
         due = [self.pulse.due_at, *([self._check_at] if self._claimed.is_busy else [])]
         if not self._session.is_open:
             return min([self._connector.due_at, *due])
@@ -245,7 +245,7 @@ class Worker:
 
     # ------------------------------------------------------------------------------------------- claiming and settling
 
-    def _release(self) -> None:
+    def _release_held_tasks(self) -> None:
         self._intake.check_tables(self._session.execute)
         self._releaser.tick(self._session.execute)
 
@@ -264,7 +264,7 @@ class Worker:
         self.presence.tell_slots(self._session.execute, self._claimed.slots)
         self.presence.tell_memory(self._session.execute, self._claimed.children)
 
-    def _report(self) -> None:
+    def _write_reports(self) -> None:
         if self._reports and (self._reports.is_urgent or monotonic() >= self._report_at):
             self._report_at = monotonic() + 0.5
             self._reports.write(self._session.execute)
@@ -272,7 +272,7 @@ class Worker:
     def _answer_commands(self) -> None:
         self._commands.answer(self._session.execute)
 
-    def _check(self) -> None:
+    def _check_runs(self) -> None:
         """Check the running functions, and stop the worker if it cannot go on."""
         now = monotonic()
         if now < self._check_at:
@@ -304,7 +304,7 @@ class Worker:
         self._claimed.suspend()
         self._connector.lost(error)
 
-    def _return_unanswered(self) -> None:
+    def _requeue_unconfirmed_claims(self) -> None:
         """Requeue the tasks of a claim that got no response.
 
         This runs when the database is back, and again after one deadline: a claim that was still waiting in the server
@@ -333,13 +333,13 @@ class Worker:
             is_draining=self._drain.is_wanted,
         )
 
-    def rescued(self, rescued: list[Rescued]) -> None:
+    def rescued(self, rescued: list[RescuedTask]) -> None:
         """Count and announce the tasks that the reaper of this process rescued."""
         for task in rescued:
             what = "dead" if task.state is State.DEAD else "lost"
             self._recorder.add(stats.Event(self.wanted.backend, task.queue, task.function, what))
             counters.RESCUED.add(self.wanted.backend, task.queue)
-        self._claimed.tell(*announcements.of_rescued(type(self.backend), self.options.database, rescued))
+        self._claimed.tell(*announcements.rescued_task_signals(type(self.backend), self.options.database, rescued))
         self._intake.ended += [task.id for task in rescued]
         self._intake.wake()
 

@@ -18,7 +18,7 @@ from django_dhara import lifecycle, stats
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import ReaperCheckIn, Rescued
+from django_dhara.lifecycle import ReaperCheckIn, RescuedTask
 from django_dhara.lifecycle.rescue import prune_batch
 from django_dhara.states import State
 from django_dhara.telemetry import log_lines
@@ -68,7 +68,7 @@ class Reaper:
     """
 
     def __init__(
-        self, alias: str, backend: str, options: Options, told: Callable[[list[Rescued]], None] = lambda _: None
+        self, alias: str, backend: str, options: Options, told: Callable[[list[RescuedTask]], None] = lambda _: None
     ) -> None:
         self.due_at, self.is_waiting = 0.0, False
         self._alias, self._backend, self._options, self._on_rescued = alias, backend, options, told
@@ -105,14 +105,14 @@ class Reaper:
     def _record_contact(self, execute: Execute) -> bool:
         """Record that the database is reachable, and return whether any lease has expired."""
         gap = monotonic() - self._last_contact
-        contact = self._meet(execute)
+        contact = self._check_in(execute)
         self._good_until = contact.now + self._longest_gap
         grace = self._options.lease_seconds if gap > self._longest_gap else contact.grace_seconds
         self._last_contact = monotonic()
         self._grace_ends = max(self._grace_ends, self._last_contact + grace)
         return contact.has_abandoned
 
-    def _meet(self, execute: Execute) -> ReaperCheckIn:
+    def _check_in(self, execute: Execute) -> ReaperCheckIn:
         """Check in with the database. Before migration 0005 no grace period is stored, but `rescue` still checks when
         the server started."""
         if not self._has_table:
@@ -121,7 +121,7 @@ class Reaper:
                 return ReaperCheckIn(now, 0.0, lifecycle.has_abandoned(execute, self._alias, self._backend))
         lease, gap = self._options.lease_seconds, self._longest_gap
         self._has_table = False  # look again after an error: the migration may have been reversed
-        contact = lifecycle.meet(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
+        contact = lifecycle.check_in_reaper(execute, self._alias, self._backend, lease_seconds=lease, longest_gap=gap)
         self._has_table = True
         return contact
 
@@ -133,7 +133,9 @@ class Reaper:
 
     def _renew_expired(self, execute: Execute) -> None:
         began = monotonic()
-        while lifecycle.spare(execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds):
+        while lifecycle.extend_expired_leases(
+            execute, self._alias, self._backend, lease_seconds=self._options.lease_seconds
+        ):
             self._last_contact = monotonic()
         if began >= self._renews_until:
             self._renews_until = 0.0
@@ -169,9 +171,9 @@ class Pruner:
     def __init__(self, alias: str, backend: str, options: Options) -> None:
         self.due_at = monotonic() + options.prune_seconds
         self._jobs: list[Callable[[Execute], int]] = [
-            TaskPruning(alias, backend, options, state, seconds) for state, seconds in retention(options)
+            TaskPruningJob(alias, backend, options, state, seconds) for state, seconds in get_retention_periods(options)
         ]
-        self._jobs += record_jobs(options)
+        self._jobs += get_record_pruning_jobs(options)
         #: The jobs that this process has never completed. A burst worker may exit before any of them is due.
         self._unfinished = list(self._jobs)
         self._pause = options.prune_seconds / len(self._jobs)
@@ -196,7 +198,7 @@ class Pruner:
             self._unfinished = [job for job in self._unfinished if monotonic() < ends and job(execute) >= self.BATCH]
 
 
-class TaskPruning:
+class TaskPruningJob:
     """The job that prunes the tasks of one state, which are kept for `seconds`.
 
     Tasks that are still needed stay at the front of the index. So each batch begins where the previous one ended, and
@@ -223,7 +225,7 @@ class TaskPruning:
         return Pruner.BATCH if has_more else 0
 
 
-def serve(services: list[Service], options: Options, name: str) -> int:
+def run_services(services: list[Service], options: Options, name: str) -> int:
     """Run the services in a process that has no worker, on their own session, until SIGTERM or SIGINT.
 
     Returns:
@@ -239,13 +241,13 @@ def serve(services: list[Service], options: Options, name: str) -> int:
     with alarm.on_signals(stop):
         while not stops[0]:
             for service in services:
-                _tick(service, session)
+                _tick_if_due(service, session)
             alarm.wait(min(s.due_at for s in services) - monotonic(), None, lambda: stops[0])
     session.close()
     return 0
 
 
-def _tick(service: Service, session: Session) -> None:
+def _tick_if_due(service: Service, session: Session) -> None:
     if service.due_at > monotonic():
         return
     service.due_at = monotonic() + 1.0
@@ -258,14 +260,14 @@ def _tick(service: Service, session: Session) -> None:
         log_lines.SERVICE_WAITS.log_throttled(type(error).__name__, service=session.name, reason=error)
 
 
-def retention(options: Options) -> Iterable[tuple[State, float]]:
+def get_retention_periods(options: Options) -> Iterable[tuple[State, float]]:
     """How long tasks are kept after they end, in seconds by state."""
     yield State.COMPLETED, options.retain_completed_seconds
     yield State.CANCELED, options.retain_canceled_seconds
     yield State.DEAD, options.retain_dead_seconds
 
 
-def record_jobs(options: Options) -> list[Callable[[Execute], int]]:
+def get_record_pruning_jobs(options: Options) -> list[Callable[[Execute], int]]:
     """Return the jobs that prune everything except tasks. Each call of a job does one batch and returns its row
     count."""
     bulk_changes = partial(prune_bulk_changes, options=options)
@@ -290,7 +292,7 @@ def prune(execute: Execute, *, alias: str, backend: str, options: Options, state
 STATISTICS_DAYS, COMMANDS_DAYS = 8, 7
 #: How many days to keep unanswered commands and the rows of stopped or lost workers. A worker that comes back later
 #: inserts its row again, and must not obey a drain command from days ago.
-GONE_DAYS = 1
+STALE_RECORD_DAYS = 1
 
 _PRUNE_RECORDS = f"""/* dhara:prune_records */
 WITH minute AS (
@@ -301,7 +303,7 @@ WITH minute AS (
 ),
 worker AS (
     DELETE FROM dhara_worker WHERE id = ANY (ARRAY(
-        SELECT id FROM dhara_worker WHERE heartbeat_at < statement_timestamp() - interval '{GONE_DAYS} days'
+        SELECT id FROM dhara_worker WHERE heartbeat_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days'
         LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
     RETURNING 1
 ),
@@ -309,7 +311,7 @@ command AS (
     DELETE FROM dhara_command WHERE id = ANY (ARRAY(
         SELECT id FROM dhara_command
         WHERE created_at < statement_timestamp() - interval '{COMMANDS_DAYS} days'
-              OR (answered_at IS NULL AND created_at < statement_timestamp() - interval '{GONE_DAYS} days')
+              OR (answered_at IS NULL AND created_at < statement_timestamp() - interval '{STALE_RECORD_DAYS} days')
         ORDER BY id LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
     RETURNING 1
 )
@@ -329,7 +331,7 @@ WITH gone AS (
     DELETE FROM dhara_bulk_change WHERE id = ANY (ARRAY(
         SELECT id FROM dhara_bulk_change
         WHERE changed_at < statement_timestamp()
-                           - greatest(make_interval(secs => %(seconds)s), interval '{GONE_DAYS} days')
+                           - greatest(make_interval(secs => %(seconds)s), interval '{STALE_RECORD_DAYS} days')
         LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
     RETURNING 1
 )
@@ -347,7 +349,7 @@ def prune_bulk_changes(execute: Execute, *, options: Options) -> int:
     [[exists]] = execute(_HAS_BULK_CHANGES, {})
     if not exists:
         return 0
-    longest = max(seconds for _state, seconds in retention(options))
+    longest = max(seconds for _state, seconds in get_retention_periods(options))
     [[count]] = execute(_PRUNE_BULK_CHANGES, {"seconds": longest, "limit": Pruner.BATCH})
     return int(count)
 

@@ -12,9 +12,9 @@ from django_dhara.tasks import registry
 
 #: Prefetched tasks should start within this many seconds. Prefetching more would only withhold tasks from other
 #: workers.
-AHEAD_SECONDS = 0.05
+PREFETCH_SECONDS = 0.05
 #: The arguments of prefetched tasks should fit into this many bytes.
-AHEAD_BYTES = 32_000_000
+PREFETCH_BYTES = 32_000_000
 #: Functions that take less than this many seconds are assumed not to block on I/O.
 BRIEF_SECONDS = 0.001
 #: The weight of the newest run in the moving average.
@@ -53,7 +53,7 @@ class Load(NamedTuple):
 
 
 class Prefetch:
-    """Sizes claims: enough tasks to fill the slots, plus as many as the slots complete in `AHEAD_SECONDS`.
+    """Sizes claims: enough tasks to fill the slots, plus as many as the slots complete in `PREFETCH_SECONDS`.
 
     Args:
         slots: how many functions run at once.
@@ -72,7 +72,7 @@ class Prefetch:
 
     @property
     def prefetch(self) -> int:
-        work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * AHEAD_SECONDS
+        work = (min(self.slots, BRIEF_THREADS) if self.is_brief else self.slots) * PREFETCH_SECONDS
         return self._most if work > self._mean * self._most else int(work / max(self._mean, 1e-6))
 
     @property
@@ -83,7 +83,7 @@ class Prefetch:
     def brought(self, tasks: int, size: int) -> None:
         """Record that a claim returned `tasks` tasks, whose arguments total `size` bytes."""
         if size:
-            self._most = min(self.limit, AHEAD_BYTES * tasks // size)
+            self._most = min(self.limit, PREFETCH_BYTES * tasks // size)
             self._weight = min(_WEIGHT, _CLAIM_WEIGHT / tasks)
 
     def ended(self, seconds: float) -> None:
@@ -106,7 +106,7 @@ class Prefetch:
         return max(self.slots + self.prefetch - held, 0)
 
 
-class KindShare:
+class MixedClaimSizer:
     """Sizes claims for queues that mix plain and async functions, which have separate capacity.
 
     It assumes that the next claim has the same mix as recent ones. Tasks that do not fit wait briefly, and are then

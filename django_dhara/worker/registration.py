@@ -22,7 +22,7 @@ from django_dhara.compat import task_backends
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.operate import fleet
 from django_dhara.tasks import registry
 from django_dhara.telemetry import log_lines
@@ -58,13 +58,13 @@ COLUMN_CHECK_SECONDS = 60.0
 #: Memory usage is only written when it has changed by more than this fraction.
 MEMORY_STEP = 0.01
 
-_APPLIED = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
+_APPLIED_MIGRATIONS = "/* dhara:migrations */ SELECT name FROM django_migrations WHERE app = 'dhara'"
 
 
 class Registration:
     """The row of this process in `dhara_worker`."""
 
-    def __init__(self, id_: UUID, name: str, options: Options, wanted: Wanted) -> None:
+    def __init__(self, id_: UUID, name: str, options: Options, wanted: QueueSelection) -> None:
         self.host, self.pid = socket.gethostname(), os.getpid()
         self.name = name or f"{self.host}:{self.pid}"
         self._id, self._options, self._wanted = id_, options, wanted
@@ -151,7 +151,7 @@ def missing_migrations(execute: Execute) -> list[str]:
     """The missing migrations that a worker has to wait for, in order. Unknown newer ones are ignored."""
     known = [module.name for module in pkgutil.iter_modules(migrations.__path__) if module.name <= REQUIRED_MIGRATION]
     try:
-        applied = {name for (name,) in execute(_APPLIED, {})}
+        applied = {name for (name,) in execute(_APPLIED_MIGRATIONS, {})}
     except psycopg.errors.UndefinedTable:
         applied = set()
     return sorted(set(known) - applied)

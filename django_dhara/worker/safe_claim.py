@@ -17,7 +17,7 @@ from django_dhara import lifecycle
 from django_dhara.conf import Options
 from django_dhara.database.session import Busy, Disconnected
 from django_dhara.database.sql import Execute
-from django_dhara.lifecycle import Claim, Claimed, ClaimView, Ending, Wanted
+from django_dhara.lifecycle import Claim, ClaimResult, ClaimView, Ending, QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
 from django_dhara.limits.claimer import LimitClaimer
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from django_dhara.worker.prefetch import Demand
 
 #: Errors raised when the server cannot return a row, such as one with more than 1 GB of text.
-UNREADABLE = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
+UNREADABLE_ERRORS = (psycopg.DataError, psycopg.InternalError, psycopg.errors.ProgramLimitExceeded)
 #: A task that could not be read in time is available again after this many seconds: the server may have been slow.
 POSTPONE_SECONDS = 300.0
 
@@ -36,7 +36,7 @@ POSTPONE_SECONDS = 300.0
 class SafeClaimer:
     """Runs a worker's claim statements, and isolates rows that cannot be read."""
 
-    def __init__(self, worker: UUID, wanted: Wanted, options: Options) -> None:
+    def __init__(self, worker: UUID, wanted: QueueSelection, options: Options) -> None:
         self._worker, self._wanted, self._options = worker, wanted, options
         #: Whether a claim waits until its commit is flushed to disk.
         self.is_durable = True
@@ -45,7 +45,7 @@ class SafeClaimer:
         #: The task that is being read. It is still set here if the session was lost while reading it.
         self._reading: UUID | None = None
 
-    def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> Claimed:
+    def claim(self, execute: Execute, demand: Demand, view: ClaimView, notes: ClaimNotes | None = None) -> ClaimResult:
         """Like `lifecycle.claim`, but a task that cannot be read is claimed alone and has no arguments, so that its run
         ends as DEAD."""
         claim = partial(
@@ -66,39 +66,41 @@ class SafeClaimer:
         if not (self._one_by_one and demand.limit):
             try:
                 return claim(limit=demand.limit)
-            except UNREADABLE:
+            except UNREADABLE_ERRORS:
                 self._one_by_one = demand.limit
             except (Busy, Disconnected) as error:
                 self._one_by_one = demand.limit if error.is_overdue else 0
                 raise
         found = claim(limit=1, with_contents=False)
         self._one_by_one -= len(found.claims)  # if none was found, the failed claim may still have the row locked
-        return found._replace(claims=[claimed for claimed in found.claims if self._read(execute, claimed)])
+        return found._replace(claims=[claimed for claimed in found.claims if self._read_or_postpone(execute, claimed)])
 
     def claim_one(self, execute: Execute, task: UUID, demand: Demand) -> list[Claim]:
         """Claim the task that a notification has named. One that cannot be read is left to the next `claim`."""
-        terms = self._terms(demand)
-        with suppress(*UNREADABLE):
+        terms = self._get_claim_settings(demand)
+        with suppress(*UNREADABLE_ERRORS):
             return claim_one(execute, task, self._wanted, terms, unknown=demand.left_out, durable=self.is_durable)
         return []
 
-    def _terms(self, demand: Demand) -> ClaimSettings:
+    def _get_claim_settings(self, demand: Demand) -> ClaimSettings:
         options = self._options
         return ClaimSettings(self._worker, options.lease_seconds, demand.suspects, options.max_lost, demand.suspicion)
 
     def take(self, execute: Execute, taker: LimitClaimer, demand: Demand) -> list[Claim]:
         """Claim tasks that wait under limits, handling unreadable rows as `claim` does."""
-        claims = taker.take(execute, self._terms(demand), 1 if self._one_by_one else demand.limit, demand.left_out)
+        claims = taker.take(
+            execute, self._get_claim_settings(demand), 1 if self._one_by_one else demand.limit, demand.left_out
+        )
         if len(claims) > 1:
             self._one_by_one = len(claims)  # stays set if the read times out; the loop then requeues the tasks
-            with suppress(*UNREADABLE):
+            with suppress(*UNREADABLE_ERRORS):
                 lifecycle.read_contents(execute, *claims)
                 self._one_by_one = 0
                 return claims
         self._one_by_one = max(self._one_by_one - len(claims), 0)
-        return [claimed for claimed in claims if self._read(execute, claimed)]
+        return [claimed for claimed in claims if self._read_or_postpone(execute, claimed)]
 
-    def _read(self, execute: Execute, claimed: Claim) -> bool:
+    def _read_or_postpone(self, execute: Execute, claimed: Claim) -> bool:
         """Read the task's contents into the claim. Return False if the task was postponed instead."""
         is_read = False
         if self._reading != claimed.id:
@@ -106,7 +108,7 @@ class SafeClaimer:
             try:
                 lifecycle.read_contents(execute, claimed)
                 is_read = True
-            except UNREADABLE as error:
+            except UNREADABLE_ERRORS as error:
                 self._report_unreadable(claimed, error)
                 claimed.payload, is_read = "", True
             except Busy:

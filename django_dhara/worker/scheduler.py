@@ -17,7 +17,7 @@ from django_dhara.errors import DharaError
 from django_dhara.limits.keys import line_of
 from django_dhara.run import announcements
 from django_dhara.schedules import define, renames, tick
-from django_dhara.schedules.tick import DueSchedule, Started
+from django_dhara.schedules.tick import DueSchedule, StartedTask
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import counters, log_lines
 
@@ -58,21 +58,21 @@ class Scheduler:
 
     def tick(self, execute: Execute) -> None:
         """Enqueue the tasks for one batch of due slots. If more are due, the next batch follows immediately."""
-        if not self._has_declared and not self._declare(execute):
+        if not self._has_declared and not self._save_declared_schedules(execute):
             return
         self._unknown = {path for path in self._unknown if registry.known(path) is None}
         now, due_at = tick.next_due_time(execute, self._backend.alias, self._unknown)
         wait = SCHEDULE_POLL_SECONDS if due_at is None else (due_at - now).total_seconds()
         if wait <= 0:
-            wait = self._take(execute, now)
+            wait = self._enqueue_due_slots(execute, now)
             self.is_waiting = wait < LOCKED_SECONDS
         else:
             self._lines, self.is_waiting = {}, False
             # Follow renames now, because the row with the old name is not paused and could become due.
-            renames.follow(execute, self._backend.alias)
+            renames.apply_renames(execute, self._backend.alias)
         self.due_at = monotonic() + min(wait, SCHEDULE_POLL_SECONDS)
 
-    def _declare(self, execute: Execute) -> bool:
+    def _save_declared_schedules(self, execute: Execute) -> bool:
         if not tick.has_table(execute):
             self.due_at = monotonic() + NO_TABLE_SECONDS
             return False
@@ -83,14 +83,14 @@ class Scheduler:
         self._has_declared = True
         return True
 
-    def _take(self, execute: Execute, now: datetime) -> float:
+    def _enqueue_due_slots(self, execute: Execute, now: datetime) -> float:
         """Enqueue the tasks for one batch of due slots, and return the seconds until the next attempt."""
         alias = self._backend.alias
-        schedules = tick.due(execute, alias, now, limit=BATCH, unknown=self._unknown)
+        schedules = tick.due_schedules(execute, alias, now, limit=BATCH, unknown=self._unknown)
         known = [each for each in schedules if registry.known(each.function) is not None]
-        self._find({each.function for each in schedules} - {each.function for each in known})
-        current = renames.without_former(execute, alias, known)
-        ready = self._with_lines(current)
+        self._import_functions({each.function for each in schedules} - {each.function for each in known})
+        current = renames.exclude_renamed(execute, alias, known)
+        ready = self._get_ready_schedules(current)
         started, has_moved = tick.take_slots(execute, alias, self._options, now, ready)
         if started:
             self._announce(execute, started)
@@ -98,7 +98,7 @@ class Scheduler:
             return 0.0
         return COMPUTING_SECONDS if len(ready) < len(current) else LOCKED_SECONDS
 
-    def _with_lines(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
+    def _get_ready_schedules(self, schedules: list[DueSchedule]) -> dict[DueSchedule, str | None]:
         """The schedules that are ready, for `tick.take_slots`.
 
         A callable `per` is user code and must not run on the control loop. Its schedule stays due until
@@ -113,20 +113,20 @@ class Scheduler:
                 ready[schedule] = self._lines[schedule]
             elif schedule not in self._lines:
                 self._lines[schedule] = None
-                self._run_aside(partial(_compute_line, self._lines, task, schedule))
+                self._run_aside(partial(_compute_limit_keys, self._lines, task, schedule))
         return ready
 
-    def _announce(self, execute: Execute, started: list[Started]) -> None:
+    def _announce(self, execute: Execute, started: list[StartedTask]) -> None:
         if self._options.notify:
             notify.send_on(execute, self._backend.alias, {task.queue for task in started})
         for task in started:
             counters.ENQUEUED.add(self._backend.alias, task.queue, task.function)
-        self._run_aside(*announcements.of_started(type(self._backend), self._options.database, started))
+        self._run_aside(*announcements.scheduled_task_signals(type(self._backend), self._options.database, started))
 
-    def _find(self, paths: set[str]) -> None:
+    def _import_functions(self, paths: set[str]) -> None:
         """Import the modules of functions that are not known yet. Only an import shows whether they exist here."""
         self._unknown |= paths
-        self._run_aside(*(partial(_resolve, path) for path in paths))
+        self._run_aside(*(partial(_try_import_function, path) for path in paths))
 
     def on_shortage(self) -> None:
         """Nothing to do: slots run late once the server has recovered."""
@@ -135,13 +135,13 @@ class Scheduler:
         """Do nothing: other workers take over."""
 
 
-def _compute_line(lines: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
+def _compute_limit_keys(lines: dict[DueSchedule, str | None], task: Task, schedule: DueSchedule) -> None:
     try:
         lines[schedule] = line_of(task, *payload.decode(schedule.payload))
     except BaseException:  # noqa: BLE001 - the run calls `per` again, and fails with this error where people can see it
         lines[schedule] = ""
 
 
-def _resolve(path: str) -> None:
+def _try_import_function(path: str) -> None:
     with suppress(Exception):  # a worker that has the function takes the slot
         registry.resolve(path)

@@ -17,7 +17,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from django_dhara.database.session import Disconnected, Session
 from django_dhara.database.sql import Execute
-from django_dhara.run.executors import Fail, start_thread
+from django_dhara.run.executors import FailCallback, start_thread
 
 T = TypeVar("T")
 Job = Callable[[Execute], Iterable[T]]
@@ -28,7 +28,7 @@ SESSION_RETRY_SECONDS = 5.0
 MAX_JOBS = 2
 
 
-class Done(NamedTuple, Generic[T]):
+class JobResult(NamedTuple, Generic[T]):
     """A job's results and the error that ended it. If both are empty, no session could be opened for the job."""
 
     answers: list[T]
@@ -49,13 +49,13 @@ class SettleThread(Generic[T]):
         self,
         session: Session,
         ring: Callable[[], None],
-        fail: Fail,
+        fail: FailCallback,
         voice: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self.session, self._ring, self._fail, self._redirect_logs = session, ring, fail, voice
         self._jobs: SimpleQueue[Job[T] | None] = SimpleQueue()
         self._thread: Thread | None = None
-        self._done: deque[Done[T]] = deque()
+        self._done: deque[JobResult[T]] = deque()
         self._without_session_until = 0.0
         self._pending = 0
 
@@ -74,9 +74,9 @@ class SettleThread(Generic[T]):
         self._pending += 1
         self._jobs.put(job)
         if self._thread is None:
-            self._thread = start_thread("dhara-settle", self._work, self._fail)
+            self._thread = start_thread("dhara-settle", self._run_thread, self._fail)
 
-    def take(self) -> Done[T]:
+    def take(self) -> JobResult[T]:
         """Remove and return the oldest finished job."""
         self._pending -= 1
         return self._done.popleft()
@@ -87,24 +87,24 @@ class SettleThread(Generic[T]):
         if self._thread is not None:
             self._thread.join(seconds)
 
-    def _work(self) -> None:
+    def _run_thread(self) -> None:
         with self._redirect_logs():
-            self._do_jobs()
+            self._run_jobs()
         self.session.close()
 
-    def _do_jobs(self) -> None:
+    def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:
             answers: list[T] = []
             failure: BaseException | None = None
             try:
-                if self._has_session():
+                if self._try_open_session():
                     answers.extend(job(self.session.execute))
             except BaseException as error:  # noqa: BLE001  # the control loop handles it
                 failure = error
-            self._done.append(Done(answers, failure))
+            self._done.append(JobResult(answers, failure))
             self._ring()
 
-    def _has_session(self) -> bool:
+    def _try_open_session(self) -> bool:
         try:
             self.session.open()
         except Disconnected:

@@ -67,4 +67,4 @@ class Summary:
         settled, failed = self._count()
         if settled:
             log_lines.WORKER_SUMMARY.log(worker=self._worker, settled=settled, failed=failed)
-        self._tell(*announcements.of_summary(self._backend, self._worker, settled, failed))
+        self._tell(*announcements.summary_signals(self._backend, self._worker, settled, failed))

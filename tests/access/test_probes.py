@@ -13,7 +13,7 @@ from django_dhara.access import tokens
 from django_dhara.conf import project
 from django_dhara.database import sql
 from django_dhara.worker import health
-from django_dhara.worker.health import Wanted
+from django_dhara.worker.health import WorkerFilter
 from tests.support.rows import a_task
 from tests.support.worker_rows import worker_row
 
@@ -137,17 +137,17 @@ def test_a_user_who_may_view_workers_has_access(settings, db):
 @pytest.mark.parametrize("given", ["short", "has a space in it, and is long", "ünlesbar-für-einen-kopf", 7])
 def test_a_weak_or_malformed_observe_token_is_reported_and_ignored(given, settings):
     settings.DHARA = {"OBSERVE_TOKEN": given}
-    [problem] = project.problems()
+    [problem] = project.find_problems()
     assert str(given) not in problem.message
-    assert project.usable().observe_token == ""
+    assert project.read_with_fallbacks().observe_token == ""
 
 
 @pytest.mark.parametrize("given", ["10.0.0.1/8", "localhost", "10.0.0.0/8; ::1", "256.0.0.0/8"])
 def test_invalid_networks_are_reported_and_ignored(given, settings):
     settings.DHARA = {"OBSERVE_NETWORKS": given}
-    [problem] = project.problems()
+    [problem] = project.find_problems()
     assert "networks" in problem.message
-    assert project.usable().observe_networks == ""
+    assert project.read_with_fallbacks().observe_networks == ""
 
 
 def test_tokens_are_compared_in_constant_time():
@@ -214,7 +214,7 @@ def test_the_answer_is_cached_for_a_second(db, django_assert_num_queries):
 def test_the_answer_cache_is_bounded():
     recent = probes.ProbeCache()
     for number in range(1000):
-        recent.get(Wanted(str(number)), list)
+        recent.get(WorkerFilter(str(number)), list)
     assert len(recent._known) <= probes.MAX_CACHED_RESULTS
 
 
@@ -222,7 +222,7 @@ def test_the_answer_cache_is_bounded():
 
 
 def look(**wanted):
-    return health.examine(sql.on, health.backends(), Wanted(**wanted))
+    return health.run_health_checks(sql.on, health.get_valid_backends(), WorkerFilter(**wanted))
 
 
 def test_a_worker_is_found_by_name_id_or_process(db):
@@ -289,5 +289,5 @@ def set_lease(row, delta):
 
 
 def test_findings_are_json():
-    [finding] = health.examine(sql.on, [], None)
+    [finding] = health.run_health_checks(sql.on, [], None)
     assert json.loads(json.dumps(finding.as_dict()))["status"] == "failed"

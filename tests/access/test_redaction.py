@@ -29,7 +29,7 @@ def set_hook(settings, name):
 
 def test_without_a_hook_arguments_are_shown_as_they_are(settings):
     assert not redaction.is_redacting()
-    assert redaction.shown("shop.pay", PAYLOAD) == (PAYLOAD, False, False)
+    assert redaction.redact_arguments("shop.pay", PAYLOAD) == (PAYLOAD, False, False)
     settings.DHARA = {}
     assert not redaction.is_redacting()
 
@@ -37,7 +37,7 @@ def test_without_a_hook_arguments_are_shown_as_they_are(settings):
 def test_the_hook_receives_the_function_name_and_decides_what_is_shown(settings):
     set_hook(settings, "without_cards")
     assert redaction.is_redacting()
-    shown = redaction.shown("shop.pay", PAYLOAD)
+    shown = redaction.redact_arguments("shop.pay", PAYLOAD)
     assert json.loads(shown.text)["kwargs"] == {"card": "hidden by shop.pay", "n": 1.5}
     assert (shown.is_redacted, shown.is_hidden) == (True, False)
 
@@ -48,14 +48,14 @@ def test_the_hook_receives_the_function_name_and_decides_what_is_shown(settings)
 def test_an_invalid_hook_result_hides_the_arguments(settings, monkeypatch, answer):
     set_hook(settings, "without_cards")
     monkeypatch.setattr("tests.access.test_redaction.without_cards", lambda function, payload: answer)
-    assert redaction.shown("shop.pay", PAYLOAD) == ("", True, True)
+    assert redaction.redact_arguments("shop.pay", PAYLOAD) == ("", True, True)
 
 
 @pytest.mark.parametrize("hook", ["broken", "no_such_name", "PAYLOAD"])
 def test_a_hook_that_raises_or_does_not_exist_hides_the_arguments_and_is_logged(settings, caplog, hook):
     set_hook(settings, hook)
     with caplog.at_level(logging.ERROR):
-        assert redaction.shown("shop.pay", PAYLOAD) == ("", True, True)
+        assert redaction.redact_arguments("shop.pay", PAYLOAD) == ("", True, True)
     [record] = caplog.records
     assert record.getMessage() == 'The arguments of shop.pay are hidden: the hook DHARA["REDACT"] does not work'
     assert (record.dhara_event, record.dhara_function) == ("arguments.hidden", "shop.pay")
@@ -68,13 +68,13 @@ def test_a_hook_that_raises_or_does_not_exist_hides_the_arguments_and_is_logged(
 def test_an_invalid_redact_setting_hides_the_arguments(settings, mistaken):
     settings.DHARA = mistaken
     assert redaction.is_redacting()
-    assert redaction.shown("shop.pay", PAYLOAD).is_hidden
+    assert redaction.redact_arguments("shop.pay", PAYLOAD).is_hidden
 
 
 @pytest.mark.parametrize("text", ['{"args": [', "", "[1]", "[" * 20_000])
 def test_arguments_that_the_hook_cannot_read_are_hidden(settings, text):
     set_hook(settings, "without_cards")
-    assert redaction.shown("shop.pay", text).is_hidden
+    assert redaction.redact_arguments("shop.pay", text).is_hidden
 
 
 @pytest.mark.parametrize("text", ["payload.card:4111", '-payload.0:"48213"', "state:dead payload.card:4*"])
@@ -104,11 +104,11 @@ def only_of_one_name(function, payload):
 def test_the_hook_applies_under_every_name_of_a_function(settings, known, stored):
     KNOWN[:] = [known]
     set_hook(settings, "only_of_one_name")
-    assert json.loads(redaction.shown(stored, PAYLOAD).text)["kwargs"]["card"] == "hidden"
+    assert json.loads(redaction.redact_arguments(stored, PAYLOAD).text)["kwargs"]["card"] == "hidden"
 
 
 def test_arguments_of_an_unknown_function_are_hidden_after_an_import_error(settings, monkeypatch):
     set_hook(settings, "only_of_one_name")
     monkeypatch.setattr(registry, "_problem", "SyntaxError")
-    assert redaction.shown("shop.unknown", PAYLOAD).is_hidden
-    assert not redaction.shown("shop.charge", PAYLOAD).is_hidden
+    assert redaction.redact_arguments("shop.unknown", PAYLOAD).is_hidden
+    assert not redaction.redact_arguments("shop.charge", PAYLOAD).is_hidden

@@ -19,7 +19,7 @@ from django.urls import reverse
 from django_dhara.access import tokens
 from django_dhara.admin import databases, text
 from django_dhara.admin.task_list import operations
-from django_dhara.admin.worker_pages.worker_data import NAMED_ON_PAGE
+from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_ON_PAGE
 from django_dhara.models import BulkChange, Queue, Task, Worker
 from django_dhara.states import State
 from tests.support.admin import (
@@ -397,7 +397,7 @@ def test_the_summary_tells_what_happened_to_each(transactional_db, other_session
     ],
 )  # fmt: skip
 def test_the_summary_reports_each_outcome(verb, counts, expected):
-    assert operations.summary(operations.VERBS[verb], counts) == expected
+    assert operations.format_summary(operations.VERBS[verb], counts) == expected
 
 
 @pytest.mark.fast
@@ -547,7 +547,7 @@ def far_task(alias, state, **columns):
 def test_each_database_that_holds_a_queue_has_a_list_and_its_tasks_their_pages(second_database):
     client = a_client(*ALL)
     near, far = a_task(function="near.by"), far_task(second_database, State.DEAD)
-    assert databases.aliases() == ["default", "queue"]
+    assert databases.database_aliases() == ["default", "queue"]
     assert [row.pk for row in client.get(LIST).context["cl"].result_list] == [near.pk]
     response = client.get(LIST, {"database": "queue", "state": "DEAD"})
     assert [row.pk for row in response.context["cl"].result_list] == [far.pk]
@@ -565,7 +565,7 @@ def test_links_to_tasks_stay_in_their_database(second_database):
     Worker.objects.using(second_database).create(
         id=WORKER, backend="far", name="w", host="h", pid=1, version="1", concurrency=1, lease_seconds=30.0
     )
-    for _ in range(NAMED_ON_PAGE + 1):
+    for _ in range(MAX_TASKS_ON_PAGE + 1):
         running = {
             "lease": 1,
             "lease_until": ahead(60),
@@ -605,7 +605,7 @@ class Replica:
     """A router that sends every read of our models to an alias that does not exist."""
 
     def db_for_read(self, model, **hints):
-        return "replica" if model._meta.app_label == "dhara" else None
+        return "replica" if model._build_meta.app_label == "dhara" else None
 
 
 def test_a_backend_with_mistakes_does_not_hide_the_others(settings):
@@ -617,9 +617,9 @@ def test_a_backend_with_mistakes_does_not_hide_the_others(settings):
         "wrong": {**ours, "OPTIONS": {"LEASE_SECONDS": "x"}},
         "default": ours,
     }
-    assert databases.aliases() == ["default"]
+    assert databases.database_aliases() == ["default"]
     settings.TASKS = {}
-    assert databases.aliases() == ["default"]
+    assert databases.database_aliases() == ["default"]
 
 
 # Text
@@ -659,12 +659,12 @@ def test_a_span_is_short(seconds, expected):
     ],
 )
 def test_json_is_indented_by_its_brackets_and_never_parsed(json, expected):
-    assert text.pretty(json, 1000) == expected
+    assert text.indent_json(json, 1000) == expected
 
 
 def test_json_of_many_levels_or_items_stays_small():
-    assert len(text.pretty("[" * 20_000, 20_000)) < 22_000
-    assert len(text.pretty("[" + "1, " * 10_000, 20_000)) < 22_000
+    assert len(text.indent_json("[" * 20_000, 20_000)) < 22_000
+    assert len(text.indent_json("[" + "1, " * 10_000, 20_000)) < 22_000
 
 
 def test_only_control_characters_in_names_are_escaped():
@@ -676,8 +676,8 @@ def test_long_intervals_are_shown_in_days():
     from django.utils import timezone
 
     now = timezone.now()
-    assert text.relative(now + timedelta(days=3), now) == "in 3 d"
-    assert text.relative(now - timedelta(seconds=0.4), now) == "now"
+    assert text.relative_time(now + timedelta(days=3), now) == "in 3 d"
+    assert text.relative_time(now - timedelta(seconds=0.4), now) == "now"
 
 
 # Where one is

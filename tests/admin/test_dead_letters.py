@@ -97,7 +97,7 @@ def test_the_chart_counts_by_hour(client):
         a_dead(finished_at=ago(age))
     [group] = grouping.letters("default").groups
     assert (group.hours[0], group.hours[1], group.hours[23], sum(group.hours)) == (2, 3, 1, 6)
-    heights = [bar.height for bar in pages.bars(group.hours)]
+    heights = [bar.height for bar in pages.hourly_bars(group.hours)]
     assert (heights[-2], max(heights), heights[0] > 0) == (pages.HEIGHT, pages.HEIGHT, True)
     assert "6 in the last 24 hours" in shown(client.get(DEAD))
 
@@ -293,7 +293,7 @@ def test_discarding_a_group_requires_a_reason_and_logs_it(db):
 )
 def test_the_search_for_a_group_matches_exactly_that_group(client, names):
     task, _other = a_dead(**names), a_dead(function="another", error_class="anything")
-    asked = pages.meant((task.backend, task.function, task.error_class, task.error_fingerprint))
+    asked = pages.search_for_group((task.backend, task.function, task.error_class, task.error_fingerprint))
     assert search.page("default", asked).ids == [task.pk]
 
 
@@ -356,11 +356,11 @@ def test_each_query_uses_the_dead_letter_index(commits, before, after):
     with connection.execute_wrapper(explain):
         group = grouping.letters("default").groups[0]
         grouping.letters("default", function="shop.tasks.f3")
-        members = grouping.members("default", group.key)
-        grouping.count(members)
-        grouping.newest(members, None, None)
-        grouping.newest(members, group.place, (group.last, UUID(int=2**127)))
-        grouping.sample("default", members)
+        members = grouping.tasks_in_group("default", group.key)
+        grouping.capped_count(members)
+        grouping.get_task_page(members, None, None)
+        grouping.get_task_page(members, group.place, (group.last, UUID(int=2**127)))
+        grouping.load_sample("default", members)
     assert len(plans) == 9
     for plan in plans:
         assert "Seq Scan on dhara_task" not in plan, plan

@@ -43,7 +43,7 @@ def client(db):
 
 
 def queue_page(queue, backend="default", verb="change"):
-    return reverse(f"admin:dhara_queue_{verb}", args=[quote(queue_data.key(backend, queue))])
+    return reverse(f"admin:dhara_queue_{verb}", args=[quote(queue_data.make_key(backend, queue))])
 
 
 def worker_page(worker, verb="change"):
@@ -435,7 +435,7 @@ def test_threads_with_the_same_stack_are_grouped(client):
     assert "in get" in body
     assert "<script>alert" not in body
     assert body.count("x" * 5000) == 1
-    assert "x" * (worker_data.STACK + 1) not in body
+    assert "x" * (worker_data.MAX_STACK_LENGTH + 1) not in body
 
 
 def test_threads_in_project_code_are_listed_first_with_their_location(client):
@@ -571,12 +571,12 @@ def test_many_queues_and_workers_cost_no_query_each(client):
 
 @pytest.mark.fast
 def test_a_sparkline_keeps_small_values_visible():
-    drawn = sparkline.chart([(1000, 0), (1, 1), (0, 0)], "runs")
+    drawn = sparkline.draw_sparkline([(1000, 0), (1, 1), (0, 0)], "runs")
     assert drawn.count("dhara-up") == 2
     assert drawn.count("dhara-down") == 1
     assert drawn.count('height="5.0"') == 1
     assert "style" not in drawn
-    assert sparkline.chart([], "nothing").count("<rect") == 0
+    assert sparkline.draw_sparkline([], "nothing").count("<rect") == 0
 
 
 # Plans: what a page reads of a large table

@@ -52,7 +52,7 @@ def test_limit_pages_show_the_current_number_and_link_running_and_waiting_tasks(
 
 
 def test_a_rate_shows_its_period_and_the_next_token_of_each_key(client):
-    rules.declare(here, "default", {"uneven": rules.Declared(rules.Rule(1, 90.0), [])})
+    rules.declare(here, "default", {"uneven": rules.DeclaredLimit(rules.Rule(1, 90.0), [])})
     assert "Next start allowed now 1 per 90 s" in shown(client.get(LIST))
     call.enqueue("acme")
     taken()
@@ -142,7 +142,7 @@ def test_redaction_hides_keys_which_can_still_be_resumed(client, settings):
 
 
 def test_names_keys_and_reasons_are_escaped(client):
-    rules.declare(here, "default", {NASTY: rules.Declared(rules.Rule(1, per=NASTY), [NASTY])})
+    rules.declare(here, "default", {NASTY: rules.DeclaredLimit(rules.Rule(1, per=NASTY), [NASTY])})
     pages = [client.post(page_of(NASTY, "pause"), {"key": key, "reason": NASTY}, follow=True) for key in (NASTY, "")]
     pages += [client.get(address, {"key": NASTY}) for address in (LIST, page_of(NASTY), page_of(NASTY, "number"))]
     assert Override.objects.filter(name=NASTY, value=NASTY).exists()

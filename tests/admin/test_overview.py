@@ -16,9 +16,16 @@ from django.utils import translation
 from django_dhara import stats
 from django_dhara.admin import TaskAdmin, WorkerAdmin
 from django_dhara.admin.drawing import charts
-from django_dhara.admin.drawing.charts import HEIGHT, Mark, TimeScale
+from django_dhara.admin.drawing.charts import HEIGHT, AxisLabel, TimeScale
 from django_dhara.admin.overview_page import page
-from django_dhara.humanize import capped, grouped, isolated, rate, short_time, span
+from django_dhara.humanize import (
+    format_capped_count,
+    format_duration,
+    format_number,
+    format_rate,
+    format_short_time,
+    isolate_name,
+)
 from django_dhara.models import Queue, Task, Worker
 from example_project.urls import urlpatterns as ours
 from tests.support.admin import a_client, second_database, shown  # noqa: F401
@@ -233,7 +240,7 @@ def test_chart_coordinates_are_not_localized(client, afternoon):
     ("highest", "top"), [(0, 1), (0.02, 0.02), (0.9, 1), (1, 1), (7, 8), (9, 10), (101, 200), (460, 500), (1e6, 1e6)]
 )
 def test_the_top_of_a_scale_is_a_round_number(highest, top):
-    assert charts.ceiling(highest) == pytest.approx(top)
+    assert charts.round_up_axis(highest) == pytest.approx(top)
 
 
 @pytest.mark.parametrize(
@@ -254,21 +261,21 @@ def test_a_time_scale_covers_all_values(values, marks):
 
 
 def test_a_line_has_gaps_where_nothing_ran(db):
-    drawn = charts.line("p50", [1.0, 2.0, None, 3.0, None], lambda value: value)
+    drawn = charts.draw_line("p50", [1.0, 2.0, None, 3.0, None], lambda value: value)
     assert 'd="M5 1L15 2M30 3h10"' in drawn
 
 
 def test_line_labels_do_not_overlap_or_leave_the_chart():
     for places in ([10, 10, 10], [149, 149, 149], [0, 0, 0], [75]):
-        found = charts.apart(Mark(y, str(number)) for number, y in enumerate(places))
+        found = charts.spread_labels(AxisLabel(y, str(number)) for number, y in enumerate(places))
         heights = [mark.y for mark in found]
-        assert all(later - earlier >= charts.LETTER - 0.01 for earlier, later in pairwise(heights))
+        assert all(later - earlier >= charts.TEXT_HEIGHT - 0.01 for earlier, later in pairwise(heights))
         assert heights[0] > 0
         assert heights[-1] <= HEIGHT
 
 
 def test_names_in_a_sentence_are_set_apart():
-    assert page.in_html(f"Queue {isolated('a<b')} & {isolated('c')}.") == (
+    assert page.sentence_to_html(f"Queue {isolate_name('a<b')} & {isolate_name('c')}.") == (
         'Queue <bdi class="dhara-name">a&lt;b</bdi> &amp; <bdi class="dhara-name">c</bdi>.'
     )
 
@@ -286,7 +293,7 @@ def test_names_in_a_sentence_are_set_apart():
     ],
 )
 def test_a_short_time_has_about_two_digits(seconds, said):
-    assert short_time(seconds) == said
+    assert format_short_time(seconds) == said
 
 
 @pytest.mark.parametrize(
@@ -302,7 +309,7 @@ def test_a_short_time_has_about_two_digits(seconds, said):
     ],
 )
 def test_a_rate_has_about_three_digits(number, said):
-    assert rate(number) == said
+    assert format_rate(number) == said
 
 
 @pytest.mark.parametrize(
@@ -317,13 +324,13 @@ def test_numbers_are_formatted_for_the_active_language(language, told):
     """To a German "3,077" is a little more than three."""
     with translation.override(language):
         numbers = [
-            grouped(12_345),
-            capped(2000, 2000),
-            rate(1234.4),
-            rate(7.5),
-            rate(0.25),
-            short_time(1.23),
-            span(0.5),
+            format_number(12_345),
+            format_capped_count(2000, 2000),
+            format_rate(1234.4),
+            format_rate(7.5),
+            format_rate(0.25),
+            format_short_time(1.23),
+            format_duration(0.5),
         ]
     assert numbers == told
 

@@ -474,7 +474,7 @@ def test_pages_say_that_migrate_has_to_run(db):
     ],
 )
 def test_common_cron_lines_are_described_in_words(line, words):
-    assert schedule_text.cron_words(line) == words
+    assert schedule_text.describe_cron(line) == words
 
 
 @pytest.mark.parametrize(
@@ -482,4 +482,4 @@ def test_common_cron_lines_are_described_in_words(line, words):
     [(60, "every minute"), (90, "every 1 min 30 s"), (5400, "every 1 h 30 min"), (1.5, "every 1.5 s")],
 )
 def test_intervals_are_described_exactly(seconds, words):
-    assert schedule_text.every_words(seconds) == words
+    assert schedule_text.describe_interval(seconds) == words

@@ -269,7 +269,7 @@ def test_a_queue_whose_tasks_are_all_old_is_offered_while_some_are_pending(clien
     monkeypatch.setattr(filters, "_KNOWN", sql)
     for number, queue in enumerate(["old", "older", "oldest", "newest"]):
         a_task(id=UUID(int=number << 80), queue=queue)
-    assert filters.known("default").queue == ["newest", "old", "older", "oldest"]
+    assert filters.load_filter_names("default").queue == ["newest", "old", "older", "oldest"]
 
 
 # Paging

@@ -35,7 +35,7 @@ def address(name, task, *more):
 
 @pytest.mark.fast
 def test_project_frames_are_shown_and_library_frames_are_folded():
-    found = tracebacks.pieces(TRACE, "orders.tasks.send_receipt")
+    found = tracebacks.split_traceback(TRACE, "orders.tasks.send_receipt")
     assert [(piece.kind, piece.summary) for piece in found] == [
         ("text", ""),
         ("foreign", "1 frame in django_dhara"),
@@ -65,17 +65,17 @@ def test_project_frames_are_shown_and_library_frames_are_folded():
     ],
 )
 def test_frames_are_classified_as_project_or_library_by_path(path, is_own):
-    [piece] = tracebacks.pieces(f'  File "{path}", line 1, in f', "shop.tasks.send")
+    [piece] = tracebacks.split_traceback(f'  File "{path}", line 1, in f', "shop.tasks.send")
     assert (piece.kind == "own") is is_own
 
 
 @pytest.mark.fast
 def test_the_error_location_is_the_innermost_project_frame():
-    assert tracebacks.own_frame(TRACE, "orders.tasks.send_receipt") == "shop/orders/tasks.py:41, send_receipt"
+    assert tracebacks.error_location(TRACE, "orders.tasks.send_receipt") == "shop/orders/tasks.py:41, send_receipt"
     foreign = '  File "/usr/lib/python3.13/json/decoder.py", line 345, in decode\n    raise\nValueError: x'
-    assert tracebacks.own_frame(foreign, "a.b") == "python3.13/json/decoder.py:345, decode"
-    assert tracebacks.own_frame("ValueError: x", "a.b") == ""
-    assert tracebacks.pieces(foreign, "a.b")[0].is_open
+    assert tracebacks.error_location(foreign, "a.b") == "python3.13/json/decoder.py:345, decode"
+    assert tracebacks.error_location("ValueError: x", "a.b") == ""
+    assert tracebacks.split_traceback(foreign, "a.b")[0].is_open
 
 
 @pytest.mark.fast
@@ -83,7 +83,7 @@ def test_the_error_location_is_the_innermost_project_frame():
     "text", ["", "\n\n", 'File "', '  File "a", line x', "é\u202e\x00", '  File "x.py", line 3', "x" * 100_000]
 )
 def test_any_text_is_shown_whole(text):
-    found = tracebacks.pieces(text, "a.b")
+    found = tracebacks.split_traceback(text, "a.b")
     assert "".join("".join(piece.text for piece in found).split()) == "".join(tracebacks.visible_lines(text).split())
 
 
@@ -123,13 +123,13 @@ def test_the_page_shows_a_traceback_in_pieces(client):
         ("42", "42"),
         ('"a\\nb"', '"a\\nb"'),
         ("[true, null, []]", "0 true 1 null 2 []"),
-        (f'["{"x" * 5000}"]', f'0 "{"x" * json_tree.STRING}…" text of 5,000 characters'),
-        ("1" * 10_000, "1" * json_tree.STRING + "…"),
+        (f'["{"x" * 5000}"]', f'0 "{"x" * json_tree.MAX_STRING_LENGTH}…" text of 5,000 characters'),
+        ("1" * 10_000, "1" * json_tree.MAX_STRING_LENGTH + "…"),
     ],
     ids=lambda value: value[:20],
 )
 def test_json_is_a_tree(text, seen):
-    html = str(json_tree.tree(json_tree.parse(text)))
+    html = str(json_tree.render_tree(json_tree.parse(text)))
     assert " ".join(unescape(re.sub(r"<[^>]+>", " ", html)).split()).replace('" ', '"').replace(' "', '"') == (
         seen.replace('" ', '"').replace(' "', '"')
     )
@@ -137,16 +137,16 @@ def test_json_is_a_tree(text, seen):
 
 @pytest.mark.fast
 def test_the_size_of_a_json_tree_is_bounded():
-    broad = json_tree.tree(json_tree.parse(json.dumps({f"key {n}": ["x" * 9] * 120 for n in range(1000)})))
+    broad = json_tree.render_tree(json_tree.parse(json.dumps({f"key {n}": ["x" * 9] * 120 for n in range(1000)})))
     assert len(broad) < 400_000
     assert "900 more" in broad
     assert broad.count("<li") <= 2 * json_tree.MAX_VALUES
-    both = json_tree.tree(
+    both = json_tree.render_tree(
         json_tree.parse(json.dumps({"args": [[[*range(90)] for _ in range(90)]], "kwargs": {"last": "seen"}}))
     )
     assert "seen" in both  # what comes behind something large is seen all the same
-    deep = json_tree.tree(json_tree.parse("[" * 500 + "]" * 500))
-    assert deep.count("<details") == json_tree.DEEPEST
+    deep = json_tree.render_tree(json_tree.parse("[" * 500 + "]" * 500))
+    assert deep.count("<details") == json_tree.MAX_DEPTH
     with pytest.raises(ValueError, match=r"deep|Expecting"):
         json_tree.parse("[" * 100_000)
 
@@ -236,7 +236,7 @@ def test_the_redact_hook_never_receives_truncated_arguments(client, settings, mo
 
 @pytest.mark.fast
 def test_every_transition_has_a_description():
-    assert set(transitions.WORDS) == {(arrow.verb, arrow.target) for arrow in ARROWS}
+    assert set(transitions.CAUSES) == {(arrow.verb, arrow.target) for arrow in ARROWS}
 
 
 @pytest.mark.fast
@@ -272,7 +272,7 @@ def a_task_like(**columns):
 
 
 def _ways(task):
-    return [(str(badge), [str(reason) for reason in reasons]) for badge, reasons in transitions.ways(task)]
+    return [(str(badge), [str(reason) for reason in reasons]) for badge, reasons in transitions.next_states(task)]
 
 
 # Progress
@@ -302,7 +302,7 @@ def _ways(task):
     ids=repr,
 )
 def test_progress_values_become_a_percentage_and_a_label(value, expected):
-    found = live.gauge(json.dumps(value))
+    found = live.parse_progress(json.dumps(value))
     assert (found and (round(found.percent, 9) if found.percent is not None else None, found.said)) == expected
 
 

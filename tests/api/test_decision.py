@@ -11,8 +11,8 @@ from django.db import connection, transaction
 
 from django_dhara import Limit, Unique, every, models, on, publish, schedules, task
 from django_dhara.access import tokens
-from django_dhara.admin.schedule_pages.changes import VERBS
-from django_dhara.admin.tokens import _OF_SCOPE
+from django_dhara.admin.schedule_pages.changes import ACTIONS
+from django_dhara.admin.tokens import _SCOPE_PERMISSIONS
 from django_dhara.api import decision
 from django_dhara.api.openapi import document, operations
 from django_dhara.events import topics
@@ -124,19 +124,19 @@ def test_no_route_changes_anything_without_the_decision(site, name, monkeypatch)
 
 #: Routes that have a button in the admin, each with its model and the admin's permission check.
 BUTTONS = {
-    "run_schedule": (Schedule, lambda page, request: page.may(request, VERBS["run"])),
-    "pause_schedule": (Schedule, lambda page, request: page.may(request, VERBS["pause"])),
-    "resume_schedule": (Schedule, lambda page, request: page.may(request, VERBS["resume"])),
-    "remove_schedule": (Schedule, lambda page, request: page.may(request, VERBS["remove"])),
+    "run_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["run"])),
+    "pause_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["pause"])),
+    "resume_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["resume"])),
+    "remove_schedule": (Schedule, lambda page, request: page.may(request, ACTIONS["remove"])),
     "set_schedule": (Schedule, lambda page, request: page.has_add_permission(request)),
     "pause_queue": (models.Queue, lambda page, request: page.may_pause(request)),
     "resume_queue": (models.Queue, lambda page, request: page.may_pause(request)),
-    "set_limit": (models.Limit, lambda page, request: page._may(request, "number")),
-    "reset_limit": (models.Limit, lambda page, request: page._may(request, "reset")),
-    "pause_limit": (models.Limit, lambda page, request: page._may(request, "pause")),
-    "resume_limit": (models.Limit, lambda page, request: page._may(request, "resume")),
-    "pause_function": (models.Limit, lambda page, request: page._may(request, "pause")),
-    "resume_function": (models.Limit, lambda page, request: page._may(request, "resume")),
+    "set_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "number")),
+    "reset_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "reset")),
+    "pause_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "pause")),
+    "resume_limit": (models.Limit, lambda page, request: page._has_form_permission(request, "resume")),
+    "pause_function": (models.Limit, lambda page, request: page._has_form_permission(request, "pause")),
+    "resume_function": (models.Limit, lambda page, request: page._has_form_permission(request, "resume")),
 }
 
 
@@ -155,7 +155,7 @@ def test_the_api_asks_for_no_fewer_permissions_than_the_admin(db, name):
 
 def test_a_user_cannot_make_a_token_that_may_do_more_than_the_user():
     for name, (*_, scope, permissions) in CALLS.items():
-        assert set(permissions) <= set(_OF_SCOPE[scope]), name
+        assert set(permissions) <= set(_SCOPE_PERMISSIONS[scope]), name
 
 
 @pytest.mark.parametrize("name", CALLS)

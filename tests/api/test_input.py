@@ -23,7 +23,12 @@ ROUTES = {
     for path, methods in DESCRIBED["paths"].items()
     for operation in methods.values()
 }
-TEXTS = ["a\0b", filters.encoded("a\0b"), filters.encoded(f"2030-01-01T00:00+23:00 {uuid4()}"), "9999999999 days"]
+TEXTS = [
+    "a\0b",
+    filters.encode_cursor("a\0b"),
+    filters.encode_cursor(f"2030-01-01T00:00+23:00 {uuid4()}"),
+    "9999999999 days",
+]
 
 
 def fields_of(operation):
@@ -84,7 +89,7 @@ def test_too_many_ids_in_after_are_refused_with_one_error(api, settings, id_):
 def test_a_problem_lists_a_limited_number_of_errors(api):
     assert len(problem(api.post("/tasks", {**NEW, "after": [1] * body.MAX_AFTER}), 400, "after[0]")["errors"]) == 1
     unknown = dict.fromkeys(map(str, range(100_000)), 0)
-    assert len(body.few_unknown_fields(unknown, ())) == problems.MAX_ERRORS
+    assert len(body.trim_unknown_fields(unknown, ())) == problems.MAX_ERRORS
     for path, sent in (("/tasks", NEW | unknown), ("/tasks/bulk", {"tasks": [{}] * 1000})):
         assert len(problem(api.post(path, sent), 400)["errors"]) == problems.MAX_ERRORS
     problem(api.post("/tasks/bulk", {"tasks": [{}] * 300_000}), 413, "tasks")

@@ -198,7 +198,11 @@ def test_a_token_never_appears_in_logs_mails_or_sentry_events(scene, leaks, sett
 @pytest.mark.parametrize("kind", ["api", "settings"])
 def test_a_token_never_appears_in_error_reports(scene, leaks, monkeypatch, where, kind):
     secret = a_secret() if kind == "api" else OBSERVE
-    targets = {"token": (tokens, "alias"), "digest": (tokens.Secret, "digest"), "view": (access.Needs, "__call__")}
+    targets = {
+        "token": (tokens, "alias"),
+        "digest": (tokens.Secret, "digest"),
+        "view": (access.Requirement, "__call__"),
+    }
     monkeypatch.setattr(*targets[where], raising)
     if where == "view":
         monkeypatch.setattr("django_dhara.stats.standing", raising)

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_dhara import limits
-from django_dhara.limits.rules import Declared, Rule, declare
+from django_dhara.limits.rules import DeclaredLimit, Rule, declare
 from django_dhara.models import Override, Worker
 from django_dhara.tasks import registry
 from tests.support.admin_limits import LIST, page_of
@@ -25,10 +25,10 @@ def _warehouse(transactional_db, monkeypatch):
     monkeypatch.setattr(registry, "limited", {})
     worker_row()
     rules = {
-        "warehouse": Declared(Rule(1, per="supplier"), [SYNC]),
-        "pdf": Declared(Rule(5), ["shop.tasks.render_invoice"]),
-        "carrier": Declared(Rule(100, 60.0, 10), ["shop.tasks.print_label"]),
-        "shop.tasks.book_payment_of_a_customer:customer_id": Declared(Rule(1, fifo=True, per="customer_id"), []),
+        "warehouse": DeclaredLimit(Rule(1, per="supplier"), [SYNC]),
+        "pdf": DeclaredLimit(Rule(5), ["shop.tasks.render_invoice"]),
+        "carrier": DeclaredLimit(Rule(100, 60.0, 10), ["shop.tasks.print_label"]),
+        "shop.tasks.book_payment_of_a_customer:customer_id": DeclaredLimit(Rule(1, fifo=True, per="customer_id"), []),
     }
     declare(here, "default", rules, [Worker.objects.get().pk])
     for key, (running, held) in {"northwind": (3, 2), "acme": (1, 1), "globex": (0, 1)}.items():

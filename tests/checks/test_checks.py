@@ -260,7 +260,7 @@ class Elsewhere:
     """Sends the app to another database."""
 
     def db_for_write(self, model, **hints):
-        return "replica" if model._meta.app_label == "dhara" else None
+        return "replica" if model._build_meta.app_label == "dhara" else None
 
 
 class NoTables:
@@ -284,7 +284,7 @@ def test_warns_about_a_queue_database_without_a_router(tasks, add_database):
     assert only_message().id == "dhara.W008"
 
 
-SOUND = checks.Server(18, False, "read committed", True, True, True, "")
+SOUND = checks.ServerSettings(18, False, "read committed", True, True, True, "")
 
 
 @pytest.mark.parametrize(
@@ -466,6 +466,6 @@ def test_read_raises_for_an_invalid_setting_and_usable_ignores_it(settings):
     settings.DHARA = {"REDACT": "tests.checks.test_checks.no_function"}
     assert project.read().redact == "tests.checks.test_checks.no_function"
     settings.DHARA = {"REDACT": 7}
-    assert project.usable().redact == ""
+    assert project.read_with_fallbacks().redact == ""
     with pytest.raises(ImproperlyConfigured, match=r"DHARA\['REDACT'\] must be a string, not 7"):
         project.read()

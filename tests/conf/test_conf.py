@@ -22,7 +22,7 @@ OUT_OF_BOUNDS = [-1, 10**12, 10**400, 10**5000, "-1", "1" * 5000]
 
 
 def problems(**given):
-    return list(conf.problems("default", {name.upper(): value for name, value in given.items()}, {}))
+    return list(conf.find_problems("default", {name.upper(): value for name, value in given.items()}, {}))
 
 
 @pytest.mark.parametrize("name", NUMBERS)
@@ -81,7 +81,7 @@ def test_each_kind_of_option_is_in_the_tables_above():
 def test_flags_win_over_the_environment_over_options_over_defaults():
     given = {"CONCURRENCY": 2, "MAX_LOST": 2, "MAX_ATTEMPTS": 2}
     environ = {"DHARA_MAX_LOST": "3", "DHARA_MAX_ATTEMPTS": "3", "DHARA_NOTIFY": "off"}
-    options = conf.read("default", given, environ, max_attempts=4, max_prefetch=None)
+    options = conf.read_options("default", given, environ, max_attempts=4, max_prefetch=None)
     assert (options.concurrency, options.max_lost, options.max_attempts) == (2, 3, 4)
     assert (options.notify, options.max_prefetch) == (False, conf.Options().max_prefetch)
 
@@ -90,7 +90,7 @@ def test_flags_win_over_the_environment_over_options_over_defaults():
 def test_an_empty_variable_counts_as_unset(blank):
     given = {"CONCURRENCY": 2, "DATABASE": "queue", "HOOKS": ["a.B"], "LISTEN_DSN": "host=db"}
     environ = {f"DHARA_{name.upper()}": blank for name in conf.OPTIONS}
-    assert conf.read("default", given, environ) == conf.read("default", given, {})
+    assert conf.read_options("default", given, environ) == conf.read_options("default", given, {})
 
 
 @pytest.mark.parametrize("blank", ["", " \t\n"])
@@ -98,7 +98,9 @@ def test_an_empty_variable_leaves_the_default_of_every_flag(blank, monkeypatch):
     def flags():
         names = [name for name, app in get_commands().items() if app == "django_dhara"]
         parsers = [load_command_class("django_dhara", name).create_parser("manage.py", name) for name in names]
-        return [(action.dest, action.default, action.help) for parser in parsers for action in parser._actions]
+        return [
+            (action.dest, action.default, action.help) for parser in parsers for action in parser._group_actions_context
+        ]
 
     unset = flags()
     variables = set(re.findall(r"DHARA_\w+", str(unset)))
@@ -109,33 +111,33 @@ def test_an_empty_variable_leaves_the_default_of_every_flag(blank, monkeypatch):
 
 
 def test_whitespace_around_a_variable_is_ignored():
-    options = conf.read("default", {}, {"DHARA_NOTIFY": "off\r", "DHARA_DATABASE": " queue\n"})
+    options = conf.read_options("default", {}, {"DHARA_NOTIFY": "off\r", "DHARA_DATABASE": " queue\n"})
     assert (options.notify, options.database) == (False, "queue")
 
 
 def test_the_source_that_wins_is_the_one_that_is_named():
-    assert next(conf.problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "x"})).where == (
+    assert next(conf.find_problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "x"})).where == (
         "environment variable DHARA_MAX_LOST"
     )
-    assert next(conf.problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "2"}, max_lost=0)).where == "--max-lost"
+    assert next(conf.find_problems("q", {"MAX_LOST": 1}, {"DHARA_MAX_LOST": "2"}, max_lost=0)).where == "--max-lost"
 
 
 def test_reading_raises_with_the_path_of_the_first_mistake():
     with pytest.raises(ImproperlyConfigured) as caught:
-        conf.read("mail", {"CONCURRENCY": 0}, {})
+        conf.read_options("mail", {"CONCURRENCY": 0}, {})
     assert str(caught.value) == "TASKS['mail']['OPTIONS']['CONCURRENCY'] must be between 1 and 1000, not 0."
 
 
 @pytest.mark.parametrize("given", [None, [], "CONCURRENCY", 5, [("CONCURRENCY", 1)]])
 def test_options_that_are_no_dict_are_one_mistake(given):
-    [problem] = conf.problems("default", given, {})
+    [problem] = conf.find_problems("default", given, {})
     assert problem.kind == "shape"
     assert problem.message == f"must be a dict, not {type(given).__name__}."
 
 
 @pytest.mark.parametrize("key", ["concurrency", "Concurrency", "CONCURENCY", "", 5, None, ("CONCURRENCY",)])
 def test_a_key_that_is_no_option_is_refused(key):
-    [problem] = conf.problems("default", {key: 5}, {})
+    [problem] = conf.find_problems("default", {key: 5}, {})
     assert problem.kind == "unknown"
     assert problem.where == f"TASKS['default']['OPTIONS'][{key!r}]"
 
@@ -149,16 +151,16 @@ def test_the_first_delay_is_not_longer_than_the_longest():
 
 def test_all_errors_are_reported_at_once():
     given = {"CONCURRENCY": 0, "LEASE_SECONDS": "soon", "LEASES": 1}
-    assert len(list(conf.problems("default", given, {"DHARA_NOTIFY": "perhaps"}))) == 4
+    assert len(list(conf.find_problems("default", given, {"DHARA_NOTIFY": "perhaps"}))) == 4
 
 
 def test_valid_options_stay_usable_next_to_an_invalid_one():
-    options = conf.usable("default", {"DATABASE": "queue", "CONCURRENCY": 0}, {})
+    options = conf.read_with_fallbacks("default", {"DATABASE": "queue", "CONCURRENCY": 0}, {})
     assert (options.database, options.concurrency) == ("queue", conf.Options().concurrency)
-    assert conf.usable("default", None, {}) == conf.Options()
+    assert conf.read_with_fallbacks("default", None, {}) == conf.Options()
 
 
 def test_a_default_obeys_its_own_limits():
-    assert conf.read("default", {name.upper(): option.default for name, option in conf.OPTIONS.items()}, {}) == (
-        conf.Options()
-    )
+    assert conf.read_options(
+        "default", {name.upper(): option.default for name, option in conf.OPTIONS.items()}, {}
+    ) == (conf.Options())

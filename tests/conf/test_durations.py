@@ -167,10 +167,10 @@ def test_other_values_are_refused_by_name(name, value):
 @pytest.mark.parametrize("option", [*conf.OPTIONS.values(), *project.KEYS.values()], ids=lambda option: option.name)
 def test_exactly_the_settings_in_seconds_take_a_timedelta(option):
     if option.name.endswith("_seconds"):
-        assert conf.parsed(option, timedelta(seconds=45)) == 45
+        assert conf.parse_field_value(option, timedelta(seconds=45)) == 45
     else:
         with pytest.raises(ValueError, match="must be"):
-            (project._value if option.name in project.KEYS else conf.parse)(option.name, timedelta(seconds=45))
+            (project._parse_value if option.name in project.KEYS else conf.parse)(option.name, timedelta(seconds=45))
 
 
 @pytest.mark.parametrize("option", ["run_after", "expires"])

@@ -156,7 +156,7 @@ def test_a_task_that_died_with_its_workers_is_an_event_too(execute, events):
     row = a_task("RUNNING", lost=2, max_attempts=3)
     execute("UPDATE dhara_task SET lease_until = now() - interval '1 minute' WHERE id = %(id)s", {"id": row.id})
     rescued = lifecycle.rescue(execute, "default", "default", max_lost=3, grace_seconds=0)
-    for call in announcements.of_rescued(DharaBackend, "default", rescued):
+    for call in announcements.rescued_task_signals(DharaBackend, "default", rescued):
         call()
     [event] = events
     assert event["tags"]["dhara.outcome"] == "lost"

@@ -508,7 +508,7 @@ def test_a_replay_returns_the_task_that_is_there_and_harms_no_transaction(db):  
 def test_a_replay_returns_the_current_state_of_the_task(db, state):
     first = keyed("k").enqueue(1)
     row = a_task(state)
-    columns = {f.attname: getattr(fresh(row), f.attname) for f in Task._meta.fields}
+    columns = {f.attname: getattr(fresh(row), f.attname) for f in Task._build_meta.fields}
     row.delete()
     for name in ("id", "function", "queue", "payload", "payload_hash", "idempotency_key", "run_at", "enqueued_at"):
         del columns[name]
@@ -972,7 +972,7 @@ def test_every_way_of_binding_parameters_works(database, settings, options):
     assert all(result.committed for result in [first, again, *many])
     assert Task.objects.using("bound").filter(backend="bound").count() == 21
     claims = lifecycle.claim(
-        *(sql.on("bound"), "bound", lifecycle.Wanted("bound"), UUID(int=5)),
+        *(sql.on("bound"), "bound", lifecycle.QueueSelection("bound"), UUID(int=5)),
         limit=50,
         suspects=1,
         lease_seconds=30,

@@ -136,7 +136,7 @@ def preparing(commits, settings):
 
 
 def prepared_after_enqueues():
-    for number in range(prepared.AFTER_STATEMENTS + 2):
+    for number in range(prepared.PREPARE_AFTER_STATEMENTS + 2):
         add.enqueue(number)
         Task.objects.count()
     return [text.split()[0] for (text,) in here("SELECT statement FROM pg_prepared_statements", {})]

@@ -30,7 +30,7 @@ from django_dhara.encoding import rare_options
 from django_dhara.errors import Discard, ScheduleError
 from django_dhara.events import topics
 from django_dhara.hooks import Hook
-from django_dhara.management.importers.move import Move
+from django_dhara.management.importers.move import Importer
 from django_dhara.management.importers.report import Report
 from django_dhara.management.importers.translation import Translation
 from django_dhara.models import Task as Row
@@ -175,7 +175,7 @@ def a_schedule(subject):
 
 def by_slot(subject, given):
     at, execute = a_schedule(subject).next_slot, sql.on("default")
-    due = tick.due(execute, subject.backend, at, limit=10)
+    due = tick.due_schedules(execute, subject.backend, at, limit=10)
     tick.tick(execute, subject.backend, subject.get_backend().settings, at, due)
 
 
@@ -220,7 +220,7 @@ def by_copy(subject, given):
 def by_import(subject, given):
     report = Report(RUN.setdefault("report", []).append, names_all=True)
     table = SimpleNamespace(name="theirs", translate=lambda row: Translation(subject, (), {}))
-    Move(subject.get_backend(), report, applies=True, owner="PROGRAM")._batch(table, [SimpleNamespace(id=1)])
+    Importer(subject.get_backend(), report, applies=True, owner="PROGRAM")._import_batch(table, [SimpleNamespace(id=1)])
     report.flush()
 
 

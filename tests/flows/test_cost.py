@@ -84,7 +84,7 @@ class Life:
     def read(self, when):
         self.do(f"counts {when}", self.flow.counts)
         self.do(f"waits_for {when}", self.last.waits_for)
-        self.do(f"page {when}", lambda: flow_page.read("default", UUID(self.last.id)))
+        self.do(f"page {when}", lambda: flow_page.read_graph("default", UUID(self.last.id)))
         self.do(f"sweep {when}", lambda: sweep.sweep_all(here))
 
     def prune(self):

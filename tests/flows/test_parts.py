@@ -53,7 +53,7 @@ def test_a_frozen_run_that_has_added_parts_does_not_block_the_next_one(sessions)
     with transaction.atomic():
         add(run, echo.bind())
         assert lifecycle.rescue(other.execute, "default", "default", max_lost=9, grace_seconds=0)
-        wanted = lifecycle.Wanted("default")
+        wanted = lifecycle.QueueSelection("default")
         claimed = lifecycle.claim(other.execute, "default", wanted, UUID(int=2), limit=1, suspects=1, lease_seconds=9)
         assert [str(each.id) for each in claimed.claims] == [step.id]
 

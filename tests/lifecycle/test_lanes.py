@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
-from django_dhara.lifecycle import Claimed, ClaimView, Wanted
+from django_dhara.lifecycle import ClaimResult, ClaimView, QueueSelection
 from django_dhara.lifecycle.claim import FULL_SCAN, LATE_SECONDS, MAX_LANES
 from django_dhara.models import Queue, Task
 from django_dhara.tasks import registry
@@ -21,12 +21,12 @@ from tests.support.plans import fill, wait_for
 from tests.support.rows import WORKER, a_task, ago, ahead, fresh
 
 WANTED = [
-    pytest.param(Wanted("default"), id="all queues"),
-    pytest.param(Wanted("default", ("a", "b", "default")), id="named queues"),
+    pytest.param(QueueSelection("default"), id="all queues"),
+    pytest.param(QueueSelection("default", ("a", "b", "default")), id="named queues"),
 ]
 
 
-ALL = Wanted("default")
+ALL = QueueSelection("default")
 
 
 def look(execute, view=FULL_SCAN, wanted=ALL, limit=10, unknown=()):
@@ -154,7 +154,7 @@ EVERYTHING = a_demand("plain", "async", "suspect")
 
 def a_haul(*functions, view=FULL_SCAN):
     claims = [SimpleNamespace(function=function, is_suspect=False) for function in functions]
-    return Claimed(claims, [], None, view)
+    return ClaimResult(claims, [], None, view)
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ def test_empty_claim_for_one_kind_of_function_does_not_delay_other_kinds(clock, 
 def test_idle_worker_finds_a_late_task_in_its_next_full_scan(commits, monkeypatch):
     monkeypatch.setattr(claim_scope, "PAUSE_RATIO", 200.0)  # as if a scan took ten times as long
     backend = task_backends["default"]
-    worker = Worker(backend, backend.settings, Wanted("default"))
+    worker = Worker(backend, backend.settings, QueueSelection("default"))
     thread = Thread(target=worker.run)
     thread.start()
     try:

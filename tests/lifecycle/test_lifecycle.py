@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_dhara import lifecycle
 from django_dhara.database.sql import array, on
-from django_dhara.lifecycle import Ending, Report, Settled, Wanted
+from django_dhara.lifecycle import Ending, QueueSelection, Report, SettleResult
 from django_dhara.models import Attempt, Command, Queue, ReaperContact, Task, Worker
 from django_dhara.states import ARROWS, FINAL, REVIVABLE, Completed, Failed, HandedBack, State
 from tests.support.rows import (
@@ -45,7 +45,7 @@ def run(db):
 
 def claim(execute, wanted="default", *, worker=WORKER, limit=100, suspects=1, **named):
     """Claim tasks as a worker of one backend would."""
-    wanted = Wanted(wanted) if isinstance(wanted, str) else wanted
+    wanted = QueueSelection(wanted) if isinstance(wanted, str) else wanted
     return lifecycle.claim(
         execute, "default", wanted, worker, limit=limit, suspects=suspects, lease_seconds=30, **named
     )
@@ -130,7 +130,7 @@ def test_an_operator_is_told_that_there_is_no_such_task(run, verb):
 @pytest.mark.fast
 def test_a_success_keeps_its_result_and_its_worker(run):
     task = a_task(State.RUNNING, failures=2)
-    assert settle("complete", run, task) == Settled(State.COMPLETED)
+    assert settle("complete", run, task) == SettleResult(State.COMPLETED)
     after = fresh(task)
     assert after.result == {"answer": 42}
     assert (after.worker_id, after.lease_until, after.failures) == (WORKER, None, 2)
@@ -147,7 +147,7 @@ def test_a_result_of_none_is_null_in_json(run):
 @pytest.mark.parametrize("verb", ["fail", "time out"])
 def test_retry_delay_uses_the_database_clock(run, verb):
     task = a_task(State.RUNNING)
-    assert settle(verb, run, task) == Settled(State.PENDING)
+    assert settle(verb, run, task) == SettleResult(State.PENDING)
     [[waits]] = run("SELECT run_at - statement_timestamp() FROM dhara_task", {})
     assert timedelta(seconds=59) < waits <= timedelta(seconds=60)
     assert (fresh(task).failures, fresh(task).worker_id, fresh(task).error_class) == (1, None, "tests.Boom")
@@ -191,7 +191,7 @@ def test_interruptions_have_a_budget_of_their_own(run, failures):
 )
 def test_run_that_was_asked_to_stop_ends_canceled_unless_it_succeeds(run, verb, state):
     task = a_task(State.RUNNING, cancel_requested_at=Now())
-    assert settle(verb, run, task) == Settled(state)
+    assert settle(verb, run, task) == SettleResult(state)
     assert fresh(task).finished_at is not None
     assert Attempt.objects.count() == (verb in ("fail", "time out", "discard"))
 
@@ -227,7 +227,7 @@ def test_task_requeued_before_it_started_has_no_start_time(run):
     task = a_task()
     [claimed] = claim(run).claims
     ending = Ending(task.id, claimed.lease, HandedBack(), None)
-    assert lifecycle.settle(run, WORKER, [ending], max_interrupted=3) == [Settled(State.PENDING)]
+    assert lifecycle.settle(run, WORKER, [ending], max_interrupted=3) == [SettleResult(State.PENDING)]
     assert (fresh(task).started_at, fresh(task).attempted_at, fresh(task).lease) == (None, None, 1)
 
 
@@ -243,7 +243,7 @@ def test_a_failure_before_the_function_started_is_recorded_too(run):
     task = a_task()
     [claimed] = claim(run).claims
     ending = Ending(task.id, claimed.lease, Failed(BOOM, 1.0), None)
-    assert lifecycle.settle(run, WORKER, [ending], max_interrupted=3) == [Settled(State.PENDING)]
+    assert lifecycle.settle(run, WORKER, [ending], max_interrupted=3) == [SettleResult(State.PENDING)]
     assert Attempt.objects.get().started_at is not None
 
 
@@ -268,7 +268,7 @@ def test_two_hundred_endings_of_all_kinds_are_settled_in_one_statement(execute):
         answers = lifecycle.settle(execute, WORKER, endings, max_interrupted=MAX_INTERRUPTED)
     assert len(queries) == 1
     expected = {"complete": State.COMPLETED, "discard": State.DEAD}
-    assert answers == [Settled(expected.get(verb, State.PENDING)) for verb in verbs]
+    assert answers == [SettleResult(expected.get(verb, State.PENDING)) for verb in verbs]
     assert [fresh(task).state for task in tasks] == [answer.state for answer in answers]
     assert Attempt.objects.count() == sum(verb in ("fail", "time out", "discard") for verb in verbs)
 
@@ -285,7 +285,7 @@ def test_old_run_is_refused_when_settled_in_one_batch_with_the_new_run(run):
     task = a_task(State.RUNNING, lease=2)
     endings = [an_ending(task, "fail", lease=1), an_ending(task, lease=2)]
     answers = lifecycle.settle(run, WORKER, endings, max_interrupted=3)
-    assert answers == [Settled(None, refused=True), Settled(State.COMPLETED)]
+    assert answers == [SettleResult(None, refused=True), SettleResult(State.COMPLETED)]
 
 
 # ------------------------------------------------------------------------------------------------- leases, reports
@@ -328,9 +328,9 @@ def test_a_renewal_is_the_heartbeat_of_the_worker(run):
 
 def test_report_leaves_omitted_fields_unchanged(run):
     task = a_task(State.RUNNING, progress={"done": 1}, checkpoint="start")
-    assert lifecycle.report(run, [Report(task.id, 1, '{"done": 2}', None)]) == {(task.id, 1)}
+    assert lifecycle.store_reports(run, [Report(task.id, 1, '{"done": 2}', None)]) == {(task.id, 1)}
     assert (fresh(task).progress, fresh(task).checkpoint) == ({"done": 2}, "start")
-    assert lifecycle.report(run, [Report(task.id, 1, None, '"half"')]) == {(task.id, 1)}
+    assert lifecycle.store_reports(run, [Report(task.id, 1, None, '"half"')]) == {(task.id, 1)}
     assert (fresh(task).progress, fresh(task).checkpoint) == ({"done": 2}, "half")
 
 
@@ -567,12 +567,12 @@ def test_claim_returns_commands_in_order_along_with_tasks(run):
 @pytest.mark.parametrize(
     ("wanted", "taken"),
     [
-        (Wanted("default"), "abc"),
-        (Wanted("default", ("a", "c")), "ac"),
-        (Wanted("default", ("a", "a", "missing")), "a"),
-        (Wanted("default", (), ("a",)), "bc"),
-        (Wanted("default", ("a", "b"), ("a",)), "b"),
-        (Wanted("other"), "d"),
+        (QueueSelection("default"), "abc"),
+        (QueueSelection("default", ("a", "c")), "ac"),
+        (QueueSelection("default", ("a", "a", "missing")), "a"),
+        (QueueSelection("default", (), ("a",)), "bc"),
+        (QueueSelection("default", ("a", "b"), ("a",)), "b"),
+        (QueueSelection("other"), "d"),
     ],
     ids=str,
 )
@@ -588,10 +588,10 @@ def test_a_worker_takes_from_its_queues_and_its_backend_only(run, wanted, taken,
 def test_naming_a_queue_twice_does_not_shrink_the_claim(run):
     for _ in range(10):
         a_task(queue="a")
-    assert len(claim(run, Wanted("default", ("a", "a")), limit=10).claims) == 10
+    assert len(claim(run, QueueSelection("default", ("a", "a")), limit=10).claims) == 10
 
 
-@pytest.mark.parametrize("wanted", [Wanted("default"), Wanted("default", ("open", "paused"))], ids=str)
+@pytest.mark.parametrize("wanted", [QueueSelection("default"), QueueSelection("default", ("open", "paused"))], ids=str)
 @pytest.mark.parametrize("lost", [0, 1])
 def test_paused_queue_is_not_claimed_from_until_it_is_resumed(run, wanted, lost):
     open_, paused = a_task(queue="open", lost=lost), a_task(queue="paused", lost=lost)
@@ -644,8 +644,8 @@ def test_a_claim_tells_when_the_next_task_is_due(run):
     a_task(run_at=ahead(5), queue="hidden")
     a_task(run_at=ahead(1), queue="paused")
     Queue.objects.create(backend="default", name="paused", paused_at=Now())
-    assert 9 < claim(run, Wanted("default", (), ("hidden",))).due_in <= 10
-    assert 29 < claim(run, Wanted("default", ("a",))).due_in <= 30
+    assert 9 < claim(run, QueueSelection("default", (), ("hidden",))).due_in <= 10
+    assert 29 < claim(run, QueueSelection("default", ("a",))).due_in <= 30
 
 
 def test_queues_of_one_priority_share_a_claim_fairly(run):
@@ -706,7 +706,7 @@ def test_a_claim_of_ten_changes_ten_rows_whatever_the_plan(run, settings, queues
     for setting in settings:
         run(f"SELECT 1; SET LOCAL {setting}; SELECT 1", {})
     for taken in (10, 20):
-        assert len(claim(run, Wanted("default", queues), limit=10).claims) == 10
+        assert len(claim(run, QueueSelection("default", queues), limit=10).claims) == 10
         assert Task.objects.running().count() == taken
     assert rescue(run, Task(backend="default")) == []
     Task.objects.running().update(lease_until=ago(1))
@@ -799,7 +799,7 @@ def test_losing_an_unstarted_run_does_not_use_the_last_attempt(run):
     assert (after.started_at, after.attempted_at) == (before.started_at, None)
     assert not Attempt.objects.exists()
     [answer] = lifecycle.settle(run, WORKER, [Ending(late.id, late.lease, HandedBack(), None)], max_interrupted=9)
-    assert answer == Settled(None, refused=True)
+    assert answer == SettleResult(None, refused=True)
 
 
 def test_task_dies_after_more_than_twenty_lost_unstarted_runs(run):
@@ -815,9 +815,9 @@ def test_losing_a_started_run_uses_an_attempt(run):
     claimed = lose(run, task)
     assert claimed.tells_start
     key = (claimed.id, claimed.lease)
-    assert lifecycle.start(run, [key, (claimed.id, claimed.lease + 1)]) == {key}
+    assert lifecycle.record_starts(run, [key, (claimed.id, claimed.lease + 1)]) == {key}
     assert [rescued.state for rescued in rescue(run, task)] == [State.DEAD]
-    assert lifecycle.start(run, [key]) == set()
+    assert lifecycle.record_starts(run, [key]) == set()
 
 
 def test_run_records_its_start_only_if_losing_it_would_kill_the_task(run):
@@ -881,7 +881,7 @@ def test_rescue_statement_does_nothing_after_its_deadline(run):
 
 def test_extending_expired_leases_prevents_their_rescue(run):
     task, live = a_task(State.RUNNING, lease_until=ago(1)), a_task(State.RUNNING, lease_until=ahead(1))
-    assert lifecycle.spare(run, "default", "default", lease_seconds=60.0) == 1
+    assert lifecycle.extend_expired_leases(run, "default", "default", lease_seconds=60.0) == 1
     assert [fresh(each).lease for each in (task, live)] == [task.lease, live.lease]
     [[spared, other]] = run(
         "SELECT (SELECT lease_until > now() + '50 s' FROM dhara_task WHERE id = %(spared)s), "
@@ -901,7 +901,7 @@ def test_nothing_is_rescued_in_the_grace_period_after_a_server_start(run):
 
 def meet(run, backend="default"):
     """Check in as a reaper, and return the remaining grace period in seconds."""
-    return round(lifecycle.meet(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
+    return round(lifecycle.check_in_reaper(run, "default", backend, lease_seconds=5.0, longest_gap=3.0).grace_seconds)
 
 
 def seen(seconds, grace=-60, backend="default"):
@@ -956,7 +956,7 @@ def test_lease_expiry_uses_statement_time_rather_than_transaction_time(run):
     # now() is constant within a transaction, but statement_timestamp() advances.
     task = a_task()
     [claimed] = lifecycle.claim(
-        run, "default", Wanted("default"), WORKER, limit=1, suspects=0, lease_seconds=0.001
+        run, "default", QueueSelection("default"), WORKER, limit=1, suspects=0, lease_seconds=0.001
     ).claims
     run("SELECT pg_sleep(0.005) IS NULL", {})
     assert [rescued.id for rescued in rescue(run, task)] == [claimed.id]
@@ -1030,19 +1030,19 @@ def test_full_lifecycle_works_on_a_worker_session(sessions):
         [claimed] = claim(run).claims
         assert (type(claimed.payload), type(claimed.metadata)) == (str, str)
         assert lifecycle.renew(run, WORKER, [(task.id, claimed.lease)], lease_seconds=30.0).renewed
-        assert lifecycle.report(run, [Report(task.id, claimed.lease, "1", '{"x": 1}')])
+        assert lifecycle.store_reports(run, [Report(task.id, claimed.lease, "1", '{"x": 1}')])
         settle(verb, run, fresh(task))
         Task.objects.update(run_at=ago(1))
     claim(run)
     Task.objects.update(lease_until=ago(1))
     assert rescue(run, task)[0].state == State.PENDING
     claim(run)
-    assert settle("fail", run, fresh(task)) == Settled(State.DEAD)
+    assert settle("fail", run, fresh(task)) == SettleResult(State.DEAD)
     assert lifecycle.revive(run, task.id) is True
     claim(run)
     assert lifecycle.cancel(run, task.id) == "requested"
     assert [order.verb for order in claim(run, limit=0).orders] == ["CANCEL"]
-    assert settle("fail", run, fresh(task)) == Settled(State.CANCELED)
+    assert settle("fail", run, fresh(task)) == SettleResult(State.CANCELED)
     assert Attempt.objects.filter(task_id=task.id).count() == 4
     assert lifecycle.prune(run, "default", "default", State.CANCELED, older_than=0, keyed_older_than=0) == 1
     assert everything()[:2] == [[], []]

@@ -24,7 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from django_dhara import cancel, enqueue_many, lifecycle, pause, resume, revive, run_now
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import IdempotencyConflict
-from django_dhara.lifecycle import Ending, Report, Wanted
+from django_dhara.lifecycle import Ending, QueueSelection, Report
 from django_dhara.models import Task as Row
 from django_dhara.operate import tasks as operations
 from django_dhara.states import FINAL, State
@@ -192,7 +192,10 @@ class Stories(RuleBasedStateMachine):
         self.claim(worker, (), 1, suspects)
 
     def claim(self, worker, queues, limit, suspects):
-        wanted, options = Wanted("default", queues), {"limit": limit, "suspects": suspects, "lease_seconds": LONG}
+        wanted, options = (
+            QueueSelection("default", queues),
+            {"limit": limit, "suspects": suspects, "lease_seconds": LONG},
+        )
         claims = lifecycle.claim(self.session.execute, "default", wanted, worker, **options).claims
         ids = [claimed.id for claimed in claims]
         assert ids in self.may_claim(queues or QUEUES, limit, suspects)
@@ -266,7 +269,7 @@ class Stories(RuleBasedStateMachine):
         renewal = lifecycle.renew(self.session.execute, WORKER, runs, lease_seconds=LONG)
         assert renewal == (answers["renewed"], answers["refused"], False)
         reports = [Report(id_, lease, PROGRESS, CHECKPOINT) for id_, lease in runs]
-        assert lifecycle.report(self.session.execute, reports) == answers["renewed"]
+        assert lifecycle.store_reports(self.session.execute, reports) == answers["renewed"]
         self.expect(expected)
 
     # -------------------------------------------------------------------------------------------------- what is swept

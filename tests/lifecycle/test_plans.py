@@ -18,7 +18,7 @@ from psycopg import sql
 from django_dhara import lifecycle, stats
 from django_dhara.database.sql import on
 from django_dhara.flows import links
-from django_dhara.lifecycle import Ending, Wanted
+from django_dhara.lifecycle import Ending, QueueSelection
 from django_dhara.lifecycle.claim import FULL_SCAN
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.lifecycle.held import ClaimNotes
@@ -110,7 +110,7 @@ def renew(execute):
 
 def report(execute):
     reports = [lifecycle.Report(id_, 1, '{"done": 1}', None) for id_ in ids(State.RUNNING, 500)]
-    lifecycle.report(execute, reports)
+    lifecycle.store_reports(execute, reports)
 
 
 def sweep(execute):
@@ -118,7 +118,7 @@ def sweep(execute):
 
 
 def meet(execute):
-    lifecycle.meet(execute, "default", "default", lease_seconds=30.0, longest_gap=10.0)
+    lifecycle.check_in_reaper(execute, "default", "default", lease_seconds=30.0, longest_gap=10.0)
 
 
 def prune(execute):
@@ -146,17 +146,20 @@ def know(execute):
 
 #: Each statement, with the number of tasks that it handles.
 STATEMENTS = {
-    "claim 10 of one queue": (10, partial(claim, limit=10, wanted=Wanted("default", ("default",)))),
-    "claim 500 of one queue": (500, partial(claim, limit=500, wanted=Wanted("default", ("default",)))),
-    "claim 500 of fifty queues": (500, partial(claim, limit=500, wanted=Wanted("default", FIFTY, ("queue 3",)))),
-    "claim 10 of all queues": (10, partial(claim, limit=10, wanted=Wanted("default"))),
+    "claim 10 of one queue": (10, partial(claim, limit=10, wanted=QueueSelection("default", ("default",)))),
+    "claim 500 of one queue": (500, partial(claim, limit=500, wanted=QueueSelection("default", ("default",)))),
+    "claim 500 of fifty queues": (
+        500,
+        partial(claim, limit=500, wanted=QueueSelection("default", FIFTY, ("queue 3",))),
+    ),
+    "claim 10 of all queues": (10, partial(claim, limit=10, wanted=QueueSelection("default"))),
     "claim 500 of all queues but two": (
         500,
-        partial(claim, limit=500, wanted=Wanted("default", (), ("queue 3", "queue 4"))),
+        partial(claim, limit=500, wanted=QueueSelection("default", (), ("queue 3", "queue 4"))),
     ),
     "claim by id": (
         1,
-        partial(claim_one, task=uuid4(), wanted=Wanted("default"), terms=ClaimSettings(WORKER, 60.0, 0, 5)),
+        partial(claim_one, task=uuid4(), wanted=QueueSelection("default"), terms=ClaimSettings(WORKER, 60.0, 0, 5)),
     ),
     "settle": (500, settle),
     "renew": (500, renew),
@@ -170,7 +173,7 @@ STATEMENTS = {
     "run now": (500, partial(in_bulk, lifecycle.run_now_all, State.PENDING)),
     "copy": (500, copy),
     "change queue": (500, partial(in_bulk, to_another_queue, State.PENDING)),
-    "put off": (500, partial(in_bulk, partial(lifecycle.put_off_all, seconds=9.0), State.PENDING)),
+    "put off": (500, partial(in_bulk, partial(lifecycle.snooze_all, seconds=9.0), State.PENDING)),
     "delete": (500, partial(in_bulk, lifecycle.delete_all, State.DEAD)),
     "know a queue": (RUNNING, know),
 }
@@ -257,7 +260,7 @@ def test_overview_does_no_sequential_scan_of_tasks(without_statistics):
 
 
 def test_partial_scan_skips_dead_index_entries_while_an_old_snapshot_is_held(without_statistics, other_session):
-    wanted = Wanted("default", ("default",))
+    wanted = QueueSelection("default", ("default",))
     fill(40_000)
     with other_session.cursor() as cursor:
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")

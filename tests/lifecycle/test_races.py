@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from django_dhara import lifecycle
-from django_dhara.lifecycle import Report, Settled
+from django_dhara.lifecycle import Report, SettleResult
 from django_dhara.models import Attempt, Task
 from django_dhara.states import ARROWS, State
 from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, an_attempt, an_ending, fresh, row
@@ -82,9 +82,9 @@ def test_failure_after_a_cancel_is_not_retried(sessions):
     task = a_task(State.RUNNING)
     operator.begin()
     assert lifecycle.cancel(operator.execute, task.id) == "requested"
-    assert at_once(worker, watcher, lambda execute: settle("fail", execute, task)) == Settled(None, refused=False)
+    assert at_once(worker, watcher, lambda execute: settle("fail", execute, task)) == SettleResult(None, refused=False)
     operator.end()
-    assert settle("fail", worker.execute, task) == Settled(State.CANCELED)
+    assert settle("fail", worker.execute, task) == SettleResult(State.CANCELED)
 
 
 def test_cancel_waits_for_a_concurrent_settle_and_reports_the_result(sessions):
@@ -109,7 +109,7 @@ def test_a_locked_row_keeps_no_other_outcome_from_being_settled(sessions):
     assert [answer.state for answer in answers] == [State.COMPLETED, State.COMPLETED, None, *[State.COMPLETED] * 2]
     assert not any(answer.refused for answer in answers)
     holder.end()
-    assert _settle_all(worker.execute, [endings[2]]) == [Settled(State.COMPLETED)]
+    assert _settle_all(worker.execute, [endings[2]]) == [SettleResult(State.COMPLETED)]
 
 
 def _settle_all(execute, endings):
@@ -134,7 +134,7 @@ def a_late_settle(late, others, verb="complete"):
 @pytest.mark.fast
 @pytest.mark.parametrize("verb", OUTCOMES)
 def test_a_late_run_settles_nothing_once_another_run_has_the_task(sessions, verb):
-    assert a_late_settle(*sessions(2), verb) == Settled(None, refused=True)
+    assert a_late_settle(*sessions(2), verb) == SettleResult(None, refused=True)
     assert Attempt.objects.get().ended == "LOST"
 
 
@@ -157,9 +157,11 @@ def test_a_run_that_was_rescued_settles_nothing(sessions):
     task = a_task(State.RUNNING, lease_until=ago(1))
     reaper.begin()
     assert len(rescue(reaper.execute, task)) == 1
-    assert at_once(worker, watcher, lambda execute: settle("complete", execute, task)) == Settled(None, refused=False)
+    assert at_once(worker, watcher, lambda execute: settle("complete", execute, task)) == SettleResult(
+        None, refused=False
+    )
     reaper.end()
-    assert settle("complete", worker.execute, task) == Settled(None, refused=True)
+    assert settle("complete", worker.execute, task) == SettleResult(None, refused=True)
     assert fresh(task).state == State.PENDING
 
 
@@ -381,7 +383,7 @@ MANY = (
     lifecycle.run_now_all,
     partial(lifecycle.change_queue_all, queue="q1"),
     partial(lifecycle.change_priority_all, priority=2),
-    partial(lifecycle.put_off_all, seconds=0.01),
+    partial(lifecycle.snooze_all, seconds=0.01),
 )
 
 
@@ -420,7 +422,7 @@ class Player:
 
     def hold_on(self):
         lifecycle.renew(self.execute, self.worker, list(self.leases.items()), lease_seconds=0.005)
-        lifecycle.report(self.execute, [Report(id_, lease, "1", None) for id_, lease in self.leases.items()])
+        lifecycle.store_reports(self.execute, [Report(id_, lease, "1", None) for id_, lease in self.leases.items()])
 
     def sweep(self):
         rescue(self.execute, Task(backend="default"))

@@ -10,7 +10,7 @@ import pytest
 from django_dhara import lifecycle
 from django_dhara.compat import task_backends
 from django_dhara.errors import LeaseLost
-from django_dhara.lifecycle import Settled
+from django_dhara.lifecycle import SettleResult
 from django_dhara.lifecycle.reclaim import reclaim
 from django_dhara.models import UniqueKey
 from django_dhara.states import State
@@ -23,7 +23,7 @@ from tests.support.rows import MAX_LOST, OTHER_WORKER, WORKER, a_task, ahead, an
 from tests.support.sessions import at_once, wait
 from tests.support.verbs import VERBS, claim, settle
 
-REFUSED = Settled(None, refused=True)
+REFUSED = SettleResult(None, refused=True)
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_an_undone_claim_is_repeated_once(session):
     assert (repeated["state"], repeated["lease"], repeated["worker_id"]) == (State.RUNNING, 5, WORKER)
     assert is_kept(session.execute, task)
     assert row(task) == repeated
-    assert settle("complete", session.execute, task) == Settled(State.COMPLETED)
+    assert settle("complete", session.execute, task) == SettleResult(State.COMPLETED)
 
 
 @pytest.mark.parametrize(("owner", "verb"), [(WORKER, "complete"), (OTHER_WORKER, "hand back")])
@@ -77,10 +77,10 @@ def test_a_run_that_was_settled_is_not_claimed_again(session, owner, verb):
 
 def test_a_task_with_one_attempt_still_has_to_store_its_start(session):
     task = undone(session, max_attempts=1)
-    assert not lifecycle.start(session.execute, [(task.id, 1)])
+    assert not lifecycle.record_starts(session.execute, [(task.id, 1)])
     assert is_kept(session.execute, task)
     assert fresh(task).attempted_at is None
-    assert lifecycle.start(session.execute, [(task.id, 1)])
+    assert lifecycle.record_starts(session.execute, [(task.id, 1)])
 
 
 @pytest.mark.parametrize("verb", ["claim", "cancel"])

@@ -17,11 +17,11 @@ from django.test import Client
 from django_dhara import lifecycle, stats
 from django_dhara.compat import task_backends
 from django_dhara.database import sql
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Attempt, Command, Minute, Task
 from django_dhara.states import State
 from django_dhara.worker import Worker
-from django_dhara.worker.maintenance import Pruner, prune, retention
+from django_dhara.worker.maintenance import Pruner, get_retention_periods, prune
 from tests.support.plans import wait_for
 from tests.support.rows import a_task, an_attempt
 from tests.support.verbs import claim
@@ -89,7 +89,7 @@ class Plan:
 
 
 def claim_ten(explain):
-    wanted, options = Wanted("default"), {"limit": 10, "suspects": 1, "lease_seconds": 60.0}
+    wanted, options = QueueSelection("default"), {"limit": 10, "suspects": 1, "lease_seconds": 60.0}
     return explain(lifecycle.claim, "default", wanted, uuid4(), **options)
 
 
@@ -189,7 +189,7 @@ def test_pruning_uses_short_statements_and_does_not_block_claims(commits, sessio
     assert not Task.objects.finished().exists()
     assert len(times) > 20, "no claims went on meanwhile"
     assert sorted(times)[int(len(times) * 0.99)] < 5 * 0.05
-    assert all(seconds > 0 for _, seconds in retention(options)), "by default something is kept for ever"
+    assert all(seconds > 0 for _, seconds in get_retention_periods(options)), "by default something is kept for ever"
 
 
 # ------------------------------------------------------------------------------------------------------- idle workers
@@ -202,7 +202,9 @@ class Overheard:
         backend = task_backends["default"]
         settings = {**vars_of(backend.settings), "concurrency": 1, **options}
         self.sent, self._together = [], Barrier(number)
-        self.workers = [Worker(backend, type(backend.settings)(**settings), Wanted("default")) for _ in range(number)]
+        self.workers = [
+            Worker(backend, type(backend.settings)(**settings), QueueSelection("default")) for _ in range(number)
+        ]
         for worker in self.workers:
             self._listen(worker)
 

@@ -13,10 +13,10 @@ from django.db.models.functions import Now
 
 from django_dhara import Limit, Rate, cancel, enqueue_many, lifecycle, limits, on, pause, resume, revive, task
 from django_dhara.compat import InvalidTask
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.limits import fairness, keys, rate_tokens, rules
 from django_dhara.limits.capacity import Capacities
-from django_dhara.limits.claim import hold_again, take
+from django_dhara.limits.claim import claim_limited, hold_again
 from django_dhara.limits.claimer import LimitClaimer
 from django_dhara.models import LimitKey, Override, Task, Worker
 from django_dhara.operate.tasks import change
@@ -73,7 +73,7 @@ def test_only_one_of_two_workers_gets_a_free_slot(has_row):
     if has_row:
         end(taken())
     seen = [rooms_of("pdf"), rooms_of("pdf")]
-    answers = [take(here, RENDER, rooms.share_out(["pdf\n"], 9), rooms, TERMS) for rooms in seen]
+    answers = [claim_limited(here, RENDER, rooms.share_out(["pdf\n"], 9), rooms, TERMS) for rooms in seen]
     assert [(len(claims), missed) for claims, missed in answers] == [(2, set()), (0, {"pdf\n"})]
 
 
@@ -85,8 +85,8 @@ def test_a_claim_is_not_blocked_by_another_claim_or_an_open_transaction(sessions
     with transaction.atomic():
         limits.set(PDF, 9)
         one.begin()
-        assert len(at_once(one, watcher, take, RENDER, {"pdf\n": 2}, rooms, TERMS).claims) == 2
-        assert at_once(other, watcher, take, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
+        assert len(at_once(one, watcher, claim_limited, RENDER, {"pdf\n": 2}, rooms, TERMS).claims) == 2
+        assert at_once(other, watcher, claim_limited, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_claim_based_on_an_outdated_read_gets_no_tasks(meanwhile):
     enqueue_many([render.bind()] * 2)
     rooms = rooms_of("pdf")
     meanwhile(rooms)
-    assert take(here, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
+    assert claim_limited(here, RENDER, {"pdf\n": 2}, rooms, TERMS).claims == []
 
 
 @pytest.mark.promise
@@ -172,7 +172,7 @@ def test_a_worker_takes_one_suspect_at_most():
 @pytest.mark.promise
 def test_keys_are_served_round_robin():
     enqueue_many([mail.bind("a@large")] * 50 + [mail.bind("a@small"), mail.bind("b@small")])
-    taker = LimitClaimer(Wanted("default"), 1)
+    taker = LimitClaimer(QueueSelection("default"), 1)
     order = [arguments(taken(1, taker=taker))[0][0] for _ in range(5)]
     assert order == ["a@large", "a@small", "a@large", "b@small", "a@large"]
 
@@ -180,7 +180,7 @@ def test_keys_are_served_round_robin():
 def test_keys_share_the_slots_of_a_common_limit_round_robin():
     limits.set(sync.module_path, 1)
     enqueue_many(map(sync.bind, "aaabbbccc"))
-    taker, order = LimitClaimer(Wanted("default"), 1), ""
+    taker, order = LimitClaimer(QueueSelection("default"), 1), ""
     while claims := taken(taker=taker):
         order += arguments(claims)[0][0]
         end(claims)
@@ -194,7 +194,7 @@ def test_a_freed_key_does_not_overtake_other_keys():
 
 def test_a_freed_slot_goes_to_the_higher_priority():
     enqueue_many([render.using(priority=9).bind()] * 3 + [preview.bind()])
-    taker = LimitClaimer(Wanted("default"), 1)
+    taker = LimitClaimer(QueueSelection("default"), 1)
     end(taken(2, taker=taker)[:1])  # frees a slot without telling the claimer, as when a rate earns a token
     claims = taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1) or taker.take(here, TERMS, 1)
     assert [claim.priority for claim in claims] == [9]
@@ -211,13 +211,13 @@ def test_all_lines_are_served_if_there_are_more_than_a_worker_remembers(monkeypa
     monkeypatch.setattr(fairness, "SLICE", 3)
     monkeypatch.setattr(fairness, "MAX_LINES", 4)
     enqueue_many(mail.bind(f"a@{number}") for number in range(12) for _ in range(20))
-    taker = LimitClaimer(Wanted("default"), 1)
+    taker = LimitClaimer(QueueSelection("default"), 1)
     assert len({taken(1, taker=taker)[0].line for _ in range(30)}) == 12
 
 
 def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.monotonic", iter([100.0, 160.0]).__next__)
-    taker = LimitClaimer(Wanted("default"), 1)
+    taker = LimitClaimer(QueueSelection("default"), 1)
     taker.look(here)
     assert taker.look_at < 160
 
@@ -225,7 +225,7 @@ def test_a_worker_frozen_during_a_scan_scans_again_immediately(monkeypatch):
 def test_a_new_key_is_found_without_waiting_for_a_slow_scan(monkeypatch):
     monkeypatch.setattr("django_dhara.limits.claimer.WOKEN_RATIO", 1000)
     enqueue_many([sync.bind("full")] * 2)
-    taker = LimitClaimer(Wanted("default"), 1000)
+    taker = LimitClaimer(QueueSelection("default"), 1000)
     taken(taker=taker)
     taker._cost = 1.0
     sync.enqueue("new"), taker.wake()
@@ -263,7 +263,7 @@ def test_a_key_override_beats_a_limit_override_and_both_beat_the_code():
 def test_the_newest_rule_applies_while_one_of_its_workers_is_alive():
     def start(number):
         worker = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
-        rules.declare(here, "default", {"x": rules.Declared(rules.Rule(number), ["f"])}, [worker.id])
+        rules.declare(here, "default", {"x": rules.DeclaredLimit(rules.Rule(number), ["f"])}, [worker.id])
         return Worker.objects.filter(id=worker.id)
 
     def number():
@@ -281,9 +281,9 @@ def test_the_newest_rule_applies_while_one_of_its_workers_is_alive():
 
 def test_an_outage_does_not_bring_an_older_rule_back():
     newer = Worker.objects.create(id=uuid4(), pid=1, concurrency=1, lease_seconds=30)
-    rules.declare(here, "default", {"pdf": rules.Declared(rules.Rule(1), [])}, [newer.id])
+    rules.declare(here, "default", {"pdf": rules.DeclaredLimit(rules.Rule(1), [])}, [newer.id])
     enqueue_many([render.bind()] * 2)
-    taker = LimitClaimer(Wanted("default"), 1)
+    taker = LimitClaimer(QueueSelection("default"), 1)
     assert len(taken(taker=taker)) == 1
     Worker.objects.update(heartbeat_at=ago(600))
     taker.keep_rules(30)
@@ -400,7 +400,7 @@ def test_any_argument_value_can_be_a_key():
     limits.set(sync.module_path, 99)
     enqueue_many(map(sync.bind, values * 2))
     assert arguments(taken()) == [[value] for value in values]
-    assert all(keys.value_of(keys.value_of(value)) == keys.value_of(value) for value in values)
+    assert all(keys.format_key_value(keys.format_key_value(value)) == keys.format_key_value(value) for value in values)
     assert pickle.loads(pickle.dumps(mail)).limits == mail.limits
 
 

@@ -105,7 +105,7 @@ def test_a_failing_part_is_omitted_and_flagged(db, monkeypatch, caplog):
 
 @pytest.fixture
 def look(db):
-    return QueueFamilies(health.backends)
+    return QueueFamilies(health.get_valid_backends)
 
 
 def test_queues_tasks_and_workers(look):
@@ -179,7 +179,7 @@ def test_a_snapshot_that_may_be_hidden_is_missing_and_not_0(look, a_role_that_se
     assert told(look)["dhara_oldest_snapshot_seconds", "default"] < 1
     other_session.ensure_connection()
     with a_role_that_sees_only_itself():
-        [*rows] = sql.on("default")(queue._TABLES, {})
+        [*rows] = sql.on("default")(queue._TABLE_METRICS_SQL, {})
         assert "dhara_table_bytes" in {name for name, *_ in rows}
         assert "dhara_oldest_snapshot_seconds" not in {name for name, *_ in rows}
 
@@ -216,7 +216,7 @@ def a_silent_database(db, settings):
 def test_an_unresponsive_database_costs_one_timeout_and_the_others_are_reported(a_silent_database):
     a_task()
     since = monotonic()
-    found = told(QueueFamilies(health.backends))
+    found = told(QueueFamilies(health.get_valid_backends))
     assert monotonic() - since < 5, "four parts of 3 s each are 12"
     assert found["dhara_tasks", "default", "ready"] == 1
     failed = {key[1:]: value for key, value in found.items() if key[0] == "dhara_look_failed"}
@@ -239,7 +239,7 @@ def test_the_database_is_read_at_most_every_five_seconds(db, django_assert_num_q
             return self.now
 
     clock = Clock()
-    look = QueueFamilies(health.backends, clock)
+    look = QueueFamilies(health.get_valid_backends, clock)
     list(look.collect())
     with django_assert_num_queries(0):
         clock.now = 4.9
@@ -258,7 +258,7 @@ def test_a_scrape_runs_a_bounded_number_of_statements(look):
     few, counter.statements = counter.statements, 0
     for number in range(50):
         a_task(queue=f"more {number}")
-    again = QueueFamilies(health.backends)
+    again = QueueFamilies(health.get_valid_backends)
     with connection.execute_wrapper(counter):
         list(again.collect())
     assert counter.statements == few < 60
@@ -277,14 +277,14 @@ def test_queues_beyond_the_series_limit_are_merged(db, monkeypatch):
     monkeypatch.setattr(counters, "most_series", 2)
     for number in range(5):
         a_task(queue=f"tenant {number}")
-    found = told(QueueFamilies(health.backends))
+    found = told(QueueFamilies(health.get_valid_backends))
     assert found["dhara_queue_tasks", "default", counters.OTHER, "ready"] == 3
     assert sum(value for key, value in found.items() if key[0] == "dhara_queue_tasks" and key[-1] == "ready") == 5
 
 
 def test_no_statement_reads_the_table_from_end_to_end(db):
     """The statement for table metrics reads only the system catalogs."""
-    assert "FROM dhara_task" not in queue._TABLES
+    assert "FROM dhara_task" not in queue._TABLE_METRICS_SQL
 
 
 # ------------------------------------------------------------------------------------------------------------- counting

@@ -23,8 +23,8 @@ def report(*args, **kwargs): ...
 
 @pytest.fixture(autouse=True)
 def app(db, own_registry, monkeypatch):
-    for field in _state.Declared.__slots__:
-        monkeypatch.setattr(_state.declared, field, getattr(_state.Declared(), field))
+    for field in _state.Declarations.__slots__:
+        monkeypatch.setattr(_state.declared, field, getattr(_state.Declarations(), field))
     create(*[table for table in COLUMNS if "beat" in table])
     app = Celery("shop", broker="redis://")
     app.task(name="shop.report")(report)

@@ -11,7 +11,7 @@ from django.core import signing
 
 from django_dhara import cron, schedules
 from django_dhara.models import Schedule, Task
-from django_dhara.schedules.define import recurrence_of
+from django_dhara.schedules.define import load_recurrence
 from tests.moving.tables import ORMQ, SCHEDULES, add, column, create, dhara_import, mail, sql
 
 FIRST = datetime(2090, 1, 31, 2, 15, tzinfo=UTC)
@@ -154,7 +154,7 @@ def days_of(recurrence):
 def test_a_step_with_an_open_end_stops_on_saturday():
     add(SCHEDULES, schedule_type="C", cron="0 3 * * 1/2")
     apply()
-    assert {day.isoweekday() for day in days_of(recurrence_of(Schedule.objects.get()))} == {1, 3, 5}
+    assert {day.isoweekday() for day in days_of(load_recurrence(Schedule.objects.get()))} == {1, 3, 5}
 
 
 @pytest.mark.peers
@@ -172,7 +172,7 @@ def test_a_cron_line_has_the_slots_that_croniter_gives_it(settings, line):
     add(SCHEDULES, schedule_type="C", cron=line)
     assert "could not be compared" not in apply()
     theirs = list(islice(croniter(line, FIRST).all_next(datetime), 40))
-    assert list(islice(recurrence_of(Schedule.objects.get()).upcoming(FIRST), 40)) == theirs
+    assert list(islice(load_recurrence(Schedule.objects.get()).upcoming(FIRST), 40)) == theirs
 
 
 def test_a_cron_line_stays_if_no_translation_has_the_same_slots(monkeypatch):

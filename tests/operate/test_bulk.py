@@ -46,7 +46,7 @@ def test_a_search_may_exceed_the_length_limit_once_its_times_are_resolved(db):
     asked = parse("state:dead after:2h -queue:" + "y" * 1970)
     change = bulk.create("default", "revive", asked)
     assert len(change.search) > 2000
-    assert bulk.left("default", change).number == 1
+    assert bulk.count_remaining("default", change).number == 1
     assert finish(change)[0].counts == {"revived": 1}
 
 
@@ -72,13 +72,13 @@ def test_all_that_match_are_changed_once_in_batches(db, monkeypatch, gather, win
     monkeypatch.setattr(results, "WINDOWS", (window,))
     dead, others = many(30), [*many(5, queue="other"), *many(3, State.COMPLETED)]
     change = bulk.create("default", "revive", parse("state:dead queue:default"))
-    assert bulk.left("default", change).number == min(30, 30 if gather else window)
+    assert bulk.count_remaining("default", change).number == min(30, 30 if gather else window)
     change, steps = finish(change)
     assert (change.counts, change.looked_at) == ({"revived": 30}, 30)
     assert steps >= 30 / 7
     assert {fresh(task).state for task in dead} == {State.PENDING}
     assert State.PENDING not in {fresh(task).state for task in others}
-    assert bulk.left("default", change).number == 0
+    assert bulk.count_remaining("default", change).number == 0
 
 
 @pytest.mark.fast
@@ -135,7 +135,7 @@ def test_a_stopped_bulk_change_makes_no_further_step(db):
     before = everything()
     change = bulk.step("default", change.pk)
     assert (change.counts, everything()) == ({"revived": 4}, before)
-    assert bulk.left("default", change).number == 0
+    assert bulk.count_remaining("default", change).number == 0
     with pytest.raises(BulkChange.DoesNotExist):
         bulk.step("default", uuid4())
 

@@ -64,18 +64,18 @@ def test_dead_workers_and_unanswered_commands_are_pruned_after_a_day(execute):
 
 def test_a_worker_is_asked_once_until_it_answers(db):
     worker, gone = a_worker(), a_worker(stopped_at=ago(1))
-    assert fleet.order("default", Command.Verb.DRAIN, [worker.pk, gone.pk, uuid4()]) == [worker]
-    assert fleet.order("default", Command.Verb.DRAIN, [worker.pk]) == []
-    assert fleet.order("default", Command.Verb.STACKS, [worker.pk]) == [worker]
+    assert fleet.send_command("default", Command.Verb.DRAIN, [worker.pk, gone.pk, uuid4()]) == [worker]
+    assert fleet.send_command("default", Command.Verb.DRAIN, [worker.pk]) == []
+    assert fleet.send_command("default", Command.Verb.STACKS, [worker.pk]) == [worker]
     Command.objects.filter(verb="DRAIN").update(answered_at=ago(0), answer="draining")
     Worker.objects.filter(pk=worker.pk).update(draining_at=ago(0))
-    assert fleet.order("default", Command.Verb.DRAIN, [worker.pk]) == []
+    assert fleet.send_command("default", Command.Verb.DRAIN, [worker.pk]) == []
     assert Command.objects.count() == 2
 
 
 def test_concurrent_requests_create_one_command(commits, callers):
     worker = a_worker()
-    both = [caller.start(fleet.order, "default", Command.Verb.DRAIN, [worker.pk]) for caller in callers(2)]
+    both = [caller.start(fleet.send_command, "default", Command.Verb.DRAIN, [worker.pk]) for caller in callers(2)]
     assert sorted(len(one.result(20)) for one in both) == [0, 1]
     assert Command.objects.count() == 1
 
@@ -182,4 +182,4 @@ def test_running_and_suspect_tasks_are_counted_by_queue(db):
         a_task(queue="mail", **columns)
     a_task(State.RUNNING, queue="images", backend="other")
     a_task(State.DEAD, queue="gone", lost=1)
-    assert fleet.held("default") == {("default", "mail"): (1, 2), ("other", "images"): (1, 0)}
+    assert fleet.count_active_tasks("default") == {("default", "mail"): (1, 2), ("other", "images"): (1, 0)}

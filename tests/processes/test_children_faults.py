@@ -122,10 +122,10 @@ def test_children_that_hang_on_startup_are_reported(crew, database, tmp_path):
     )
     worker = crew.start("--processes", "2", PYTHONPATH=f"{tmp_path}{os.pathsep}{PROJECT}")
     worker.says("in 0 of its 2 child processes", seconds=20)
-    wanted = health.Wanted(f"{database.value('SELECT name FROM dhara_worker')}")
-    until(lambda: not health.worker(on("default"), ["default"], wanted).is_good, 5)
+    wanted = health.WorkerFilter(f"{database.value('SELECT name FROM dhara_worker')}")
+    until(lambda: not health.check_worker(on("default"), ["default"], wanted).is_good, 5)
     go.touch()
-    until(lambda: health.worker(on("default"), ["default"], wanted).is_good, 30)
+    until(lambda: health.check_worker(on("default"), ["default"], wanted).is_good, 30)
     until(lambda: database.value("SELECT concurrency FROM dhara_worker") == 2)
 
 

@@ -7,7 +7,7 @@ import psycopg
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Busy
 from django_dhara.database.sql import on
-from django_dhara.lifecycle import ClaimView, Wanted
+from django_dhara.lifecycle import ClaimView, QueueSelection
 from django_dhara.models import Task
 from django_dhara.states import State
 from django_dhara.worker.claimed_runs import Demand
@@ -26,7 +26,7 @@ def claims_beside(task, error):
             raise error
         return on("default")(statement, parameters)
 
-    claiming = SafeClaimer(WORKER, Wanted("default"), task_backends["default"].settings)
+    claiming = SafeClaimer(WORKER, QueueSelection("default"), task_backends["default"].settings)
     demand, claims = Demand(10, 1, [], frozenset()), []
     for _ in range(5):
         with suppress(Busy):

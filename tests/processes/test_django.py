@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from django_dhara.compat import task_backends
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from tests.app.tasks import acount, count
 from tests.support.processes import Database, until
@@ -22,7 +22,7 @@ def test_a_worker_in_a_test_thread_closes_all_its_connections(database):  # J08
     for n in range(10):
         count.enqueue(f"plain {n}")
         acount.enqueue(f"async {n}")
-    worker = Worker(backend, backend.settings, Wanted("default"))
+    worker = Worker(backend, backend.settings, QueueSelection("default"))
     thread = Thread(target=worker.run)
     thread.start()
     until(lambda: database.states() == {"COMPLETED"})

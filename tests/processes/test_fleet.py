@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_dhara import conf, pause, resume
 from django_dhara.database import sql
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import Status
@@ -79,7 +79,9 @@ def test_a_pause_that_is_rolled_back_blocks_no_task(crew, database):
 def test_an_idle_worker_that_seldom_polls_drains_as_soon_as_it_is_told(crew, database):
     worker, other = crew.start("--queues", "mail", DHARA_POLL_SECONDS=60), crew.start(DHARA_POLL_SECONDS=60)
     before = monotonic()
-    assert [asked.pid for asked in fleet.order("default", Command.Verb.DRAIN, [crew.id_of(worker)])] == [worker.pid]
+    assert [asked.pid for asked in fleet.send_command("default", Command.Verb.DRAIN, [crew.id_of(worker)])] == [
+        worker.pid
+    ]
     assert worker.ends(10) == 0
     assert monotonic() - before < 3
     assert Command.objects.get().answer == "draining"
@@ -95,10 +97,10 @@ def test_a_busy_worker_reports_its_stacks_and_its_draining_status(crew, database
     task = database.add("hold", "held", str(tmp_path / "go"))
     until(lambda: database.effects("held"))
     id_ = crew.id_of(worker)
-    fleet.order("default", Command.Verb.STACKS, [id_])
+    fleet.send_command("default", Command.Verb.STACKS, [id_])
     until(lambda: Command.objects.filter(answered_at__isnull=False).exists(), 5)
     assert any("in hold" in stack for stack in Command.objects.get().answer.values())
-    fleet.order("default", Command.Verb.DRAIN, [id_])
+    fleet.send_command("default", Command.Verb.DRAIN, [id_])
     until(lambda: fleet.workers("default").get().status == Status.DRAINING)
     (tmp_path / "go").touch()
     assert worker.ends(10) == 0
@@ -121,7 +123,7 @@ def test_a_killed_worker_is_late_then_lost_then_pruned(crew, database):
     until(lambda: fleet.workers("default").get().status == Status.LATE)
     database.rows("UPDATE dhara_worker SET heartbeat_at = heartbeat_at - interval '5 min'")
     assert fleet.workers("default").get().status == Status.LOST
-    assert fleet.order("default", Command.Verb.DRAIN, [crew.id_of(worker)]) == []
+    assert fleet.send_command("default", Command.Verb.DRAIN, [crew.id_of(worker)]) == []
     database.rows("UPDATE dhara_worker SET heartbeat_at = heartbeat_at - interval '1 day'")
     crew.start(DHARA_PRUNE_SECONDS=1)
     until(lambda: [row.status for row in fleet.workers("default")] == [Status.ALIVE])
@@ -136,7 +138,7 @@ def here(db):
     row = Worker.objects.create(
         backend="default", name="w", host="h", pid=1, version="0", concurrency=1, lease_seconds=2
     )
-    present = registration.Registration(row.pk, "w", conf.Options(lease_seconds=2.0), Wanted("default"))
+    present = registration.Registration(row.pk, "w", conf.Options(lease_seconds=2.0), QueueSelection("default"))
     said = []
 
     def execute(statement, parameters):

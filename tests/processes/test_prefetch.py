@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_dhara.worker.prefetch import KindShare, Prefetch
+from django_dhara.worker.prefetch import MixedClaimSizer, Prefetch
 from tests.support.processes import until
 
 _FILL = """
@@ -109,7 +109,7 @@ def test_the_size_of_the_last_arguments_limits_the_prefetch():
 
 @pytest.mark.fast
 def test_async_capacity_limits_a_claim_only_if_claims_contain_coroutines():
-    mix = KindShare()
+    mix = MixedClaimSizer()
     assert mix.fitting(500, 100) == 100
     mix.brought(0, 100)
     assert mix.fitting(500, 100) == 500

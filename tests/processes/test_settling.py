@@ -7,7 +7,7 @@ from django.db import connections
 
 from django_dhara.compat import task_backends
 from django_dhara.database.session import Disconnected
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from tests.app.tasks import _RETURNED, count
 from tests.support.processes import DJANGOS_LOGGER, for_as_long_as, until
@@ -254,7 +254,7 @@ def test_a_worker_that_starts_before_the_database_waits_for_it(server_crew, serv
 
 
 def test_the_reconnect_delay_stays_short_after_thousands_of_attempts(settings):  # B12
-    worker = Worker(task_backends["default"], task_backends["default"].settings, Wanted("default"))
+    worker = Worker(task_backends["default"], task_backends["default"].settings, QueueSelection("default"))
     worker._session.open = lambda: (_ for _ in ()).throw(Disconnected("away"))
     for _ in range(5000):
         worker._connector.due_at, asked = 0.0, time.monotonic()

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from django_dhara.compat import task_backends
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.worker import Worker
 from example_project.localdb.place import PROJECT
 from tests.support.processes import for_as_long_as, until
@@ -321,7 +321,7 @@ def test_a_burst_fails_where_a_task_stays_locked(database, monkeypatch, caplog):
     with psycopg.connect(**database.parameters) as other:
         other.execute("SELECT FROM dhara_task WHERE id = %s FOR UPDATE", [task])
         backend = task_backends["default"]
-        assert Worker(backend, backend.settings, Wanted("default"), burst=True).run() == 1
+        assert Worker(backend, backend.settings, QueueSelection("default"), burst=True).run() == 1
     assert f"{task} (tests.app.tasks.count)" in caplog.text
     assert database.states(task) == ["PENDING"]
 

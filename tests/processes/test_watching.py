@@ -95,7 +95,7 @@ def test_unusual_names_keep_the_columns_aligned(db, told):
     assert not re.search("[\x1b\u202e]", said)
     rows = said.split("\n\n")[2].splitlines()
     assert rows[0].startswith("QUEUE")
-    assert {overview_text.cells(row) for row in rows} == {overview_text.cells(rows[0])}
+    assert {overview_text.display_width(row) for row in rows} == {overview_text.display_width(rows[0])}
 
 
 def test_the_overview_fits_the_given_width_and_height(afternoon):
@@ -106,9 +106,9 @@ def test_the_overview_fits_the_given_width_and_height(afternoon):
     overview = stats.overview("default", None, stats.RANGES["5m"])
     for width in (30, 80, 200):
         for height in (*range(3, 40, 4), 24):
-            found = overview_text.lines(overview, "title", width=width, height=height)
+            found = overview_text.format_overview(overview, "title", width=width, height=height)
             assert len(found) <= height
-            assert all(overview_text.cells(line.text) <= width for line in found)
+            assert all(overview_text.display_width(line.text) <= width for line in found)
             heads = [line.text.split()[0] for line in found if line.kind == "head"]
             assert height < 20 or heads == ["QUEUE", "FUNCTION", "WORKER"]
 
@@ -217,14 +217,16 @@ def screen(commits, database):
 def test_top_fits_80_by_24_follows_the_queue_and_ends_with_q(screen):
     top = screen()
     top.shows("Queue email is behind", "QUEUE", "FUNCTION", "WORKER", "q quits")
-    assert all(len(frame) <= 24 and all(overview_text.cells(line) <= 80 for line in frame) for frame in top.frames)
+    assert all(
+        len(frame) <= 24 and all(overview_text.display_width(line) <= 80 for line in frame) for frame in top.frames
+    )
     a_task(function="brand.new", queue="brand new", run_at=ago(500))
     top.shows("brand new")
     top.types(b"r")
     top.shows("the last hour")
     top.resize(10, 50)
     until(lambda: len(top.frames[-2]) <= 10, 60)
-    assert all(overview_text.cells(line) <= 50 for line in top.frames[-2])
+    assert all(overview_text.display_width(line) <= 50 for line in top.frames[-2])
     top.types(b"q")
     assert top.ends() == 0
     assert top.is_as_before

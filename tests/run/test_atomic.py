@@ -10,7 +10,7 @@ from django_dhara import lifecycle
 from django_dhara.compat import InvalidTask, task_backends
 from django_dhara.database import sql
 from django_dhara.errors import Discard, Retry, Snooze
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Attempt, Task
 from django_dhara.states import State
 from django_dhara.tasks import task
@@ -61,7 +61,7 @@ def set_hook():
 
 def run_worker(**options):
     backend = task_backends["default"]
-    return Worker(backend, backend.settings, Wanted("default"), burst=True, **options).run()
+    return Worker(backend, backend.settings, QueueSelection("default"), burst=True, **options).run()
 
 
 def test_a_success_commits_its_writes_and_its_state_together():

@@ -49,7 +49,9 @@ class World:
 
     def set(self):
         when = every(minutes=self.minutes, missed="all")
-        define.define(self.execute, "default", [define.definition("one", "PROGRAM", when, add.bind(self.argument))])
+        define.define(
+            self.execute, "default", [define.build_definition("one", "PROGRAM", when, add.bind(self.argument))]
+        )
         self.id = Schedule.objects.get().id
 
     def wait(self):
@@ -59,7 +61,7 @@ class World:
         self.now -= self.random.random() * 30 * MINUTE
 
     def tick(self):
-        due = tick.due(self.execute, "default", self.now, limit=10)
+        due = tick.due_schedules(self.execute, "default", self.now, limit=10)
         tick.tick(self.execute, "default", backend_of(add).settings, self.now, due)
         if not self.is_paused:
             self.started |= self.due()

@@ -26,7 +26,7 @@ def run(at, *, until_none=True):
     """Start the slots that are due at `at`, as workers do. Returns the slots that got a task."""
     execute, options = sql.on("default"), backend_of(add).settings
     started = []
-    while due := tick.due(execute, "default", at, limit=1000):
+    while due := tick.due_schedules(execute, "default", at, limit=1000):
         started += tick.tick(execute, "default", options, at, due)
         if not until_none:
             break
@@ -54,7 +54,7 @@ def test_a_slot_starts_one_task(hourly):
 def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
     """The second worker acts on what it read before the first one wrote."""
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
-    read = tick.due(execute, "default", at, limit=10)
+    read = tick.due_schedules(execute, "default", at, limit=10)
     options = backend_of(add).settings
     assert len(tick.tick(execute, "default", options, at, read)) == 1
     assert tick.tick(execute, "default", options, at, read) == []
@@ -64,7 +64,7 @@ def test_two_workers_that_have_read_the_same_slot_start_one_task(hourly):
 def test_a_worker_that_writes_late_does_not_set_a_schedule_back(hourly):
     """The worker was frozen after it had read the schedule."""
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
-    read = tick.due(execute, "default", at, limit=10)
+    read = tick.due_schedules(execute, "default", at, limit=10)
     run(at)
     run(at + HOUR)
     assert tick.tick(execute, "default", backend_of(add).settings, at, read) == []
@@ -126,7 +126,7 @@ def test_changing_the_arguments_keeps_missed_slots_but_changing_the_times_does_n
 
 def test_a_worker_that_has_read_a_schedule_before_it_was_changed_starts_nothing(hourly):
     at, execute = hourly(add.bind(1)).next_slot, sql.on("default")
-    read = tick.due(execute, "default", at, limit=10)
+    read = tick.due_schedules(execute, "default", at, limit=10)
     hourly(add.bind(2))
     assert tick.tick(execute, "default", backend_of(add).settings, at, read) == []
     assert run(at) == [at]

@@ -51,7 +51,9 @@ def hourly(call, name="hourly", **options):
 
 def take(at, execute=here):
     """One tick of a worker."""
-    return tick.tick(execute, "default", backend_of(add).settings, at, tick.due(execute, "default", at, limit=100))
+    return tick.tick(
+        execute, "default", backend_of(add).settings, at, tick.due_schedules(execute, "default", at, limit=100)
+    )
 
 
 def make_due(seconds=1):
@@ -104,7 +106,7 @@ def test_a_schedule_that_may_not_start_does_not_use_up_the_key_of_another(db):
     Schedule.objects.update(last_task_id=add.enqueue(1).id)
     hourly(index.bind(7), "free")
     hourly(index.bind(7), "equal")
-    busy_first = sorted(tick.due(here, "default", at, limit=10), key=lambda schedule: schedule.id)
+    busy_first = sorted(tick.due_schedules(here, "default", at, limit=10), key=lambda schedule: schedule.id)
     assert len(tick.tick(here, "default", backend_of(add).settings, at, busy_first)) == 1
 
 
@@ -190,9 +192,9 @@ def test_a_schedule_that_cannot_start_is_reported_as_late(db, admin_client):
     now, _ = tick.next_due_time(here, "default")
     assert take(now) == []
     assert 9 * MINUTE < schedules.get("hourly").due_at - now < 11 * MINUTE
-    counts, [trouble] = statistics.schedules(here, "default"), statistics.troubled(here, "default")
+    counts, [trouble] = statistics.count_schedules(here, "default"), statistics.find_schedule_problems(here, "default")
     assert (counts.active, counts.late, round(counts.late_seconds / 60)) == (0, 1, 10)
-    assert (trouble.reason, statistics.cause(trouble, {"default"})) == ("late", "failed")
+    assert (trouble.reason, statistics.diagnose_late_schedule(trouble, {"default"})) == ("late", "failed")
     assert statistics.next_slots(here, "default") == []
     page = admin_client.get(reverse("admin:dhara_schedule_change", args=[schedule.pk]))
     assert b"A worker could not start it" in page.content
@@ -210,7 +212,7 @@ def test_a_schedule_that_could_not_start_is_tried_again_when_it_is_corrected(db)
 def test_the_previous_release_can_read_the_options_of_a_schedule_that_expires(db, admin_client):
     schedule = hourly(add.using(expires=5 * MINUTE, metadata={"a": 1}).bind(1))
     assert set(schedule.options) == {"metadata"}
-    assert define.options_of(schedule.options) == {"expires": 300.0, "metadata": {"a": 1}}
+    assert define.decode_task_options(schedule.options) == {"expires": 300.0, "metadata": {"a": 1}}
     page = admin_client.get(reverse("admin:dhara_schedule_change", args=[schedule.pk])).content.decode()
     assert ("Expires after" in page, "dhara.options" in page) == (True, False)
 
@@ -289,7 +291,7 @@ def test_no_slot_is_taken_while_the_former_row_is_locked(release, sessions):
     old_worker.begin()
     old_worker.execute("SELECT FROM dhara_schedule WHERE name = 'shop.old' FOR NO KEY UPDATE", None)
     now, _ = tick.next_due_time(here, "default")
-    assert renames.without_former(here, "default", tick.due(here, "default", now, limit=10)) == []
+    assert renames.exclude_renamed(here, "default", tick.due_schedules(here, "default", now, limit=10)) == []
     assert names() == ["shop.new", "shop.old"]
     old_worker.end()
 

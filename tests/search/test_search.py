@@ -192,7 +192,7 @@ def test_any_text_is_parsed_or_refused_with_a_reason(text):
 )
 def test_a_time_is_in_the_time_zone_of_django_unless_it_says_otherwise(text, expected):
     with timezone.override("Europe/Berlin"):
-        assert times.moment(text, NOW).astimezone(UTC).isoformat() == expected
+        assert times.parse_moment(text, NOW).astimezone(UTC).isoformat() == expected
 
 
 @pytest.mark.fast
@@ -350,7 +350,11 @@ def test_all_pages_together_equal_a_full_scan(everything_of_the_shop, asked, siz
                 cursors.append(cursor := page.older)
             assert set(seen) == expected
             assert len(seen) == len(expected)
-            key = (lambda id_: (names[id_], id_)) if sources.source(asked, "default", NOW_IN_SHOP).key != "id" else None
+            key = (
+                (lambda id_: (names[id_], id_))
+                if sources.choose_source(asked, "default", NOW_IN_SHOP).key != "id"
+                else None
+            )
             assert seen == sorted(seen, key=key, reverse=True)
             assert _backwards(asked, page, size) == seen
             assert _walked(asked, size) == sorted(expected, reverse=True)

@@ -50,7 +50,7 @@ def test_more_than_1000_live_workers_are_listed(db):
 def test_health_judges_each_worker_by_its_own_lease(db):
     workers(1, name="late", silent=40)
     workers(1, name="patient", silent=50, lease_seconds=600.0)
-    finding = health.worker(sql.on("default"), ["default"], health.Wanted())
+    finding = health.check_worker(sql.on("default"), ["default"], health.WorkerFilter())
     assert (finding.is_good, "patient" in finding.reason) == (True, True)
 
 
@@ -77,7 +77,7 @@ def test_dead_tasks_of_another_backend_do_not_crowd_out_ours(db):
         cursor.execute("""
             INSERT INTO dhara_task (id, backend, queue, function, payload, state, finished_at, lease)
             SELECT gen_random_uuid(), 'other', 'q', 'f', '{}', 'DEAD', now(), 1 FROM generate_series(1, 2100)""")
-    assert [each.function for each in stats.died("default", "default", 3600)] == ["ours"]
+    assert [each.function for each in stats.count_recently_dead("default", "default", 3600)] == ["ours"]
 
 
 def test_the_truncated_queue_list_keeps_paused_and_nonempty_queues(db, monkeypatch):
@@ -85,6 +85,6 @@ def test_the_truncated_queue_list_keeps_paused_and_nonempty_queues(db, monkeypat
     Queue.objects.bulk_create(Queue(backend="default", name=f"idle {each}", paused_at=None) for each in range(10))
     Queue.objects.create(backend="default", name="paused", paused_at=Now())
     a_task(queue="zeta")
-    found = [row.queue for row in queue_data.read("default").rows]
+    found = [row.queue for row in queue_data.load_queues("default").rows]
     assert {"paused", "zeta"} <= set(found)
     assert (len(found), found) == (5, sorted(found))

@@ -11,7 +11,7 @@ from django_dhara import enqueue_many, limits, pause, publish, revive, stats
 from django_dhara.admin.links import Links
 from django_dhara.compat import task_backends
 from django_dhara.flows.sweep import sweep_all
-from django_dhara.humanize import plain
+from django_dhara.humanize import strip_isolates
 from django_dhara.limits import rules
 from django_dhara.metrics.queue import Scrape
 from django_dhara.models import Event, LimitKey, Override, Task, Worker
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db
 
 def told():
     items = stats.overview("default", None, stats.RANGES["5m"]).attention
-    return {each.kind: plain(each.sentence) for each in items if each.kind != "dead"}
+    return {each.kind: strip_isolates(each.sentence) for each in items if each.kind != "dead"}
 
 
 def gauges():
@@ -44,7 +44,7 @@ def test_held_tasks_are_reported_with_their_first_blocking_cause():
     assert told() == {"held_unserved": "No worker serves queue default. 2 tasks are held."}
     worker_row()
     assert list(told()) == ["limit_unknown"]
-    rules.declare(here, "default", rules.in_code("default"), [Worker.objects.get().pk])
+    rules.declare(here, "default", rules.limits_in_code("default"), [Worker.objects.get().pk])
     assert told() == {}
     Task.objects.update(run_at=ago(4000))
     assert list(told()) == ["line_behind"]
@@ -93,7 +93,7 @@ def test_many_pauses_are_summed_up_and_each_reason_has_a_page(rf):
     for name in "abcdefg":
         Override.objects.create(backend="default", is_function=True, name=name, paused_at=ago(1))
     assert told() == {"limit_paused": "Tasks are held for 2 more reasons."}
-    assert all(Links(rf.get("/")).of(stats.Item(kind, "notice", "", None))[0] for kind in get_args(Reason))
+    assert all(Links(rf.get("/")).of(stats.AttentionItem(kind, "notice", "", None))[0] for kind in get_args(Reason))
 
 
 def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):

@@ -7,10 +7,10 @@ from django.db import connection
 
 from django_dhara import publish, stats
 from django_dhara.database import sql
-from django_dhara.humanize import plain
+from django_dhara.humanize import strip_isolates
 from django_dhara.management import overview_text
 from django_dhara.models import Event, Schedule, Slot
-from django_dhara.stats.schedules import agenda
+from django_dhara.stats.schedules import read_schedule_overview
 from tests.support.rows import a_task, ago, ahead
 from tests.support.schedules import a_schedule, without_tables
 from tests.support.worker_rows import worker_row
@@ -26,7 +26,7 @@ def a_run(schedule, slot, state):
 def told():
     """Returns the overview's messages about schedules and topics, by kind."""
     items = stats.overview("default", "default", stats.RANGES["5m"]).attention
-    return {each.kind: plain(each.sentence) for each in items if each.kind.startswith(("schedule", "unheard"))}
+    return {each.kind: strip_isolates(each.sentence) for each in items if each.kind.startswith(("schedule", "unheard"))}
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def lines():
     found = stats.overview("default", "default", stats.RANGES["5m"])
     return [
         line.text
-        for line in overview_text.lines(found, "title", width=200)
+        for line in overview_text.format_overview(found, "title", width=200)
         if "Schedules" in line.text or "Schedule " in line.text
     ]
 
@@ -138,7 +138,7 @@ def test_ten_thousand_schedules_are_counted_in_one_table_scan(db):
             f"INSERT INTO dhara_schedule (name, last_task_id, {columns})"
             f" SELECT 'copy ' || n, gen_random_uuid(), {columns} FROM dhara_schedule, generate_series(1, 10000) AS n"
         )
-    assert agenda("default", None).schedules.active == 10_001
+    assert read_schedule_overview("default", None).schedules.active == 10_001
     assert touched(stats.schedules._SCHEDULES) < 1000
     assert touched(stats.schedules._SCHEDULE_PROBLEMS) < 50_000  # looks up each schedule's last task
 
@@ -150,5 +150,5 @@ def test_topics_are_found_without_reading_their_events(db):
             " 'default', 'topic ' || n % 20, now() - n * interval '1 ms', now(), '{}' FROM generate_series(1, 20000) n"
         )
         cursor.execute("ANALYZE dhara_event")
-    assert len(stats.schedules.published(sql.on("default"), "default")) == 20
+    assert len(stats.schedules.read_topic_activity(sql.on("default"), "default")) == 20
     assert touched(stats.schedules._PUBLISHED) < 300

@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_dhara import stats
 from django_dhara.database import sql
-from django_dhara.humanize import plain
+from django_dhara.humanize import strip_isolates
 from django_dhara.models import Command, Minute, Quarter, Queue, Task, Worker
 from django_dhara.stats import COUNTED, Event, Recorder, aggregates, bucket, percentile, rollup, upper_bound
 from django_dhara.stats import current as present
@@ -450,7 +450,7 @@ def test_attention_items_are_ordered_by_urgency(db):
         ("behind", "harm"), ("paused", "warning"), ("failing", "warning"), ("dead", "warning"), ("late", "warning"),
         ("suspects", "notice"), ("retries", "notice"),
     ]  # fmt: skip
-    said = " ".join(plain(item.sentence) for item in found.attention)
+    said = " ".join(strip_isolates(item.sentence) for item in found.attention)
     assert "Queue email is behind: 60 ready, the oldest for 3 min; the wait is growing." in said
     assert "Queue reports is paused, and 14 tasks are waiting." in said
     assert "12 tasks died in the last hour and are still dead: shop.orders.tasks.charge_card 12." in said
@@ -468,7 +468,7 @@ def test_workers_of_one_name_are_told_apart(db):
         a_worker(name="smooth", pid=pid, heartbeat_at=ago(40 + pid))
     a_worker(name="other", heartbeat_at=ago(40))
     [late] = [one for one in stats.overview("default", None, stats.RANGES["1h"]).attention if one.kind == "late"]
-    assert plain(late.sentence).endswith(": other, smooth (h:1), smooth (h:2) and others."), late.sentence
+    assert strip_isolates(late.sentence).endswith(": other, smooth (h:1), smooth (h:2) and others."), late.sentence
 
 
 @pytest.mark.parametrize(
@@ -518,14 +518,14 @@ def test_five_items_of_a_kind_are_named_and_the_rest_counted(db):
 def test_an_old_snapshot_is_reported_with_its_session(commits, sessions, monkeypatch):
     [session] = sessions(1)
     monkeypatch.setattr("django_dhara.stats.current._HOLDERS", present._HOLDERS.replace("'300 seconds'", "'0 seconds'"))
-    assert stats.holders("default") == []
+    assert stats.find_snapshot_holders("default") == []
     session.connection.execute("SET application_name = 'a report'")
     session.connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
     session.connection.execute("SELECT count(*) FROM dhara_task")
-    [holder] = stats.holders("default")
+    [holder] = stats.find_snapshot_holders("default")
     assert holder[:4] == ("session", "a report", holder.user, session.pid)
     [item] = stats.overview("default", None, stats.RANGES["5m"]).attention
-    assert plain(item.sentence).startswith("Session a report of")
+    assert strip_isolates(item.sentence).startswith("Session a report of")
     session.connection.execute("ROLLBACK")
 
 
@@ -556,7 +556,7 @@ def test_a_dst_change_loses_no_point_without_use_tz(settings):
 
 def told_of_failures(range_):
     return [
-        (item.level, plain(item.sentence))
+        (item.level, strip_isolates(item.sentence))
         for item in stats.overview("default", None, range_).attention
         if item.kind == "failing"
     ]

@@ -22,7 +22,7 @@ def states(*results):
 
 
 def claim(limit=100):
-    wanted = lifecycle.Wanted("default")
+    wanted = lifecycle.QueueSelection("default")
     return lifecycle.claim(here, "default", wanted, WORKER, limit=limit, suspects=1, lease_seconds=60).claims
 
 

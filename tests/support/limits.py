@@ -2,7 +2,7 @@
 
 from django_dhara import lifecycle
 from django_dhara.database import sql
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings
 from django_dhara.limits.claimer import LimitClaimer
 from tests.support.rows import WORKER
@@ -13,7 +13,7 @@ TERMS = ClaimSettings(WORKER, 60)
 
 def taken(most=100, *, execute=here, left_out=(), taker=None, terms=TERMS):
     """Claim what a worker with capacity for `most` tasks would claim now."""
-    taker, claims = taker or LimitClaimer(Wanted("default"), 1), []
+    taker, claims = taker or LimitClaimer(QueueSelection("default"), 1), []
     taker.look(execute)
     while len(claims) < most and taker.next_lane(left_out):
         claims += taker.take(execute, terms, most - len(claims), left_out)

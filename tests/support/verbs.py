@@ -11,7 +11,7 @@ from itertools import product
 from django_dhara import lifecycle
 from django_dhara.enqueue import general as enqueue_module
 from django_dhara.flows import release
-from django_dhara.lifecycle import Report, Wanted, claim_one
+from django_dhara.lifecycle import QueueSelection, Report, claim_one
 from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
 from django_dhara.limits import claim as take
@@ -24,7 +24,7 @@ from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES
 
 def claim(execute, task, worker=OTHER_WORKER, **named):
     options = {"limit": 1, "suspects": 1, "lease_seconds": 60.0, **named}
-    return lifecycle.claim(execute, "default", Wanted(task.backend), worker, **options).claims
+    return lifecycle.claim(execute, "default", QueueSelection(task.backend), worker, **options).claims
 
 
 def settle(verb, execute, task):
@@ -41,7 +41,7 @@ def renew(execute, task):
 
 
 def report(execute, task):
-    return lifecycle.report(execute, [Report(task.id, task.lease, '{"done": 7}', '"here"')])
+    return lifecycle.store_reports(execute, [Report(task.id, task.lease, '{"done": 7}', '"here"')])
 
 
 def prune(execute, task):
@@ -99,7 +99,7 @@ VERBS = {
 
 
 def _take(execute, task):
-    taker = LimitClaimer(Wanted(task.backend), 1)
+    taker = LimitClaimer(QueueSelection(task.backend), 1)
     taker.look(execute)
     return taker.take(execute, claim_one.ClaimSettings(OTHER_WORKER, 60), 1)
 

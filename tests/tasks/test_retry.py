@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from django_dhara.retry import (
-    LAST_RESORT,
+    FALLBACK_DELAY,
     MAX_DELAY,
     NEVER,
     by_exception,
@@ -218,10 +218,10 @@ def test_the_default_policy_may_say_never():
 
 def test_the_last_resort_delay_is_used_if_both_policies_fail():
     first = ValueError("first")
-    assert delay_from(raising(first), ValueError(), after(1), default=raising(OSError())) == (LAST_RESORT, first)
+    assert delay_from(raising(first), ValueError(), after(1), default=raising(OSError())) == (FALLBACK_DELAY, first)
 
 
 def test_a_result_without_an_attempt_count_is_still_retried():
     delay, problem = delay_from(exponential(), ValueError(), object(), default=exponential())
-    assert delay == LAST_RESORT
+    assert delay == FALLBACK_DELAY
     assert isinstance(problem, AttributeError)

@@ -39,9 +39,9 @@ class Clock:
 def _nothing_was_said_before(monkeypatch):
     for module, name in ((log_receivers, "_failures"), (log_receivers, "_deaths")):
         monkeypatch.setattr(module, name, LogThrottle(60, 60))
-    signals.sums_up.set()
+    signals.summaries_enabled.set()
     yield
-    signals.sums_up.clear()
+    signals.summaries_enabled.clear()
 
 
 def fail(function="shop.tasks.mail", **error):
@@ -56,7 +56,7 @@ def fail(function="shop.tasks.mail", **error):
             queue_name = "default"
 
     named = {"class_path": "builtins.OSError", "message": "no route", "traceback": "", "fingerprint": "f1", **error}
-    signals.announce(signals.attempt_failed, DharaBackend, task_result=Told, error=Error(**named), delay=1.0)
+    signals.send_signal(signals.attempt_failed, DharaBackend, task_result=Told, error=Error(**named), delay=1.0)
 
 
 def written(formatter, record):
@@ -203,7 +203,7 @@ def test_a_thousand_failures_of_one_kind_are_two_lines(caplog):
         fail(message=f"order {number}")
     fail(fingerprint="f2")
     assert [record.dhara_event for record in caplog.records] == ["run.failed"] * 2
-    signals.announce(signals.summed_up, DharaBackend, worker="w", settled=1001, failed=1001)
+    signals.send_signal(signals.summed_up, DharaBackend, worker="w", settled=1001, failed=1001)
     [record] = caplog.records[2:]
     assert (record.dhara_event, record.dhara_count, record.dhara_fingerprint) == ("run.failed.repeated", 999, "f1")
 
@@ -212,7 +212,7 @@ def test_the_first_failure_after_a_summary_is_logged_in_full(caplog):
     caplog.set_level(logging.INFO, "django_dhara")
     for _ in range(2):
         fail()
-        signals.announce(signals.summed_up, DharaBackend, worker="w", settled=1, failed=1)
+        signals.send_signal(signals.summed_up, DharaBackend, worker="w", settled=1, failed=1)
     assert [record.dhara_event for record in caplog.records] == ["run.failed"] * 2
 
 
@@ -233,7 +233,7 @@ def test_each_dead_task_is_an_error_and_the_traceback_comes_once(db, caplog, set
 
 def test_every_failure_is_logged_outside_a_worker(db, caplog):
     caplog.set_level(logging.INFO, "django_dhara")
-    signals.sums_up.clear()
+    signals.summaries_enabled.clear()
     for _ in range(2):
         tasks.fail.using(max_attempts=1).enqueue()
     run_all()

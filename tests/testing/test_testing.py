@@ -35,7 +35,7 @@ from django_dhara.compat import (
     task_started,
 )
 from django_dhara.errors import ArgumentsError, DharaError, IdempotencyConflict, PayloadError
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.models import Task as Row
 from django_dhara.states import State
 from django_dhara.testing import (
@@ -85,7 +85,7 @@ def heard_by(receiver, *signals):
 
 def burst():
     backend = task_backends["default"]
-    return Worker(backend, backend.settings, Wanted("default"), burst=True).run()
+    return Worker(backend, backend.settings, QueueSelection("default"), burst=True).run()
 
 
 # ------------------------------------------------------------------------------------------------------- the functions
@@ -1072,13 +1072,13 @@ def test_a_report_says_nothing_of_tasks_that_failed_in_another_test(transactiona
 def test_identical_failures_are_reported_once_and_the_report_is_truncated(dhara_inline, monkeypatch):
     monkeypatch.setattr(causes, "_causes", Counter())
     for number in range(3):
-        causes.keep("shop.tasks.send", "ValueError")
-        causes.keep(f"shop.tasks.send_{number}", "ValueError")
+        causes.record_failure("shop.tasks.send", "ValueError")
+        causes.record_failure(f"shop.tasks.send_{number}", "ValueError")
     assert causes.format_failures().startswith(
         "shop.tasks.send failed 3 times:\nValueError\n\nshop.tasks.send_0 failed:\nVal"
     )
     for number in range(100):
-        causes.keep("shop.tasks.send", f"ValueError: {number}")
+        causes.record_failure("shop.tasks.send", f"ValueError: {number}")
     assert causes.format_failures().endswith("\n\n... and 99 more")
 
 

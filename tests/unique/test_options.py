@@ -12,7 +12,7 @@ from django_dhara.errors import Discard, IsolationError
 from django_dhara.models import Task, UniqueKey, UniqueStart
 from django_dhara.operate.tasks import change
 from django_dhara.states import REPLACED
-from django_dhara.tasks.calls import id_of
+from django_dhara.tasks.calls import to_task_id
 from django_dhara.testing import run_all, run_one
 from django_dhara.worker import maintenance
 from tests.app.tasks import add
@@ -117,10 +117,10 @@ def test_a_revived_task_stays_replaced_after_the_newer_one_was_pruned_but_a_copy
     run_one()
     newer = export.enqueue(7, version=2)
     run_one()
-    change("delete", [id_of(newer)], database="default")
+    change("delete", [to_task_id(newer)], database="default")
     revive(first)
     assert run_one().reason == REPLACED
-    change("copy", [id_of(first)], database="default")
+    change("copy", [to_task_id(first)], database="default")
     run_one()
     assert WRITTEN[1:] == [2, 1]
 
@@ -129,7 +129,7 @@ def test_a_copy_does_not_cancel_a_newer_call(db):
     first = export.enqueue(7, version=1, failure="discard")
     run_one()
     export.using(run_after=HOUR).enqueue(7, version=2)
-    change("copy", [id_of(first)], database="default")
+    change("copy", [to_task_id(first)], database="default")
     run_all(include_scheduled=True)
     assert WRITTEN[1:] == [1, 2]
 
@@ -161,7 +161,7 @@ def take_the_key(upstream):
 
 
 def delete_the_upstream(upstream):
-    change("delete", [id_of(upstream)], database="default")
+    change("delete", [to_task_id(upstream)], database="default")
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from django_dhara.management.migrate_lock import LOCK
+from django_dhara.management.migrate_lock import LOCK_KEY
 from tests.support.processes import Proxy, for_as_long_as, until
 from tests.upgrades.garden import Garden
 
@@ -19,7 +19,7 @@ GATE = 4_711
 HOLD = f"SELECT pg_advisory_xact_lock({GATE})"
 LOCKS = f"""
 SELECT session.pid, session.query FROM pg_locks JOIN pg_stat_activity AS session USING (pid)
-WHERE locktype = 'advisory' AND granted AND classid = {LOCK >> 32} AND objid = {LOCK & 0xFFFFFFFF}
+WHERE locktype = 'advisory' AND granted AND classid = {LOCK_KEY >> 32} AND objid = {LOCK_KEY & 0xFFFFFFFF}
   AND datname = current_database()
 """
 AT_WORK = "Another dhara_migrate is running (session "

@@ -8,7 +8,7 @@ from django.db import connections, transaction
 from django_dhara import enqueue_many
 from django_dhara.compat import task_backends
 from django_dhara.database import notify, sql
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.lifecycle.claim_one import ClaimSettings, claim_one
 from django_dhara.models import Queue
 from django_dhara.states import State
@@ -20,10 +20,10 @@ from tests.support.rows import MAX_LOST, WORKER, a_task, ago, ahead, fresh
 pytestmark = pytest.mark.fast
 here = sql.on("default")
 TERMS = ClaimSettings(WORKER, 60.0, 0, MAX_LOST)
-ALL, PLAIN = Wanted("default"), frozenset({"plain"})
+ALL, PLAIN = QueueSelection("default"), frozenset({"plain"})
 
 
-@pytest.mark.parametrize("wanted", [ALL, Wanted("default", ("mail", "default"))])
+@pytest.mark.parametrize("wanted", [ALL, QueueSelection("default", ("mail", "default"))])
 def test_claim_by_id_takes_only_that_task_and_only_once(db, wanted):
     other, task = a_task(), a_task(max_attempts=1, expires_at=ago(1))
     [claim] = claim_one(here, task.id, wanted, TERMS)
@@ -47,7 +47,7 @@ def test_claim_by_id_takes_only_that_task_and_only_once(db, wanted):
 )
 def test_claim_by_id_skips_ineligible_tasks(db, columns):
     Queue.objects.create(backend="default", name="paused", paused_at=ago(1))
-    wanted = Wanted("default", ("default", "paused", "excluded"), ("excluded",))
+    wanted = QueueSelection("default", ("default", "paused", "excluded"), ("excluded",))
     assert claim_one(here, a_task(**columns).id, wanted, TERMS, unknown=["not.here"]) == []
 
 

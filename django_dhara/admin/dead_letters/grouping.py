@@ -27,16 +27,16 @@ from django_dhara.models import Attempt, Task, TaskQuerySet
 from django_dhara.states import State
 
 #: The maximum number of dead tasks to count, groups to list, and functions to read when there are too many tasks.
-MAX_COUNTED, GROUPS, FUNCTIONS = 200_000, 100, 200
+MAX_COUNTED, MAX_GROUPS, MAX_FUNCTIONS = 200_000, 100, 200
 #: The number of hours in a group's chart, and the number of tasks on each page of a group.
 HOURS, TASKS = 24, 50
 #: How many characters at the end of a traceback are searched for the innermost frame of the project.
-FRAMES = 6000
+TRACEBACK_TAIL_LENGTH = 6000
 #: Seconds after which a query is canceled.
 TIMEOUT_SECONDS = 3.0
 
 # The subquery is ordered like the index, so PostgreSQL neither sorts nor reads the table.
-_ALL = """
+_GROUP_ALL = """
 SELECT backend, function, error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first,
        max(finished_at) AS last, 0 AS functions
 FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM dhara_task WHERE state = 'DEAD'
@@ -44,7 +44,7 @@ FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM
 GROUP BY 1, 2, 3, 4
 """
 # A skip scan finds the functions. It reads one index entry for each. The ORM does not support WITH RECURSIVE.
-_OF_EACH = """
+_GROUP_PER_FUNCTION = """
 SELECT few.backend, few.function, error_class, error_fingerprint, number, first, last, (SELECT count(*) FROM few)
 FROM few CROSS JOIN LATERAL (
     SELECT error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first, max(finished_at) AS last
@@ -54,7 +54,7 @@ FROM few CROSS JOIN LATERAL (
           LIMIT (SELECT %(most)s / greatest(count(*), 1) FROM few)) AS dead
     GROUP BY 1, 2) AS one
 """
-_FEW = """
+_FUNCTIONS_CTE = """
 WITH RECURSIVE known AS (
     (SELECT backend, function FROM dhara_task WHERE state = 'DEAD' ORDER BY backend, function LIMIT 1)
     UNION ALL
@@ -129,17 +129,17 @@ def letters(alias: str, *, function: str | None = None, order: str = "last") -> 
         function: only groups of this function.
         order: one of `ORDERS`.
     """
-    with databases.time_limit(alias, TIMEOUT_SECONDS), _by_index(alias):
-        found = _read(alias, function, order, of_each=function is not None)
+    with databases.time_limit(alias, TIMEOUT_SECONDS), _force_index_scan(alias):
+        found = _query_groups(alias, function, order, of_each=function is not None)
         if not found.is_cut and found.tasks > MAX_COUNTED:
-            found = _read(alias, function, order, of_each=True)
+            found = _query_groups(alias, function, order, of_each=True)
             found.is_cut = True
         _add_samples(alias, found.groups)
     return found
 
 
 @contextmanager
-def _by_index(alias: str) -> Iterator[None]:
+def _force_index_scan(alias: str) -> Iterator[None]:
     """Make PostgreSQL use the index. Otherwise it may read the table, if its statistics are old or vacuum has not run.
 
     The settings apply to the current transaction, so they also work behind a pooler.
@@ -151,16 +151,16 @@ def _by_index(alias: str) -> Iterator[None]:
         cursor.execute(switches, ["on"])
 
 
-def _read(alias: str, function: str | None, order: str, *, of_each: bool) -> DeadLetterGroups:
-    values = {"most": MAX_COUNTED, "function": function, "functions": FUNCTIONS, "groups": GROUPS}
-    few, groups = (_FEW, _OF_EACH) if of_each else ("", _ALL)
+def _query_groups(alias: str, function: str | None, order: str, *, of_each: bool) -> DeadLetterGroups:
+    values = {"most": MAX_COUNTED, "function": function, "functions": MAX_FUNCTIONS, "groups": MAX_GROUPS}
+    few, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION) if of_each else ("", _GROUP_ALL)
     with connections[alias].cursor() as cursor:
         cursor.execute(_GROUPS.format(few=few, groups=groups, order=ORDERS[order]), values)
         rows = cursor.fetchall()
     found = DeadLetterGroups([Group(*row[:7]) for row in rows])
     for *_, now, number, tasks, functions in rows[:1]:
         found.now, found.number, found.tasks = now, number, tasks
-        found.is_cut = functions == FUNCTIONS or (of_each and tasks >= MAX_COUNTED)
+        found.is_cut = functions == MAX_FUNCTIONS or (of_each and tasks >= MAX_COUNTED)
     return found
 
 
@@ -193,10 +193,10 @@ CROSS JOIN LATERAL (
 
 
 def _add_samples(alias: str, groups: Iterable[Group]) -> None:
-    def shape(group: Group) -> tuple[bool, bool]:
+    def null_pattern(group: Group) -> tuple[bool, bool]:
         return group.error_class is None, group.place is None
 
-    for (no_class, no_place), alike in groupby(sorted(groups, key=shape), key=shape):
+    for (no_class, no_place), alike in groupby(sorted(groups, key=null_pattern), key=null_pattern):
         statement = _SAMPLES.format(
             class_="IS NULL" if no_class else "= wanted.class",
             place_="IS NULL" if no_place else "= wanted.place",
@@ -204,25 +204,25 @@ def _add_samples(alias: str, groups: Iterable[Group]) -> None:
             if no_place
             else f"(error_fingerprint, finished_at) > (wanted.place, {_SINCE})",
         )
-        _add_samples_to(alias, statement, list(alike))
+        _fetch_samples(alias, statement, list(alike))
 
 
-def _add_samples_to(alias: str, statement: str, groups: list[Group]) -> None:
+def _fetch_samples(alias: str, statement: str, groups: list[Group]) -> None:
     backends, functions, classes, places = (list(names) for names in zip(*(group.key for group in groups), strict=True))
     values = {"backend": backends, "function": functions, "class": classes, "place": places}
     with connections[alias].cursor() as cursor:
-        cursor.execute(statement, {**values, "frames": FRAMES, "hours": HOURS})
+        cursor.execute(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": HOURS})
         for number, id_, message, trace, hours in cursor.fetchall():
             group, by_hour = groups[number - 1], json.loads(hours)
             group.hours = [by_hour.get(str(hour), 0) for hour in range(HOURS)]
             group.task, group.message = id_, first_line(message or "")
-            group.frame = tracebacks.own_frame(trace or "", group.function)
+            group.frame = tracebacks.error_location(trace or "", group.function)
 
 
 # One group
 
 
-def members(alias: str, key: Key) -> TaskQuerySet:
+def tasks_in_group(alias: str, key: Key) -> TaskQuerySet:
     """The dead tasks of a group."""
     backend, function, error_class, place = key
     tasks = Task.objects.using(alias).filter(state=State.DEAD, backend=backend, function=function)
@@ -231,7 +231,7 @@ def members(alias: str, key: Key) -> TaskQuerySet:
     return tasks.filter(by_class, by_place)
 
 
-def count(tasks: TaskQuerySet) -> int:
+def capped_count(tasks: TaskQuerySet) -> int:
     """The number of tasks, or `MAX_COUNTED` + 1 if there are more."""
     return tasks.order_by("-finished_at").values("finished_at")[: MAX_COUNTED + 1].count()
 
@@ -239,7 +239,7 @@ def count(tasks: TaskQuerySet) -> int:
 _UNTIL = "(error_fingerprint, finished_at) <= (%s, %s)"
 
 
-def newest(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
+def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
     """Return a page of tasks, newest first. It includes one extra task if there is a next page.
 
     Args:
@@ -267,7 +267,7 @@ class Sample:
     payload: task_data.Document | None = None
 
 
-def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
+def load_sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     """Return the most recently finished of these tasks, with its last error and its arguments."""
     first = tasks.order_by("-finished_at").values_list("pk", flat=True).first()
     task = task_data.with_documents(Task.objects.using(alias)).filter(pk=first).first() if first else None
@@ -276,11 +276,13 @@ def sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     attempts = Attempt.objects.using(alias).filter(task_id=task.pk).defer("traceback", "message")
     attempt: Any = (
         attempts.annotate(
-            told=Left("message", 2000), trace=Right("traceback", task_data.TRACEBACK), size=Length(F("traceback"))
+            told=Left("message", 2000),
+            trace=Right("traceback", task_data.MAX_TRACEBACK_LENGTH),
+            size=Length(F("traceback")),
         )
         .order_by("-id")
         .first()
     )
-    pieces = tracebacks.pieces(attempt.trace, task.function) if attempt else []
-    payload = next((each for each in task_data.documents(task) if each.name == "payload"), None)
+    pieces = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []
+    payload = next((each for each in task_data.build_documents(task) if each.name == "payload"), None)
     return Sample(task, attempt, pieces, payload)

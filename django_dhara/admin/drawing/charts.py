@@ -15,13 +15,13 @@ from typing import NamedTuple
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 
-from django_dhara.humanize import localize_decimal, short_time
+from django_dhara.humanize import format_short_time, localize_decimal
 
 #: The height of the plot, the width of a step, and the height of a line of text, in units of the SVG.
-HEIGHT, STEP, LETTER = 150, 10, 13
+HEIGHT, STEP, TEXT_HEIGHT = 150, 10, 13
 
 
-class Mark(NamedTuple):
+class AxisLabel(NamedTuple):
     """A label at a vertical position."""
 
     y: float
@@ -40,12 +40,12 @@ class Chart:
     summary: str
     width: int
     #: The horizontal grid lines and their labels.
-    marks: Sequence[Mark]
+    marks: Sequence[AxisLabel]
     drawn: SafeString
     #: Transparent columns whose tooltips show the values of each step.
     columns: SafeString
     #: The names of the lines, at their right ends.
-    ends: Sequence[Mark]
+    ends: Sequence[AxisLabel]
     #: The labels of the first, the middle and the last step.
     times: tuple[str, str, str]
     legend: Sequence[tuple[str, str]] = ()
@@ -66,12 +66,12 @@ class Bar(NamedTuple):
     is_open: bool = False
 
 
-def bars(values: Sequence[Bar], top: float) -> SafeString:
+def draw_bars(values: Sequence[Bar], top: float) -> SafeString:
     """Stacked bars; `top` is the value at the top of the chart."""
-    return format_html_join("", "{}", ((_bar(number, bar, HEIGHT / top),) for number, bar in enumerate(values)))
+    return format_html_join("", "{}", ((_draw_bar(number, bar, HEIGHT / top),) for number, bar in enumerate(values)))
 
 
-def _bar(number: int, bar: Bar, scale: float) -> SafeString:
+def _draw_bar(number: int, bar: Bar, scale: float) -> SafeString:
     lower, upper = bar.lower * scale, bar.upper * scale
     # Even a small number of failures is visible.
     upper = max(upper, 2.5) if bar.upper else 0.0
@@ -79,11 +79,17 @@ def _bar(number: int, bar: Bar, scale: float) -> SafeString:
     rectangle = '<rect class="dhara-bar dhara-{}{}" x="{}" y="{}" width="{}" height="{}"/>'
     parts = ((HEIGHT - lower, lower, "done"), (HEIGHT - lower - upper, upper, "failed"))
     return format_html_join(
-        "", rectangle, ((what, kind, x, _round(y), STEP - 2, _round(height)) for y, height, what in parts if height)
+        "",
+        rectangle,
+        (
+            (what, kind, x, _format_coordinate(y), STEP - 2, _format_coordinate(height))
+            for y, height, what in parts
+            if height
+        ),
     )
 
 
-def line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
+def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
     """Draw a line through the known values. An isolated value is drawn as a short dash."""
     runs: list[list[tuple[float, float]]] = [[]]
     for number, value in enumerate(values):
@@ -91,18 +97,20 @@ def line(kind: str, values: Sequence[float | None], place: Callable[[float], flo
             runs.append([])
         else:
             runs[-1].append((number * STEP + STEP / 2, place(value)))
-    path = "".join(map(_run, filter(None, runs)))
+    path = "".join(map(_segment_path, filter(None, runs)))
     return format_html('<path class="dhara-line dhara-{}" d="{}"/>', kind, path)
 
 
-def _run(points: Sequence[tuple[float, float]]) -> str:
+def _segment_path(points: Sequence[tuple[float, float]]) -> str:
     (x, y), *rest = points
     if not rest:
-        return f"M{_round(x - STEP / 2)} {_round(y)}h{STEP}"
-    return f"M{_round(x)} {_round(y)}" + "".join(f"L{_round(x)} {_round(y)}" for x, y in rest)
+        return f"M{_format_coordinate(x - STEP / 2)} {_format_coordinate(y)}h{STEP}"
+    return f"M{_format_coordinate(x)} {_format_coordinate(y)}" + "".join(
+        f"L{_format_coordinate(x)} {_format_coordinate(y)}" for x, y in rest
+    )
 
 
-def columns(texts: Iterable[str]) -> SafeString:
+def draw_tooltip_columns(texts: Iterable[str]) -> SafeString:
     """Draw a transparent rectangle for each step, with its values as the tooltip."""
     return format_html_join(
         "",
@@ -111,11 +119,11 @@ def columns(texts: Iterable[str]) -> SafeString:
     )
 
 
-def _round(number: float) -> str:
+def _format_coordinate(number: float) -> str:
     return f"{number:.1f}".removesuffix(".0")
 
 
-def ceiling(highest: float) -> float:
+def round_up_axis(highest: float) -> float:
     """Round up to 1, 2, 3, 4, 5, 6 or 8 times a power of ten."""
     if highest <= 0:
         return 1.0
@@ -143,20 +151,23 @@ class TimeScale:
         share = (math.log(max(seconds, self._ticks[0])) - low) / (high - low)
         return HEIGHT * (1 - min(share, 1.0))
 
-    def marks(self) -> list[Mark]:
-        return [Mark(self.place(tick), short_time(tick).replace(localize_decimal(".0 "), " ")) for tick in self._ticks]
+    def marks(self) -> list[AxisLabel]:
+        return [
+            AxisLabel(self.place(tick), format_short_time(tick).replace(localize_decimal(".0 "), " "))
+            for tick in self._ticks
+        ]
 
 
-def apart(ends: Iterable[Mark]) -> list[Mark]:
+def spread_labels(ends: Iterable[AxisLabel]) -> list[AxisLabel]:
     """The names of lines, moved apart if they overlap."""
-    found: list[Mark] = []
+    found: list[AxisLabel] = []
     for mark in sorted(ends):
-        lowest = found[-1].y + LETTER if found else LETTER / 2
+        lowest = found[-1].y + TEXT_HEIGHT if found else TEXT_HEIGHT / 2
         found.append(mark._replace(y=max(mark.y, lowest)))
-    overhang = found[-1].y - (HEIGHT - LETTER / 3) if found else 0
+    overhang = found[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if found else 0
     if overhang > 0:
         for place in range(len(found) - 1, -1, -1):
-            limit = HEIGHT - LETTER / 3 - LETTER * (len(found) - 1 - place)
+            limit = HEIGHT - TEXT_HEIGHT / 3 - TEXT_HEIGHT * (len(found) - 1 - place)
             found[place] = found[place]._replace(y=min(found[place].y, limit))
     return found
 

@@ -8,24 +8,24 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
 #: The width of a bar, the height of the chart, and the height reserved for failures if there are any, in SVG units.
-STEP, HEIGHT, DOWN = 10, 130, 40
+STEP, HEIGHT, FAILURE_HEIGHT = 10, 130, 40
 
 
-def chart(values: Sequence[tuple[float, float]], label: str) -> SafeString:
+def draw_sparkline(values: Sequence[tuple[float, float]], label: str) -> SafeString:
     """Draw a chart from pairs of (succeeded, failed) counts.
 
     Args:
         label: the description for screen readers.
     """
-    down = DOWN if any(failed for _, failed in values) else 4
+    down = FAILURE_HEIGHT if any(failed for _, failed in values) else 4
     most, worst = (max((value[place] for value in values), default=0) or 1 for place in (0, 1))
     line, width = HEIGHT - down, STEP * max(len(values), 1)
     bars = [
         bar
         for number, (done, failed) in enumerate(values)
         for bar in (
-            ("up", number * STEP, line - _seen(done / most * line), _seen(done / most * line)),
-            ("down", number * STEP, line, _seen(failed / worst * down)),
+            ("up", number * STEP, line - _visible_height(done / most * line), _visible_height(done / most * line)),
+            ("down", number * STEP, line, _visible_height(failed / worst * down)),
         )
     ]
     rectangle = f'<rect class="dhara-{{}}" x="{{}}" y="{{}}" width="{STEP - 2}" height="{{}}"/>'
@@ -39,6 +39,6 @@ def chart(values: Sequence[tuple[float, float]], label: str) -> SafeString:
     )  # fmt: skip
 
 
-def _seen(height: float) -> float:
+def _visible_height(height: float) -> float:
     """Apply a minimum height, so that small values stay visible."""
     return max(height, 5.0) if height else 0.0

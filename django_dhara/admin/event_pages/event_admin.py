@@ -22,24 +22,24 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.event_pages import event_data
-from django_dhara.admin.event_pages.event_data import COUNTED, TASKS, TopicRow
+from django_dhara.admin.event_pages.event_data import MAX_COUNTED, MAX_TASKS_SHOWN, TopicRow
 from django_dhara.admin.lists import CappedPaginator
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
 from django_dhara.admin.schedule_pages.profile import task_badge
-from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, pretty, visible
+from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, indent_json, relative_time_html, visible
 from django_dhara.compat import InvalidTask
 from django_dhara.events import topics
-from django_dhara.humanize import capped, clipped, grouped
+from django_dhara.humanize import format_capped_count, format_number, truncate_name
 from django_dhara.models import Event
 from django_dhara.tasks import registry
 
 #: The number of events per page, and how many characters of their arguments are shown collapsed and expanded.
-EVENTS, LINE, SHOWN = 50, 80, 5000
+EVENTS_PER_PAGE, COLLAPSED_LENGTH, EXPANDED_LENGTH = 50, 80, 5000
 #: The maximum number of events to replay, and how long to wait for open transactions. Both keep the request short.
 REPLAYED, REPLAY_TIMEOUT_SECONDS = 5000, 5.0
-_SINCE = {
+_PERIOD_CHOICES = {
     "1": gettext_lazy("the last hour"),
     "24": gettext_lazy("the last 24 hours"),
     "168": gettext_lazy("the last 7 days"),
@@ -52,7 +52,7 @@ class ReplayForm(forms.Form):
     """Chooses which events to replay, and to which subscriber."""
 
     subscriber = forms.ChoiceField(label=gettext_lazy("Subscriber"))
-    hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_SINCE.items()), initial="24")
+    hours = forms.ChoiceField(label=gettext_lazy("Events from"), choices=list(_PERIOD_CHOICES.items()), initial="24")
 
     def __init__(self, subscribers: Iterable[str], data: Any = None) -> None:
         super().__init__(data)
@@ -89,7 +89,11 @@ class EventAdmin(ReadOnlyAdmin):
         """Show the list of topics. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, known, subscribed = databases.chosen(request), databases.aliases(), event_data.subscriptions()
+        alias, known, subscribed = (
+            databases.selected_alias(request),
+            databases.database_aliases(),
+            event_data.load_subscriptions(),
+        )
         now = databases.now(alias)
         try:
             with databases.time_limit(alias, TIMEOUT_SECONDS):
@@ -102,7 +106,7 @@ class EventAdmin(ReadOnlyAdmin):
             "actions_on_top": True,
             "now": now,
             "problem": visible(subscribed.problem),
-            "rows": [self._row(row, now) for row in rows],
+            "rows": [self._topic_row(row, now) for row in rows],
             "is_slow": is_slow,
             "databases": [
                 (one, f"?{urlencode({databases.PARAMETER: one})}", one == alias) for one in known[1:] and known
@@ -111,14 +115,14 @@ class EventAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/event/list.html", {**context, **(extra_context or {})})
 
-    def _row(self, row: TopicRow, now: Any) -> dict[str, Any]:
+    def _topic_row(self, row: TopicRow, now: Any) -> dict[str, Any]:
         return {
-            "topic": links.linked(self._address(row.key), name(row.name, NAME_LENGTH)),
-            "backend": name(row.backend),
-            "last": moment(row.last_at, now),
-            "day": capped(row.day, COUNTED),
-            "subscribers": [name(path) for path in row.subscribers[:TASKS]],
-            "more": grouped(len(row.subscribers) - TASKS) if row.subscribers[TASKS:] else "",
+            "topic": links.link_or_text(self._address(row.key), format_name(row.name, NAME_LENGTH)),
+            "backend": format_name(row.backend),
+            "last": relative_time_html(row.last_at, now),
+            "day": format_capped_count(row.day, MAX_COUNTED),
+            "subscribers": [format_name(path) for path in row.subscribers[:MAX_TASKS_SHOWN]],
+            "more": format_number(len(row.subscribers) - MAX_TASKS_SHOWN) if row.subscribers[MAX_TASKS_SHOWN:] else "",
         }
 
     @needs_tables
@@ -128,20 +132,20 @@ class EventAdmin(ReadOnlyAdmin):
         """The page of a topic."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        found = event_data.find(unquote(object_id), databases.chosen(request))
+        found = event_data.locate_topic(unquote(object_id), databases.selected_alias(request))
         if found is None:
             return self.gone(request, _("Topic %s does not exist.") % visible(unquote(object_id)))
         try:
             with databases.time_limit(found[0], TIMEOUT_SECONDS):
-                context = self._page(request, unquote(object_id), *found)
+                context = self._topic_context(request, unquote(object_id), *found)
         except databases.TooSlow:
-            return self.gone(request, _too_slow(found[2]))
+            return self.gone(request, _timeout_message(found[2]))
         return self.render_page(request, "admin/dhara/event/page.html", {**context, **(extra_context or {})})
 
-    def _page(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
-        subscribed, now = event_data.subscriptions(), databases.now(alias)
+    def _topic_context(self, request: HttpRequest, key: str, alias: str, backend: str, topic: str) -> dict[str, Any]:
+        subscribed, now = event_data.load_subscriptions(), databases.now(alias)
         subscribers = subscribed.of.get(topic, [])
-        page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS).get_page(request.GET.get("p"))
+        page = CappedPaginator(event_data.events(alias, backend, topic), EVENTS_PER_PAGE).get_page(request.GET.get("p"))
         rows = list(page)
         is_kept = any(event.text is not None for event in rows)
         can_replay = is_kept and bool(subscribers) and self.may_replay(request)
@@ -153,22 +157,22 @@ class EventAdmin(ReadOnlyAdmin):
             "has_view_permission": True,
             "now": now,
             "problem": visible(subscribed.problem),
-            "subscribers": [self._subscriber(path, site) for path in subscribers],
-            "backend": name(backend),
+            "subscribers": [self._subscriber_row(path, site) for path in subscribers],
+            "backend": format_name(backend),
             "is_kept": is_kept,
             "form": ReplayForm(subscribers) if can_replay else None,
             "replay": self._address(key, "replay"),
-            "most": grouped(REPLAYED),
+            "most": format_number(REPLAYED),
             "page": page,
-            "events": [*_events(alias, rows, subscribers, now, site)],
-            "entries": [*history.entries(Event, key, now)],
+            "events": [*_format_events(alias, rows, subscribers, now, site)],
+            "entries": [*history.log_rows(Event, key, now)],
         }
 
-    def _subscriber(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
+    def _subscriber_row(self, path: str, site: str | None) -> tuple[SafeString | str, str]:
         """A subscriber, linked to its tasks, and its queue."""
-        address = links.to(site, "task_changelist") if site else ""
+        address = links.admin_url(site, "task_changelist") if site else ""
         address = address and f"{address}?{urlencode({'function': path})}"
-        return links.linked(address, name(path)), visible(getattr(registry.known(path), "queue_name", ""))
+        return links.link_or_text(address, format_name(path)), visible(getattr(registry.known(path), "queue_name", ""))
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
         """Redirect to the topic's page, which already shows its history."""
@@ -183,7 +187,10 @@ class EventAdmin(ReadOnlyAdmin):
             return self.not_pressed(request, page)
         if not self.may_replay(request):
             raise PermissionDenied
-        found, subscribed = event_data.find(key, databases.chosen(request)), event_data.subscriptions()
+        found, subscribed = (
+            event_data.locate_topic(key, databases.selected_alias(request)),
+            event_data.load_subscriptions(),
+        )
         form = ReplayForm(subscribed.of.get(found[2], ()) if found else (), request.POST)
         if found is None or not form.is_valid():
             self.message_user(request, _("Choose a subscriber and a time range."), messages.ERROR)
@@ -193,18 +200,20 @@ class EventAdmin(ReadOnlyAdmin):
             with databases.time_limit(found[0], TIMEOUT_SECONDS):
                 count = event_data.missing(*found, path, since, REPLAYED)
         except databases.TooSlow:
-            self.message_user(request, _too_slow(found[2]), messages.ERROR)
+            self.message_user(request, _timeout_message(found[2]), messages.ERROR)
             return HttpResponseRedirect(page)
         if count and count <= REPLAYED and "confirmed" not in request.POST:
             return self._confirmation(request, form, count, page, found[2])
-        level, message = self._replay(request, key, found, path, since) if 0 < count <= REPLAYED else _refused(count)
+        level, message = (
+            self._replay(request, key, found, path, since) if 0 < count <= REPLAYED else _refusal_message(count)
+        )
         self.message_user(request, message, level)
         return HttpResponseRedirect(page)
 
     def _confirmation(self, request: HttpRequest, form: ReplayForm, count: int, page: str, topic: str) -> HttpResponse:
         context = {
-            "title": ngettext("Send %s event?", "Send %s events?", count) % grouped(count),
-            "subscriber": name(form.cleaned_data["subscriber"]),
+            "title": ngettext("Send %s event?", "Send %s events?", count) % format_number(count),
+            "subscriber": format_name(form.cleaned_data["subscriber"]),
             "given": form.cleaned_data,
             "back": page,
             "trail": self.trail((visible(topic), page)),
@@ -231,56 +240,56 @@ class EventAdmin(ReadOnlyAdmin):
             InvalidTask,
         ) as error:  # the arguments do not fit the function, or cannot be stored
             return messages.ERROR, _("Not all events were sent: %s") % visible(error)
-        audit.write(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
-        return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % grouped(count)
+        audit.log_change(request.user, Event, key, topic, f"Sent {count} events to {path}.", databases.now(alias))
+        return messages.SUCCESS, ngettext("%s event sent.", "%s events sent.", count) % format_number(count)
 
     def _address(self, key: str, verb: str = "change") -> str:
-        return links.to(self.admin_site.name, f"event_{verb}", quote(key))
+        return links.admin_url(self.admin_site.name, f"event_{verb}", quote(key))
 
 
-def _too_slow(topic: str) -> str:
+def _timeout_message(topic: str) -> str:
     return _("The events of %s took too long to read.") % visible(topic)
 
 
-def _refused(count: int) -> tuple[int, str]:
+def _refusal_message(count: int) -> tuple[int, str]:
     if not count:
         return messages.WARNING, _("This subscriber has already received all of these events.")
     message = _(
         "Nothing was sent, because there are more than %s events. Choose a shorter time range, or call "
         "replay() in a shell."
     )
-    return messages.ERROR, message % grouped(REPLAYED)
+    return messages.ERROR, message % format_number(REPLAYED)
 
 
-def _events(
+def _format_events(
     alias: str, rows: list[Any], subscribers: Iterable[str], now: Any, site: str | None
 ) -> Iterator[dict[str, Any]]:
     """Format events for the template."""
-    tasks = event_data.started(alias, rows)
+    tasks = event_data.load_started_tasks(alias, rows)
     for event in rows:
-        shown = event_data.arguments(event, subscribers)
-        body = pretty(event_data.by_name(shown.text), SHOWN)
+        shown = event_data.redacted_arguments(event, subscribers)
+        body = indent_json(event_data.extract_kwargs(shown.text), EXPANDED_LENGTH)
         yield {
-            "when": moment(event.published_at, now),
-            "exact": exact(event.published_at),
+            "when": relative_time_html(event.published_at, now),
+            "exact": exact_time(event.published_at),
             "tasks": [
                 (
                     task_badge(site, tasks[id_]) if id_ in tasks else _("deleted"),
-                    name(path.rpartition(".")[2]),
+                    format_name(path.rpartition(".")[2]),
                     visible(path),
                 )
-                for path, id_ in event_data.tasks(event)
+                for path, id_ in event_data.subscriber_task_ids(event)
             ],
-            "more": grouped(len(event.tasks) - TASKS) if len(event.tasks) > TASKS else "",
+            "more": format_number(len(event.tasks) - MAX_TASKS_SHOWN) if len(event.tasks) > MAX_TASKS_SHOWN else "",
             "is_kept": event.text is not None,
             "is_hidden": shown.is_hidden,
-            "line": clipped(" ".join(body.split()), LINE),
+            "line": truncate_name(" ".join(body.split()), COLLAPSED_LENGTH),
             "body": body,
-            "parent": _parent(site, event.parent_id),
+            "parent": _parent_link(site, event.parent_id),
         }
 
 
-def _parent(site: str | None, id_: Any) -> SafeString | str:
+def _parent_link(site: str | None, id_: Any) -> SafeString | str:
     """A link to the task whose run published the event."""
-    address = links.to(site, "task_change", id_) if site and id_ else ""
+    address = links.admin_url(site, "task_change", id_) if site and id_ else ""
     return format_html('<a href="{}">{}</a>', address, _("by a task")) if address else ""

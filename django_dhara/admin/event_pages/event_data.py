@@ -15,17 +15,17 @@ from django.db.models.functions import Cast, Left, Length
 from django_dhara.access import redaction
 from django_dhara.admin import databases
 from django_dhara.admin.migrated import has_tables
-from django_dhara.admin.queue_pages.queue_data import configured, database_of, key, name_of
-from django_dhara.admin.schedule_pages.schedule_data import tasks_of
+from django_dhara.admin.queue_pages.queue_data import configured_queues, database_for_backend, make_key, parse_key
+from django_dhara.admin.schedule_pages.schedule_data import fetch_tasks_by_id
 from django_dhara.database import sql
 from django_dhara.events import topics
 from django_dhara.models import Event, Task
-from django_dhara.tasks.backends import aliases
+from django_dhara.tasks.backends import database_aliases
 
 #: The maximum number of topics to list, and of events to count for a topic's last day.
-TOPICS, COUNTED = 1000, 10_000
+MAX_TOPICS, MAX_COUNTED = 1000, 10_000
 #: The maximum number of tasks to show for an event, and of characters to read from its arguments.
-TASKS, ARGUMENTS = 20, 100_000
+MAX_TASKS_SHOWN, MAX_ARGUMENTS_LENGTH = 20, 100_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,13 +35,13 @@ class TopicRow:
     backend: str
     name: str
     last_at: datetime | None = None
-    #: The number of events in the last day, capped at `COUNTED`.
+    #: The number of events in the last day, capped at `MAX_COUNTED`.
     day: int = 0
     subscribers: Sequence[str] = ()
 
     @property
     def key(self) -> str:
-        return key(self.backend, self.name)
+        return make_key(self.backend, self.name)
 
 
 class Subscriptions(NamedTuple):
@@ -52,7 +52,7 @@ class Subscriptions(NamedTuple):
     problem: str = ""
 
 
-def subscriptions() -> Subscriptions:
+def load_subscriptions() -> Subscriptions:
     try:
         return Subscriptions({name: [each.module_path for each in topics.subscribers(name)] for name in topics.names()})
     except Exception as error:  # noqa: BLE001 - importing a project module can raise anything
@@ -73,8 +73,9 @@ SELECT backend, topic,
         WHERE event.backend = topic.backend AND event.topic = topic.topic),
        (SELECT count(*) FROM (SELECT FROM dhara_event AS event
                               WHERE event.backend = topic.backend AND event.topic = topic.topic
-                              AND published_at > statement_timestamp() - interval '1 day' LIMIT {COUNTED}) AS counted)
-FROM topic LIMIT {TOPICS}
+                              AND published_at > statement_timestamp() - interval '1 day'
+                                  LIMIT {MAX_COUNTED}) AS counted)
+FROM topic LIMIT {MAX_TOPICS}
 """
 
 
@@ -85,15 +86,15 @@ def topic_rows(alias: str, known: Subscriptions) -> list[TopicRow]:
         for backend, name, last_at, day in sql.on(alias)(_TOPICS, {})
     ]
     # A subscription does not record its topic's backend, but that is nearly always the default one.
-    silent = known.of.keys() - {row.name for row in found} if "default" in configured(alias) else set()
-    found += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in silent]
+    without_events = known.of.keys() - {row.name for row in found} if "default" in configured_queues(alias) else set()
+    found += [TopicRow(backend="default", name=name, subscribers=known.of[name]) for name in without_events]
     return sorted(found, key=lambda row: (row.name, row.backend))
 
 
-def find(key: str, default: str) -> tuple[str, str, str] | None:
+def locate_topic(key: str, default: str) -> tuple[str, str, str] | None:
     """The database, the backend and the name of the topic with this key."""
-    found = name_of(key)
-    alias = (database_of(found[0]) if found else None) or default
+    found = parse_key(key)
+    alias = (database_for_backend(found[0]) if found else None) or default
     return (alias, *found) if found and (alias == default or has_tables(alias)) else None
 
 
@@ -101,42 +102,42 @@ def events(alias: str, backend: str, topic: str) -> Any:
     """The events of a topic, newest first, each with the beginning of its arguments as text."""
     text = Cast("payload", TextField())
     rows = Event.objects.using(alias).filter(backend=backend, topic=topic).order_by("-published_at", "-id")
-    return rows.defer("payload").annotate(text=Left(text, ARGUMENTS), size=Length(text))
+    return rows.defer("payload").annotate(text=Left(text, MAX_ARGUMENTS_LENGTH), size=Length(text))
 
 
-def started(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
+def load_started_tasks(alias: str, events: Iterable[Event]) -> dict[UUID, Task]:
     """Return the tasks of these events by id. A subscriber's backend may use a different database."""
-    ids = {id_ for event in events for _, id_ in tasks(event)}
+    ids = {id_ for event in events for _, id_ in subscriber_task_ids(event)}
     found: dict[UUID, Task] = {}
-    for database in dict.fromkeys((alias, *aliases())):
-        found |= tasks_of(database, ids - found.keys())
+    for database in dict.fromkeys((alias, *database_aliases())):
+        found |= fetch_tasks_by_id(database, ids - found.keys())
     return found
 
 
-def tasks(event: Event) -> list[tuple[str, UUID]]:
+def subscriber_task_ids(event: Event) -> list[tuple[str, UUID]]:
     """The first subscribers of an event, each with the id of its task."""
-    return [(path, UUID(id_)) for path, id_ in sorted(event.tasks.items())[:TASKS]]
+    return [(path, UUID(id_)) for path, id_ in sorted(event.tasks.items())[:MAX_TASKS_SHOWN]]
 
 
-def arguments(event: Any, subscribers: Iterable[str]) -> redaction.Shown:
+def redacted_arguments(event: Any, subscribers: Iterable[str]) -> redaction.DisplayedArguments:
     """Return the arguments of a stored event, redacted once for each of its subscribers.
 
     Redaction rules depend on the function. Without a subscriber, the arguments are hidden if redaction is enabled.
     """
-    shown = redaction.Shown(event.text or "")
+    shown = redaction.DisplayedArguments(event.text or "")
     if not redaction.is_redacting():
         return shown
     functions = sorted({*event.tasks, *subscribers})
-    if not functions or event.size > ARGUMENTS:
-        return redaction.Shown("", is_hidden=True)
+    if not functions or event.size > MAX_ARGUMENTS_LENGTH:
+        return redaction.DisplayedArguments("", is_hidden=True)
     for function in functions:
-        shown = redaction.shown(function, shown.text)
+        shown = redaction.redact_arguments(function, shown.text)
         if shown.is_hidden:
             break
     return shown
 
 
-def by_name(text: str) -> str:
+def extract_kwargs(text: str) -> str:
     """Return just the kwargs as JSON, since events have no positional arguments. Leave unparsable text as it is."""
     try:
         return json.dumps(json.loads(text)["kwargs"], ensure_ascii=False)

@@ -13,25 +13,25 @@ from django.utils.translation import ngettext
 from django_dhara.admin import links
 from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
-from django_dhara.admin.text import SIGNS, badge, grouped, name, visible
-from django_dhara.humanize import clipped
+from django_dhara.admin.text import SIGNS, format_name, grouped, state_badge, visible
+from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
 
 #: A box takes its color from the first of these states that it contains, and links to a task in that state.
-_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
-_PROGRESS = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
+_STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
+_BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
 #: The maximum length of a name in a box, the width of a bar in pixels, and the minimum width of a state in a bar.
-LETTERS, BAR, SLIVER = 20, 188, 3
+MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 
 
-def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
+def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
     """Return the template context for the diagram of the flow around `task`."""
-    drawn = layout.lay_out(steps.arrange(graph, task))
+    drawn = layout.lay_out(steps.build_steps(graph, task))
     numbers = {step: number for number, step in enumerate(drawn.corners, 1)}
     boxes = [
         {
-            **_box(step, task, site, graph),
+            **_box_context(step, task, site, graph),
             "corner": corner,
             "after": sorted(numbers[each] for each, is_part in step.after.items() if not is_part),
             "added_by": sorted(numbers[each] for each, is_part in step.after.items() if is_part),
@@ -46,57 +46,59 @@ def picture(graph: Graph, task: str, site: str) -> dict[str, Any]:
     }
 
 
-def badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
+def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
     """Return a badge and a task count for each state that occurs."""
-    return [(badge(state), grouped(counts[state]) + "+" * is_partial) for state in _PROGRESS if counts[state]]
+    return [
+        (state_badge(state), grouped(counts[state]) + "+" * is_partial) for state in _BAR_STATE_ORDER if counts[state]
+    ]
 
 
-def _box(step: Step, task: str, site: str, graph: Graph) -> dict[str, Any]:
-    counts = steps.counts(step.members)
-    state = next((state for state in _URGENCY if counts[state]), None)
+def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, Any]:
+    counts = steps.count_by_state(step.members)
+    state = next((state for state in _STATES_BY_URGENCY if counts[state]), None)
     first = next((member for member in step.members if member.state == state), None)
-    title, is_many = _title(step), counts.total() > 1
+    title, is_many = _step_title(step), counts.total() > 1
     is_sample = graph.is_partial and not any(member.id in graph.counted for member in step.members)
-    said = ""
+    status_text = ""
     if first and is_many:
         total = grouped(counts.total()) + "+" * graph.is_partial
-        said = _("%(done)s of %(total)s done") % {"done": grouped(counts[State.COMPLETED]), "total": total}
+        status_text = _("%(done)s of %(total)s done") % {"done": grouped(counts[State.COMPLETED]), "total": total}
     elif first:
-        said = _of_one(first)
+        status_text = _single_task_status(first)
     return {
         "title": visible(title),
-        "name": name(title),
-        "short": clipped(title.rpartition(".")[2], LETTERS),
-        "said": said,
+        "name": format_name(title),
+        "short": truncate_name(title.rpartition(".")[2], MAX_NAME_LENGTH),
+        "said": status_text,
         "kind": state.lower() if state else "unknown",
         "sign": SIGNS[state] if state else "–",
-        "address": links.to(site, "task_change", first.id) if first else "",
+        "address": links.admin_url(site, "task_change", first.id) if first else "",
         "is_current": any(member.id == task for member in step.members),
-        "states": badges(counts, is_partial=graph.is_partial and is_many),
+        "states": state_badges(counts, is_partial=graph.is_partial and is_many),
         "is_many": is_many,
-        "bar": [*_bar(counts)] if is_many and not is_sample else [],
+        "bar": [*_bar_segments(counts)] if is_many and not is_sample else [],
     }
 
 
-def _title(step: Step) -> str:
+def _step_title(step: Step) -> str:
     functions = {member.function for member in step.members}
     if len(functions) > 1:
         return ngettext("%s other function", "%s other functions", len(functions)) % len(functions)
     return functions.pop() or _("Deleted")
 
 
-def _of_one(member: Member) -> str:
+def _single_task_status(member: Member) -> str:
     when = {"dead": _("on failure"), "ended": _("on any outcome")}.get(member.awaits or "")
     label = str(State(member.state).label)
     return f"{label} · {when}" if when else label
 
 
-def _bar(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:
+def _bar_segments(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:
     """The color, left edge and width of each part of a bar. One dead task among thousands is still visible."""
-    states = [state for state in _PROGRESS if counts[state]]
-    shared, left, passed = BAR - SLIVER * len(states), 0, 0
+    states = [state for state in _BAR_STATE_ORDER if counts[state]]
+    shared, left, passed = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
     for position, state in enumerate(states, 1):
         passed += counts[state]
-        right = SLIVER * position + shared * passed // counts.total()
+        right = MIN_SEGMENT_WIDTH * position + shared * passed // counts.total()
         yield state.lower(), left, right - left
         left = right

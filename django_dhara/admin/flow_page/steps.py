@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from django_dhara.search.flow import Graph, Member
 
 #: The maximum number of rows, of steps in a row, and of tasks of one function that get separate boxes in a row.
-ROWS, COLUMNS, APART = 25, 8, 2
+ROWS, MAX_COLUMNS, MAX_SEPARATE_BOXES = 25, 8, 2
 
 
 @dataclass(eq=False, slots=True)
@@ -22,7 +22,7 @@ class Step:
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
 
-def counts(members: Iterable[Member]) -> Counter[str]:
+def count_by_state(members: Iterable[Member]) -> Counter[str]:
     """The number of tasks in each state."""
     found: Counter[str] = Counter()
     for member in members:
@@ -30,16 +30,16 @@ def counts(members: Iterable[Member]) -> Counter[str]:
     return found
 
 
-def arrange(graph: Graph, task: str) -> list[Step]:
+def build_steps(graph: Graph, task: str) -> list[Step]:
     """Return the steps around a task, from top to bottom, in at most `ROWS` rows."""
-    depths = _depths(graph)
+    depths = _compute_depths(graph)
     rows: dict[int, list[Member]] = defaultdict(list)
     for id_, member in sorted(graph.members.items()):
         rows[depths[graph.counted.get(id_, id_)]].append(member)
     first = max(min(depths.get(task, 0) - ROWS // 2, max(rows, default=0) + 1 - ROWS), 0)
     shown = [depth for depth in sorted(rows) if depth >= first][:ROWS]
-    steps = [Step(row, members) for row, depth in enumerate(shown) for members in _grouped(rows[depth])]
-    _connect(graph, {member.id: step for step in steps for member in step.members})
+    steps = [Step(row, members) for row, depth in enumerate(shown) for members in _group_by_function(rows[depth])]
+    _connect_steps(graph, {member.id: step for step in steps for member in step.members})
     return steps
 
 
@@ -47,7 +47,7 @@ def arrange(graph: Graph, task: str) -> list[Step]:
 _Moment = tuple[str, bool]
 
 
-def _order(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
+def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
     """Yield pairs of an earlier and a later moment, with the minimum number of rows between them."""
     for id_ in graph.members:
         yield (id_, False), (id_, True), 1
@@ -57,11 +57,11 @@ def _order(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
             yield (owner, False), (upstream, False), 1
 
 
-def _depths(graph: Graph) -> dict[str, int]:
+def _compute_depths(graph: Graph) -> dict[str, int]:
     """Return the row of each task, which is the length of the longest path to it. Paths stop at cycles."""
     following: dict[_Moment, list[tuple[_Moment, int]]] = defaultdict(list)
     unmet: Counter[_Moment] = Counter()
-    for earlier, later, rows in _order(graph):
+    for earlier, later, rows in _ordering_constraints(graph):
         following[earlier].append((later, rows))
         unmet[later] += 1
     depths: Counter[_Moment] = Counter()
@@ -80,34 +80,34 @@ def _depths(graph: Graph) -> dict[str, int]:
     return rows_of
 
 
-def _grouped(row: list[Member]) -> list[list[Member]]:
+def _group_by_function(row: list[Member]) -> list[list[Member]]:
     by_function: dict[str, list[Member]] = defaultdict(list)
     for member in row:
         by_function[member.function].append(member)
     groups: list[list[Member]] = []
     for alike in by_function.values():
-        groups += [alike] if counts(alike).total() > APART else [[member] for member in alike]
-    if len(groups) <= COLUMNS:
+        groups += [alike] if count_by_state(alike).total() > MAX_SEPARATE_BOXES else [[member] for member in alike]
+    if len(groups) <= MAX_COLUMNS:
         return groups
-    return [*groups[: COLUMNS - 1], [member for group in groups[COLUMNS - 1 :] for member in group]]
+    return [*groups[: MAX_COLUMNS - 1], [member for group in groups[MAX_COLUMNS - 1 :] for member in group]]
 
 
-def _connect(graph: Graph, steps: dict[str, Step]) -> None:
+def _connect_steps(graph: Graph, steps: dict[str, Step]) -> None:
     parts: dict[str, list[str]] = defaultdict(list)
     waiters: dict[str, set[Step]] = defaultdict(set)
     for upstream, owner, is_part in graph.edges:
         if is_part:
             parts[owner].append(upstream)
-            _join(steps.get(owner), steps.get(upstream), is_part=True)
+            _add_edge(steps.get(owner), steps.get(upstream), is_part=True)
         elif owner in steps:
             waiters[upstream].add(steps[owner])
     for upstream, later in waiters.items():
-        for earlier in {steps.get(id_) for id_ in _last_parts(upstream, parts)}:
+        for earlier in {steps.get(id_) for id_ in _innermost_parts(upstream, parts)}:
             for step in later:
-                _join(earlier, step, is_part=False)
+                _add_edge(earlier, step, is_part=False)
 
 
-def _last_parts(whole: str, parts: dict[str, list[str]]) -> Iterator[str]:
+def _innermost_parts(whole: str, parts: dict[str, list[str]]) -> Iterator[str]:
     """Yield where the arrows from a task or set begin: its innermost parts, or the task itself if it has none."""
     seen, left = {whole}, [whole]
     while left:
@@ -119,6 +119,6 @@ def _last_parts(whole: str, parts: dict[str, list[str]]) -> Iterator[str]:
         left += new
 
 
-def _join(earlier: Step | None, later: Step | None, *, is_part: bool) -> None:
+def _add_edge(earlier: Step | None, later: Step | None, *, is_part: bool) -> None:
     if earlier and later and earlier.row < later.row:
         later.after.setdefault(earlier, is_part)

@@ -18,10 +18,10 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases, links
 from django_dhara.admin.flow_page import boxes, steps
-from django_dhara.admin.queue_pages.queue_data import database_of
-from django_dhara.admin.task_list.actions import TaskActionsAdmin, wish_of
-from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, RequestedChange, TaskAction, summary
-from django_dhara.admin.text import name, no_task, visible
+from django_dhara.admin.queue_pages.queue_data import database_for_backend
+from django_dhara.admin.task_list.actions import TaskActionsAdmin, parse_requested_change
+from django_dhara.admin.task_list.operations import CANCEL, DELETE, RETRY, RequestedChange, TaskAction, format_summary
+from django_dhara.admin.text import format_name, missing_task_message, visible
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.flows import Flow
 from django_dhara.models import Task
@@ -29,7 +29,7 @@ from django_dhara.search import flow
 from django_dhara.states import FINAL, REVIVABLE, State
 
 #: The maximum number of dead tasks that are listed with their own Retry button.
-DEAD = 10
+MAX_DEAD_LISTED = 10
 #: Seconds after which a statement about a whole flow is canceled.
 TIMEOUT_SECONDS = 10.0
 #: Seconds between page refreshes: normally, and for a flow that is large or has ended.
@@ -90,15 +90,15 @@ class FlowAdmin(TaskActionsAdmin):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, no_task(task_id))
+            return self.gone(request, missing_task_message(task_id))
         if not flow.is_linked(task.database, task.pk):
             return self._refused(request, task, _("This task is not part of a flow."))
         try:
-            return self._flow_button(request, task, action) if action else self._flow_page(request, task)
+            return self._handle_flow_button(request, task, action) if action else self._flow_page(request, task)
         except databases.TooSlow:
             return self._refused(request, task, str(_TOO_LARGE))
         except TaskResultDoesNotExist:
-            return self.gone(request, no_task(task_id))
+            return self.gone(request, missing_task_message(task_id))
 
     def _refused(self, request: HttpRequest, task: Any, message: str) -> HttpResponse:
         self.message_user(request, message, messages.WARNING)
@@ -106,22 +106,24 @@ class FlowAdmin(TaskActionsAdmin):
 
     def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
         site = self.admin_site.name
-        graph = flow.read(task.database, task.pk)
-        counts = steps.counts(graph.members.values())
+        graph = flow.read_graph(task.database, task.pk)
+        counts = steps.count_by_state(graph.members.values())
         has_ended = counts.keys() <= {*FINAL, ""}
         useful = {"revive": any(counts[state] for state in REVIVABLE), "cancel": not has_ended, "delete": has_ended}
         verbs = [action.verb for action in ACTIONS if useful[action.verb.change] or graph.is_partial]
-        dead = [*_dead(task.database, graph)]
+        dead = [*_dead_task_rows(task.database, graph)]
         context = {
-            **boxes.picture(graph, str(task.pk), site),
+            **boxes.diagram_context(graph, str(task.pk), site),
             "title": _("Flow"),
             "media": _MEDIA,
             "trail": self.trail((task.function, self.page_of(task.pk))),
             "now": databases.now(task.database),
             "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MAX_READ else REFRESH,
-            "states": boxes.badges(counts, is_partial=graph.is_partial),
+            "states": boxes.state_badges(counts, is_partial=graph.is_partial),
             "buttons": [
-                (verb, links.to(site, f"task_flow_{verb.name}", task.pk)) for verb in verbs if self.may(request, verb)
+                (verb, links.admin_url(site, f"task_flow_{verb.name}", task.pk))
+                for verb in verbs
+                if self.may(request, verb)
             ],
             "dead": dead,
             "has_more_dead": counts[State.DEAD] > len(dead),
@@ -130,48 +132,50 @@ class FlowAdmin(TaskActionsAdmin):
         }
         return self.render_page(request, "admin/dhara/task/flow.html", context)
 
-    def _flow_button(self, request: HttpRequest, task: Any, action: Action) -> HttpResponse:
-        page = links.to(self.admin_site.name, "task_flow", task.pk)
+    def _handle_flow_button(self, request: HttpRequest, task: Any, action: Action) -> HttpResponse:
+        page = links.admin_url(self.admin_site.name, "task_flow", task.pk)
         if request.method != "POST":
             return self.not_pressed(request, page)
-        if database_of(task.backend) != task.database:
+        if database_for_backend(task.backend) != task.database:
             text = _(
                 "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
             )
             return self._refused(request, task, text.format(task.backend))
-        wish, errors = wish_of(request, action.verb)
+        wish, errors = parse_requested_change(request, action.verb)
         if wish is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
-                states = boxes.badges(Counter(Flow(task.pk, backend=task.backend).counts()))
+                states = boxes.state_badges(Counter(Flow(task.pk, backend=task.backend).counts()))
             context = {"title": action.question, "states": states, "back": page, "trail": self.trail((_("Flow"), page))}
             return self._confirmation(request, action.verb, context, errors)
         try:
-            count = _perform(action, wish, task)
+            count = _apply_flow_action(action, wish, task)
         except ValueError:
-            return self._refused(request, task, _why_kept(task))
-        self.message_user(request, summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS)
+            return self._refused(request, task, _not_deleted_message(task))
+        self.message_user(
+            request, format_summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS
+        )
         return HttpResponseRedirect(self.list_address if action.verb.change == "delete" else page)
 
 
-def _why_kept(task: Any) -> str:
-    counts = steps.counts(flow.read(task.database, task.pk).members.values())
+def _not_deleted_message(task: Any) -> str:
+    counts = steps.count_by_state(flow.read_graph(task.database, task.pk).members.values())
     if counts.keys() <= {*FINAL, ""}:
         return _("Nothing was deleted: another task still needs a task of this flow.")
     return _("Nothing was deleted: this flow has not ended. Cancel it first.")
 
 
-def _perform(action: Action, wish: RequestedChange, task: Any) -> int:
+def _apply_flow_action(action: Action, wish: RequestedChange, task: Any) -> int:
     """Apply an action to a flow, and write a single log entry for `task`."""
     with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
         if count := action.perform(Flow(task.pk, backend=task.backend)):
             flag = DELETION if action.verb.change == "delete" else CHANGE
-            said = f"{action.logged} (tasks: {count}). {visible(wish.reason)}".strip()
-            LogEntry.objects.log_actions(wish.user_id, [task], flag, said)
+            log_message = f"{action.logged} (tasks: {count}). {visible(wish.reason)}".strip()
+            LogEntry.objects.log_actions(wish.user_id, [task], flag, log_message)
     return count
 
 
-def _dead(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
+def _dead_task_rows(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
     """Return the id, function and error class of the flow's first few dead tasks."""
-    ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:DEAD]
+    ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:MAX_DEAD_LISTED]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
-    return ((id_, name(function), name(error or "")) for id_, function, error in rows)
+    return ((id_, format_name(function), format_name(error or "")) for id_, function, error in rows)

@@ -16,19 +16,19 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import redaction
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages import history, queue_data
-from django_dhara.admin.text import exact, visible
+from django_dhara.admin.text import exact_time, visible
 from django_dhara.encoding.payload import check_text
-from django_dhara.humanize import grouped
+from django_dhara.humanize import format_number
 from django_dhara.limits import overrides
-from django_dhara.limits.keys import value_of
+from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.options import MAX_NUMBER
 from django_dhara.limits.overrides import MAX_REASON_LENGTH, Subject
 from django_dhara.models import Limit, Override
 from django_dhara.search import times
 
 #: The object id shared by all log entries about functions. It cannot clash with a limit's id, which contains a colon.
-FUNCTIONS = "functions"
-_OF_KEY = " Key: "
+FUNCTIONS_LOG_ID = "functions"
+_KEY_SEPARATOR = " Key: "
 
 
 class Outcome(NamedTuple):
@@ -74,14 +74,14 @@ class ChangeForm(forms.Form):
             return
         given = self.cleaned_data
         limit = self._limit
-        self.subject = limit._replace(value=self._value(limit)) if limit else self._functions[given["function"]]
+        self.subject = limit._replace(value=self._resolve_key(limit)) if limit else self._functions[given["function"]]
 
-    def _value(self, limit: Subject) -> str:
+    def _resolve_key(self, limit: Subject) -> str:
         key, id_ = self.cleaned_data["key"], self.cleaned_data["override"]
         if key and not self._per:
             raise forms.ValidationError(_("This limit has no keys."))
         if id_ is None:
-            return value_of(key) if key else ""
+            return format_key_value(key) if key else ""
         own = Override.objects.using(limit.database).filter(backend=limit.backend, name=limit.name, is_function=False)
         if (row := own.filter(pk=id_).first()) is None:
             raise forms.ValidationError(_("This key is no longer changed or paused."))
@@ -95,7 +95,7 @@ class ChangeForm(forms.Form):
         with transaction.atomic(using=subject.database):
             outcome = self.apply(_("%(limit)s for %(key)s") % {"limit": name, "key": key} if subject.value else name)
             if outcome.logged:
-                _log(user, subject, outcome.logged)
+                _log_change(user, subject, outcome.logged)
         return messages.SUCCESS if outcome.logged else messages.WARNING, outcome.told
 
     def apply(self, name: str) -> Outcome:
@@ -117,7 +117,7 @@ class NumberForm(ChangeForm):
 
     def apply(self, name: str) -> Outcome:
         number = self.cleaned_data["number"]
-        names = {"name": name, "number": grouped(number)}
+        names = {"name": name, "number": format_number(number)}
         if overrides.set_number(self.subject, number):
             return Outcome(_("The limit %(name)s is now %(number)s.") % names, f"Set the limit to {number}.")
         return Outcome(_("The limit %(name)s was already %(number)s.") % names)
@@ -157,7 +157,7 @@ class PauseForm(ChangeForm):
     def clean_until(self) -> datetime | timedelta | None:
         text = self.cleaned_data["until"]
         try:
-            return times.end(text, timezone.now()) if text else None
+            return times.parse_pause_end(text, timezone.now()) if text else None
         except ValueError:
             told = _("%s is neither a duration nor a time in the next hundred years.")
             raise forms.ValidationError(told % visible(text)) from None
@@ -165,7 +165,7 @@ class PauseForm(ChangeForm):
     def apply(self, name: str) -> Outcome:
         reason, until = self.cleaned_data["reason"], self.cleaned_data["until"]
         end = databases.now(self.subject.database) + until if isinstance(until, timedelta) else until
-        logged = f"Paused{f' until {exact(end)}' if end else ''}{f' ({reason})' if reason else ''}."
+        logged = f"Paused{f' until {exact_time(end)}' if end else ''}{f' ({reason})' if reason else ''}."
         if overrides.pause(self.subject, reason, until):
             return Outcome(_("Paused %s. Running tasks continue.") % name, logged)
         return Outcome(_("Updated the reason and end time of the pause for %s.") % name, logged)
@@ -186,21 +186,21 @@ FORMS: dict[str, type[ChangeForm]] = {
 }
 
 
-def _log(user: Any, subject: Subject, message: str) -> None:
-    key = queue_data.key(subject.backend, subject.name)
+def _log_change(user: Any, subject: Subject, message: str) -> None:
+    key = queue_data.make_key(subject.backend, subject.name)
     if subject.is_function:
-        key, message = FUNCTIONS, f"{subject.name}: {message}"
+        key, message = FUNCTIONS_LOG_ID, f"{subject.name}: {message}"
     elif subject.value:
-        message = _redacted(f"{message}{_OF_KEY}{subject.value}")
-    audit.write(user, Limit, key, subject.name, message, databases.now(subject.database))
+        message = _redact_key(f"{message}{_KEY_SEPARATOR}{subject.value}")
+    audit.log_change(user, Limit, key, subject.name, message, databases.now(subject.database))
 
 
-def entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
+def history_entries(key: str, now: datetime) -> Iterator[tuple[str, str, str]]:
     """Yield the time, user and message of each entry. Keys are also hidden in entries that predate redaction."""
-    for when, who, what in history.entries(Limit, key, now):
-        yield when, who, _redacted(what)
+    for when, who, what in history.log_rows(Limit, key, now):
+        yield when, who, _redact_key(what)
 
 
-def _redacted(message: str) -> str:
-    before, has_key, _value = message.partition(_OF_KEY)
-    return f"{before}{_OF_KEY}hidden" if has_key and redaction.is_redacting() else message
+def _redact_key(message: str) -> str:
+    before, has_key, _value = message.partition(_KEY_SEPARATOR)
+    return f"{before}{_KEY_SEPARATOR}hidden" if has_key and redaction.is_redacting() else message

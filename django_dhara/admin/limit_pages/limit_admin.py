@@ -21,22 +21,22 @@ from django.utils.translation import gettext_lazy
 from django_dhara.access import redaction
 from django_dhara.admin import databases, links
 from django_dhara.admin.limit_pages import changes, limit_text
-from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS, ChangeForm
+from django_dhara.admin.limit_pages.changes import FORMS, FUNCTIONS_LOG_ID, ChangeForm
 from django_dhara.admin.queue_pages import queue_data
 from django_dhara.admin.readonly import TIMEOUT_SECONDS, ReadOnlyAdmin
-from django_dhara.admin.text import moment, name, visible
+from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.database import sql
-from django_dhara.database.schema import can_hold
-from django_dhara.humanize import grouped
-from django_dhara.limits.keys import value_of
+from django_dhara.database.schema import supports_held_tasks
+from django_dhara.humanize import format_number
+from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.models import Limit, Override
 from django_dhara.stats import limits
-from django_dhara.stats.limits import Detail, LimitsSummary, PausedFunction, TaskUnderLimit
+from django_dhara.stats.limits import LimitsSummary, LimitWithKeys, PausedFunction, TaskUnderLimit
 from django_dhara.tasks import registry
 
 #: The number of keys per page, and of tasks in each of the page's two task lists.
-KEYS, TASKS = 25, 20
+KEYS, MAX_TASKS_SHOWN = 25, 20
 
 
 @admin.register(Limit)
@@ -65,68 +65,73 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Show the list. POST requests are refused."""
-        self._check_reading(request)
-        alias, known = databases.chosen(request), databases.aliases()
-        if not can_hold(sql.on(alias)):
+        self._check_read_access(request)
+        alias, known = databases.selected_alias(request), databases.database_aliases()
+        if not supports_held_tasks(sql.on(alias)):
             return self.render_page(request, "admin/dhara/no_tables.html", {"title": _("Limits"), "alias": alias})
         try:
-            with limits.reading(alias, TIMEOUT_SECONDS) as execute:
-                surveys, is_slow = [limits.survey(execute, backend) for backend in _backends(alias)], False
+            with limits.time_limited_executor(alias, TIMEOUT_SECONDS) as execute:
+                surveys, is_slow = (
+                    [limits.summarize_limits(execute, backend) for backend in _backends_for_database(alias)],
+                    False,
+                )
         except databases.TooSlow:
             surveys, is_slow = [], True
         context = {
-            **self._list(request, alias, surveys),
+            **self._list_context(request, alias, surveys),
             "is_slow": is_slow,
-            "databases": [(one, _in_database("", one), one == alias) for one in known[1:] and known],
+            "databases": [(one, _url_with_database("", one), one == alias) for one in known[1:] and known],
         }
         return self.render_page(request, "admin/dhara/limit/list.html", {**context, **(extra_context or {})})
 
-    def _list(self, request: HttpRequest, alias: str, surveys: list[LimitsSummary]) -> dict[str, Any]:
+    def _list_context(self, request: HttpRequest, alias: str, surveys: list[LimitsSummary]) -> dict[str, Any]:
         now, site = databases.now(alias), self.admin_site.name
-        verbs = [verb for verb in ("pause", "resume") if self._may(request, verb)]
+        verbs = [verb for verb in ("pause", "resume") if self._has_form_permission(request, verb)]
         return {
             "title": _("Limits"),
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             "now": now,
             "rows": [
-                {**limit_text.of_limit(limit, now), "address": self._address(limit.backend, limit.name)}
+                {**limit_text.limit_context(limit, now), "address": self._address(limit.backend, limit.name)}
                 for survey in surveys
                 for limit in survey.limits
             ],
             "has_backends": len(surveys) > 1,
-            "paused": [self._paused(request, alias, one, now) for each in surveys for one in each.paused_functions],
-            "to": {verb: _in_database(links.to(site, f"limit_{verb}_function"), alias) for verb in verbs},
-            "entries": [*changes.entries(FUNCTIONS, now)],
+            "paused": [
+                self._paused_function_row(request, alias, one, now) for each in surveys for one in each.paused_functions
+            ],
+            "to": {verb: _url_with_database(links.admin_url(site, f"limit_{verb}_function"), alias) for verb in verbs},
+            "entries": [*changes.history_entries(FUNCTIONS_LOG_ID, now)],
         }
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
         """Show a limit, or one of its keys if the URL has `?key=`."""
-        self._check_reading(request)
+        self._check_read_access(request)
         if object_id is None:
             raise PermissionDenied
-        if (limit := _subject(object_id)) is None:
-            return self._no_limit(request, object_id)
-        asked, number = _asked_key(request), _asked_page(request)
+        if (limit := _parse_limit_id(object_id)) is None:
+            return self._limit_not_found(request, object_id)
+        asked, number = _requested_key(request), _requested_page(request)
         try:
-            with limits.reading(limit.database, TIMEOUT_SECONDS) as execute:
+            with limits.time_limited_executor(limit.database, TIMEOUT_SECONDS) as execute:
                 offset = 0 if asked else (number - 1) * KEYS
-                found = limits.detail(
-                    execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=TASKS
+                found = limits.read_limit_detail(
+                    execute, limit.backend, limit.name, value=asked, offset=offset, keys=KEYS, tasks=MAX_TASKS_SHOWN
                 )
         except databases.TooSlow:
             return self.gone(request, _("The limit %s took too long to read.") % visible(limit.name))
         if found is None:
-            return self._no_limit(request, object_id)
+            return self._limit_not_found(request, object_id)
         page = Paginator(range(found.key_count), KEYS).get_page(number)
         if page.number != number and not asked:
             return HttpResponseRedirect(f"?p={page.number}")
-        context = {**self._page(request, limit.database, found), "asked": asked, "page": page}
+        context = {**self._detail_context(request, limit.database, found), "asked": asked, "page": page}
         return self.render_page(request, "admin/dhara/limit/page.html", {**context, **(extra_context or {})})
 
-    def _page(self, request: HttpRequest, alias: str, found: Detail) -> dict[str, Any]:
+    def _detail_context(self, request: HttpRequest, alias: str, found: LimitWithKeys) -> dict[str, Any]:
         limit, now = found.limit, databases.now(alias)
         return {
             "title": visible(limit.name),
@@ -134,42 +139,52 @@ class LimitAdmin(ReadOnlyAdmin):
             "change": True,
             "has_view_permission": True,
             "now": now,
-            "limit": limit_text.of_limit(limit, now),
-            "functions": [self._function(request, alias, function) for function in limit.functions],
-            "paused": [self._paused(request, alias, each, now) for each in found.paused_functions],
-            "paused_queues": [*map(name, found.paused_queues)],
-            "keys": [limit_text.of_key(key, now) for key in found.keys],
-            "key_count": grouped(found.key_count) + "+" * found.has_more_keys,
+            "limit": limit_text.limit_context(limit, now),
+            "functions": [self._function_link(request, alias, function) for function in limit.functions],
+            "paused": [self._paused_function_row(request, alias, each, now) for each in found.paused_functions],
+            "paused_queues": [*map(format_name, found.paused_queues)],
+            "keys": [limit_text.key_context(key, now) for key in found.keys],
+            "key_count": format_number(found.key_count) + "+" * found.has_more_keys,
             "is_redacting": redaction.is_redacting(),
             "may_see_tasks": request.user.has_perm("dhara.view_task"),
-            "holders": [self._task(task, now) for task in found.holders],
-            "waiters": [self._task(task, now) for task in found.waiters],
-            "most_tasks": TASKS,
-            "to": {verb: self._address(limit.backend, limit.name, verb) for verb in FORMS if self._may(request, verb)},
-            "entries": [*changes.entries(queue_data.key(limit.backend, limit.name), now)],
+            "holders": [self._task_row(task, now) for task in found.holders],
+            "waiters": [self._task_row(task, now) for task in found.waiters],
+            "most_tasks": MAX_TASKS_SHOWN,
+            "to": {
+                verb: self._address(limit.backend, limit.name, verb)
+                for verb in FORMS
+                if self._has_form_permission(request, verb)
+            },
+            "entries": [*changes.history_entries(queue_data.make_key(limit.backend, limit.name), now)],
         }
 
-    def _paused(self, request: HttpRequest, alias: str, paused: PausedFunction, now: datetime) -> dict[str, str]:
+    def _paused_function_row(
+        self, request: HttpRequest, alias: str, paused: PausedFunction, now: datetime
+    ) -> dict[str, str]:
         return {
-            "id": queue_data.key(paused.backend, paused.function),
+            "id": queue_data.make_key(paused.backend, paused.function),
             "path": visible(paused.function),
-            "name": self._function(request, alias, paused.function),
-            "backend": name(paused.backend),
-            "note": limit_text.pause(paused.pause, now),
-            **limit_text.waiting(paused.waiting, now),
+            "name": self._function_link(request, alias, paused.function),
+            "backend": format_name(paused.backend),
+            "note": limit_text.describe_pause(paused.pause, now),
+            **limit_text.backlog_context(paused.waiting, now),
         }
 
-    def _function(self, request: HttpRequest, alias: str, function: str) -> str:
+    def _function_link(self, request: HttpRequest, alias: str, function: str) -> str:
         """The path of a function, linked to its held tasks."""
-        tasks = links.to(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
-        return links.linked(tasks and _in_database(tasks, alias, state="HELD", function=function), name(function))
+        tasks = (
+            links.admin_url(self.admin_site.name, "task_changelist") if request.user.has_perm("dhara.view_task") else ""
+        )
+        return links.link_or_text(
+            tasks and _url_with_database(tasks, alias, state="HELD", function=function), format_name(function)
+        )
 
-    def _task(self, task: TaskUnderLimit, now: datetime) -> dict[str, str]:
-        address = links.to(self.admin_site.name, "task_change", task.id)
+    def _task_row(self, task: TaskUnderLimit, now: datetime) -> dict[str, str]:
+        address = links.admin_url(self.admin_site.name, "task_change", task.id)
         return {
-            "name": links.linked(address, name(task.function)),
-            "key": limit_text.value(task.value),
-            "since": moment(task.since, now),
+            "name": links.link_or_text(address, format_name(task.function)),
+            "key": limit_text.format_key_value(task.value),
+            "since": relative_time_html(task.since, now),
         }
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
@@ -178,35 +193,35 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def change_limit_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Change, reset, pause or resume a limit or one of its keys."""
-        if not self._may(request, verb):
+        if not self._has_form_permission(request, verb):
             raise PermissionDenied
-        limit = _subject(object_id)
-        declared = limits.known(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
+        limit = _parse_limit_id(object_id)
+        declared = limits.declared_limits(sql.on(limit.database), limit.backend).get(limit.name) if limit else None
         if limit is None or declared is None:
-            return self._no_limit(request, object_id)
-        form = FORMS[verb](_posted(request), limit=limit, per=declared.rule.per)
+            return self._limit_not_found(request, object_id)
+        form = FORMS[verb](_post_data(request), limit=limit, per=declared.rule.per)
         form.initial = {"key": request.GET.get("key", "")}
         back = self._address(limit.backend, limit.name)
         context = {
             "subtitle": visible(limit.name),
-            "about": _("In the code: %s") % limit_text.in_code(declared.rule),
-            "trail": self.trail((visible(limit.name), back), **databases.named(limit.database)),
+            "about": _("In the code: %s") % limit_text.describe_rule(declared.rule),
+            "trail": self.trail((visible(limit.name), back), **databases.query_params(limit.database)),
         }
-        return self._submit(request, form, back, context)
+        return self._process_form(request, form, back, context)
 
     def change_function_view(self, request: HttpRequest, verb: str) -> HttpResponse:
         """Pause or resume a function."""
-        if not self._may(request, verb):
+        if not self._has_form_permission(request, verb):
             raise PermissionDenied
-        alias = databases.chosen(request)
-        back = _in_database(self.list_address, alias)
-        if not can_hold(sql.on(alias)):
+        alias = databases.selected_alias(request)
+        back = _url_with_database(self.list_address, alias)
+        if not supports_held_tasks(sql.on(alias)):
             return HttpResponseRedirect(back)
-        functions = {queue_data.key(each.backend, each.name): each for each in _functions(alias)}
-        context = {"title": _("Pause a function"), "trail": self.trail(**databases.named(alias))}
-        return self._submit(request, FORMS[verb](_posted(request), functions=functions), back, context)
+        functions = {queue_data.make_key(each.backend, each.name): each for each in _pausable_functions(alias)}
+        context = {"title": _("Pause a function"), "trail": self.trail(**databases.query_params(alias))}
+        return self._process_form(request, FORMS[verb](_post_data(request), functions=functions), back, context)
 
-    def _submit(self, request: HttpRequest, form: ChangeForm, back: str, context: dict[str, Any]) -> HttpResponse:
+    def _process_form(self, request: HttpRequest, form: ChangeForm, back: str, context: dict[str, Any]) -> HttpResponse:
         if form.is_valid():
             level, message = form.save(request.user)
         elif form.title:
@@ -219,59 +234,61 @@ class LimitAdmin(ReadOnlyAdmin):
         self.message_user(request, message, level)
         return HttpResponseRedirect(back)
 
-    def _check_reading(self, request: HttpRequest) -> None:
+    def _check_read_access(self, request: HttpRequest) -> None:
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
 
-    def _may(self, request: HttpRequest, verb: str) -> bool:
+    def _has_form_permission(self, request: HttpRequest, verb: str) -> bool:
         return request.user.has_perm(FORMS[verb].permission) and self.has_view_permission(request)
 
-    def _no_limit(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        if object_id == FUNCTIONS:  # a link among the user's recent actions
+    def _limit_not_found(self, request: HttpRequest, object_id: str) -> HttpResponse:
+        if object_id == FUNCTIONS_LOG_ID:  # a link among the user's recent actions
             return HttpResponseRedirect(self.list_address)
         return self.gone(request, _("Limit %s does not exist.") % visible(unquote(object_id)))
 
     def _address(self, backend: str, limit: str, verb: str = "change") -> str:
-        return links.to(self.admin_site.name, f"limit_{verb}", quote(queue_data.key(backend, limit)))
+        return links.admin_url(self.admin_site.name, f"limit_{verb}", quote(queue_data.make_key(backend, limit)))
 
 
-def _subject(object_id: str) -> Subject | None:
+def _parse_limit_id(object_id: str) -> Subject | None:
     """Return the limit that a URL refers to, or None if its backend does not support limits."""
-    backend, limit = queue_data.name_of(unquote(object_id)) or ("", "")
-    alias = queue_data.database_of(backend)
-    return Subject(alias, backend, limit) if alias and can_hold(sql.on(alias)) else None
+    backend, limit = queue_data.parse_key(unquote(object_id)) or ("", "")
+    alias = queue_data.database_for_backend(backend)
+    return Subject(alias, backend, limit) if alias and supports_held_tasks(sql.on(alias)) else None
 
 
-def _backends(alias: str) -> list[str]:
-    return [backend for backend in getattr(settings, "TASKS", {}) if queue_data.database_of(backend) == alias]
+def _backends_for_database(alias: str) -> list[str]:
+    return [backend for backend in getattr(settings, "TASKS", {}) if queue_data.database_for_backend(backend) == alias]
 
 
-def _functions(alias: str) -> Iterator[Subject]:
+def _pausable_functions(alias: str) -> Iterator[Subject]:
     """Yield the functions that this process has imported, that workers have limits for, or that were paused."""
-    for backend in _backends(alias):
-        limited = [function for each in limits.known(sql.on(alias), backend).values() for function in each.functions]
+    for backend in _backends_for_database(alias):
+        limited = [
+            function for each in limits.declared_limits(sql.on(alias), backend).values() for function in each.functions
+        ]
         paused = Override.objects.using(alias).filter(backend=backend, is_function=True).values_list("name", flat=True)
         for function in sorted({*registry.imported(backend), *limited, *paused}):
             yield Subject(alias, backend, function, is_function=True)
 
 
-def _in_database(address: str, alias: str, **filters: str) -> str:
-    query = urlencode({**filters, **databases.named(alias)})
+def _url_with_database(address: str, alias: str, **filters: str) -> str:
+    query = urlencode({**filters, **databases.query_params(alias)})
     return f"{address}?{query}" if query else address
 
 
-def _asked_key(request: HttpRequest) -> str:
+def _requested_key(request: HttpRequest) -> str:
     """Return the requested key. It is ignored while arguments are redacted, since the result would reveal them."""
     key = request.GET.get("key", "").strip()
-    return value_of(key) if key and not redaction.is_redacting() else ""
+    return format_key_value(key) if key and not redaction.is_redacting() else ""
 
 
-def _asked_page(request: HttpRequest) -> int:
+def _requested_page(request: HttpRequest) -> int:
     try:
         return max(int(request.GET.get("p", "")), 1)
     except ValueError:
         return 1
 
 
-def _posted(request: HttpRequest) -> Any:
+def _post_data(request: HttpRequest) -> Any:
     return request.POST if request.method == "POST" else None

@@ -20,22 +20,22 @@ from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import charts
 from django_dhara.admin.links import Links
 from django_dhara.admin.overview_page import graphs, tables
-from django_dhara.admin.queue_pages.queue_data import key
-from django_dhara.admin.text import exact, name, tag
+from django_dhara.admin.queue_pages.queue_data import make_key
+from django_dhara.admin.text import colored_label, exact_time, format_name
 from django_dhara.humanize import (
     NAME_BEGINS,
     NAME_ENDS,
     NO_BREAK,
-    capped,
-    grouped,
+    format_capped_count,
+    format_duration,
+    format_number,
+    format_rate,
+    format_short_time,
     localize_decimal,
-    rate,
-    short_time,
-    span,
 )
 from django_dhara.models import Queue
 from django_dhara.states import State
-from django_dhara.stats import COUNT_LIMIT, History, Item, Overview, WorkerSeen
+from django_dhara.stats import COUNT_LIMIT, AttentionItem, History, Overview, WorkerInfo
 
 _LABELS = {
     "5m": gettext_lazy("5 min"),
@@ -45,60 +45,60 @@ _LABELS = {
 }
 #: Seconds after which the page refreshes itself.
 _REFRESH = {"5m": 5, "1h": 5, "24h": 15, "7d": 30}
-_DEFAULT = "1h"
+_DEFAULT_RANGE = "1h"
 #: The percentiles that are shown under each median.
-_TAIL = (("p95", 0.95), ("p99", 0.99))
+_TAIL_PERCENTILES = (("p95", 0.95), ("p99", 0.99))
 
 
-def context(request: HttpRequest) -> dict[str, Any]:
+def overview_context(request: HttpRequest) -> dict[str, Any]:
     """The context of the template. `is_shown` is false if the user may not view tasks."""
     if not request.user.has_perm("dhara.view_task"):
         return {"is_shown": False}
-    links, chosen = Links(request), _range(request)
+    links, chosen = Links(request), _selected_range(request)
     found: dict[str, Any] = {
         "is_shown": True,
         "ranges": [(_LABELS[key], links.range(key), key == chosen.name) for key in stats.RANGES],
         "refresh": _REFRESH[chosen.name],
-        "database": databases.chosen(request),
+        "database": databases.selected_alias(request),
         "databases": [
             (alias, f"?{urlencode({'range': chosen.name, databases.PARAMETER: alias})}", alias)
-            for alias in (databases.aliases() if len(databases.aliases()) > 1 else ())
+            for alias in (databases.database_aliases() if len(databases.database_aliases()) > 1 else ())
         ],
     }
     try:
-        overview = stats.overview(databases.chosen(request), None, chosen)
+        overview = stats.overview(databases.selected_alias(request), None, chosen)
     except Error as error:
         return {**found, "trouble": type(error).__name__}
-    return {**found, **_shown(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
+    return {**found, **_content_context(overview, links, may_see_workers=request.user.has_perm("dhara.view_worker"))}
 
 
-def _range(request: HttpRequest) -> stats.Range:
-    return stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT])
+def _selected_range(request: HttpRequest) -> stats.Range:
+    return stats.RANGES.get(request.GET.get("range", ""), stats.RANGES[_DEFAULT_RANGE])
 
 
-def _shown(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
+def _content_context(overview: Overview, links: Links, *, may_see_workers: bool) -> dict[str, Any]:
     past = overview.past
-    drawn = graphs.of(past) if past else []
+    drawn = graphs.build_charts(past) if past else []
     return {
         "now": overview.now,
-        "exactly": exact(overview.now),
-        "in_words": stats.in_words(overview.range),
-        "items": [*_lines(overview, links)],
+        "exactly": exact_time(overview.now),
+        "in_words": stats.describe_range(overview.range),
+        "items": [*_attention_items(overview, links)],
         "is_slow": bool(overview.slow),
         "hides_sessions": overview.hides_sessions,
-        "cards": [*_cards(overview, links, may_see_workers=may_see_workers)],
+        "cards": [*_build_cards(overview, links, may_see_workers=may_see_workers)],
         "charts": drawn,
         "hatch": charts.HATCH,
-        "values": graphs.table(past, drawn) if past else [],
-        "tables": [*tables.tables(overview, links, may_see_workers=may_see_workers)],
+        "values": graphs.value_rows(past, drawn) if past else [],
+        "tables": [*tables.build_tables(overview, links, may_see_workers=may_see_workers)],
     }
 
 
-def _lines(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
-    paused = {key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"}
-    authors = audit.authors(Queue, [(queue, since) for queue, since in paused.items() if since]) if paused else {}
+def _attention_items(overview: Overview, links: Links) -> Iterator[_AttentionItem]:
+    paused = {make_key(item.backend, item.queue): item.since for item in overview.attention if item.kind == "paused"}
+    authors = audit.find_authors(Queue, [(queue, since) for queue, since in paused.items() if since]) if paused else {}
     for item in overview.attention:
-        author = authors.get(key(item.backend, item.queue), "") if item.kind == "paused" else ""
+        author = authors.get(make_key(item.backend, item.queue), "") if item.kind == "paused" else ""
         yield _AttentionItem.of(item, overview.now, links, author)
 
 
@@ -113,7 +113,7 @@ class _AttentionItem(NamedTuple):
     page: str
 
     @classmethod
-    def of(cls, item: Item, now: datetime, links: Links, author: str) -> _AttentionItem:
+    def of(cls, item: AttentionItem, now: datetime, links: Links, author: str) -> _AttentionItem:
         colour, sign, word = {
             "harm": ("dead", "!", _("Critical")),
             "warning": ("pending", "▲", _("Warning")),
@@ -121,14 +121,16 @@ class _AttentionItem(NamedTuple):
         }[item.level]
         # For a queue that is behind, the sentence says how long its oldest task has waited.
         start = item.since if item.kind != "behind" else None
-        since = format_html(_("for {}"), audit.pause(start, now, author)) if start else ""
-        return cls(item.level, tag(colour, sign, word), in_html(item.sentence), since, *links.of(item))
+        since = format_html(_("for {}"), audit.format_pause(start, now, author)) if start else ""
+        return cls(
+            item.level, colored_label(colour, sign, word), sentence_to_html(item.sentence), since, *links.of(item)
+        )
 
 
-def in_html(sentence: str) -> SafeString:
+def sentence_to_html(sentence: str) -> SafeString:
     """Convert a sentence to HTML, with markup for the names in it."""
     first, *parts = sentence.split(NAME_BEGINS)
-    rest = ((name(one), after) for one, _between, after in (part.partition(NAME_ENDS) for part in parts))
+    rest = ((format_name(one), after) for one, _between, after in (part.partition(NAME_ENDS) for part in parts))
     return format_html("{}{}", first, format_html_join("", "{}{}", rest))
 
 
@@ -145,65 +147,77 @@ class Card(NamedTuple):
     kind: str = ""
 
 
-def _cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
+def _build_cards(overview: Overview, links: Links, *, may_see_workers: bool) -> Iterator[Card]:
     standing, past = overview.standing, overview.past
     if standing:
-        yield _ready(overview, capped(standing.ready, COUNT_LIMIT), links)
+        yield _ready_card(overview, format_capped_count(standing.ready, COUNT_LIMIT), links)
         busy, slots = overview.slots
-        detail = _("%(busy)s of %(slots)s slots") % {"busy": grouped(busy), "slots": grouped(slots)}
-        running = capped(standing.running, COUNT_LIMIT)
+        detail = _("%(busy)s of %(slots)s slots") % {"busy": format_number(busy), "slots": format_number(slots)}
+        running = format_capped_count(standing.running, COUNT_LIMIT)
         yield Card(_("Running"), running, detail if overview.workers else "", links.tasks(state=State.RUNNING))
     if overview.workers is not None:
         address = links.workers() if may_see_workers else ""
-        yield Card(_("Workers"), grouped(len(overview.alive)), _not_alive(overview.workers), address)
+        yield Card(_("Workers"), format_number(len(overview.alive)), _worker_status_summary(overview.workers), address)
     if standing:
         retries = sum(queue.retries for queue in overview.waiting or ())
-        text = ngettext("%s is a retry", "%s are retries", retries) % grouped(retries) if retries else ""
-        yield Card(_("Scheduled"), capped(standing.scheduled, COUNT_LIMIT), text, links.tasks(**{"is": "scheduled"}))
-        yield from _held(standing, links)
+        text = ngettext("%s is a retry", "%s are retries", retries) % format_number(retries) if retries else ""
+        yield Card(
+            _("Scheduled"),
+            format_capped_count(standing.scheduled, COUNT_LIMIT),
+            text,
+            links.tasks(**{"is": "scheduled"}),
+        )
+        yield from _held_card(standing, links)
         died = past.total.counts["dead"] if past else 0
         text = ngettext("%(number)s death in %(range)s", "%(number)s deaths in %(range)s", died)
-        detail = text % {"number": grouped(died), "range": stats.in_words(overview.range)}
-        dead = capped(standing.dead, COUNT_LIMIT)
+        detail = text % {"number": format_number(died), "range": stats.describe_range(overview.range)}
+        dead = format_capped_count(standing.dead, COUNT_LIMIT)
         yield Card(_("Dead tasks"), dead, detail if past else "", links.dead(), "harm" if died else "")
     if past:
-        yield from _of_range(past, links)
+        yield from _history_cards(past, links)
 
 
-def _ready(overview: Overview, number: str, links: Links) -> Card:
+def _ready_card(overview: Overview, number: str, links: Links) -> Card:
     since = overview.ready_since
     waited = (overview.now - since).total_seconds() if since else 0.0
-    detail = _("oldest %s") % span(max(round(waited), 0)) if since else _what_waits(overview)
+    detail = _("oldest %s") % format_duration(max(round(waited), 0)) if since else _idle_ready_detail(overview)
     return Card(_("Ready"), number, detail, links.ready(), "harm" if waited >= 60 else "")
 
 
-def _held(standing: stats.StatusCounts, links: Links) -> Iterator[Card]:
+def _held_card(standing: stats.StatusCounts, links: Links) -> Iterator[Card]:
     kinds = ((_("%s waiting for other tasks"), standing.awaiting), (_("%s under a limit or pause"), standing.in_line))
-    if detail := ", ".join(text % capped(count, COUNT_LIMIT) for text, count in kinds if count):
-        number = capped(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
+    if detail := ", ".join(text % format_capped_count(count, COUNT_LIMIT) for text, count in kinds if count):
+        number = format_capped_count(min(standing.awaiting + standing.in_line, COUNT_LIMIT), COUNT_LIMIT)
         yield Card(_("Held"), number, detail, links.tasks(state=State.HELD))
 
 
-def _what_waits(overview: Overview) -> str:
+def _idle_ready_detail(overview: Overview) -> str:
     """Return the detail line of the Ready card when no unpaused queue has ready tasks."""
     if any(queue.ready for queue in overview.waiting or ()):
         return _("all in paused queues")
     return "" if overview.waiting is None or any(queue.held for queue in overview.waiting) else _("nothing is waiting")
 
 
-def _not_alive(workers: Sequence[WorkerSeen]) -> str:
+def _worker_status_summary(workers: Sequence[WorkerInfo]) -> str:
     words = {"late": _("%s late"), "lost": _("%s lost"), "draining": _("%s draining")}
     counts = Counter(worker.status for worker in workers)
     return ", ".join(text % counts[status] for status, text in words.items() if counts[status])  # type: ignore[index]
 
 
-def _of_range(past: History, links: Links) -> Iterator[Card]:
+def _history_cards(past: History, links: Links) -> Iterator[Card]:
     total = past.total
     per_minute = total.runs / max(past.seconds, 1) * 60
-    yield Card(_("Throughput"), _("%s/min") % rate(per_minute), _("%s runs") % grouped(total.runs), links.tasks())
-    failed = _("%(failed)s of %(runs)s runs") % {"failed": grouped(total.failed), "runs": grouped(total.runs)}
+    yield Card(
+        _("Throughput"), _("%s/min") % format_rate(per_minute), _("%s runs") % format_number(total.runs), links.tasks()
+    )
+    failed = _("%(failed)s of %(runs)s runs") % {
+        "failed": format_number(total.failed),
+        "runs": format_number(total.runs),
+    }
     share = localize_decimal(f"{total.failure_share:.1%}") if total.failed else "0 %"
     yield Card(_("Failed"), share, failed, links.tasks(errors="yes"), "harm" if total.failure_share >= 0.1 else "")
     for label, time in ((_("Latency p50"), total.latency), (_("Run time p50"), total.run_time)):
-        detail = ", ".join(f"{kind} {short_time(time(share))}".replace(" ", NO_BREAK) for kind, share in _TAIL)
-        yield Card(label, short_time(time(0.5)), detail if total.runs else "", "")
+        detail = ", ".join(
+            f"{kind} {format_short_time(time(share))}".replace(" ", NO_BREAK) for kind, share in _TAIL_PERCENTILES
+        )
+        yield Card(label, format_short_time(time(0.5)), detail if total.runs else "", "")

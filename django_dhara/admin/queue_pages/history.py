@@ -13,32 +13,36 @@ from django_dhara.admin import audit, databases
 from django_dhara.admin.drawing import sparkline
 from django_dhara.admin.drawing.charts import Chart
 from django_dhara.admin.overview_page import graphs
-from django_dhara.admin.text import moment, name, visible
+from django_dhara.admin.text import format_name, relative_time_html, visible
 from django_dhara.stats import RANGES, History, Point, Tally
 
 
-def small(points: Sequence[Point]) -> SafeString:
+def hourly_sparkline(points: Sequence[Point]) -> SafeString:
     """Draw the runs of the last hour as a sparkline for a table row."""
     label = _("Runs per minute in the last hour; failed ones below the line.")
     values = [(point.tally.runs - point.tally.failed, point.tally.failed) for point in points]
-    return sparkline.chart(values, label)
+    return sparkline.draw_sparkline(values, label)
 
 
-def charts(points: Sequence[Point], now: datetime) -> list[Chart]:
+def last_hour_charts(points: Sequence[Point], now: datetime) -> list[Chart]:
     """Return the overview's charts for the last hour, or an empty list if there is no data."""
     if not points:
         return []
     total = Tally()
     for point in points:
         total.add(point.tally)
-    return graphs.of(History(RANGES["1h"], now, list(points), {("", ""): total}, {}))
+    return graphs.build_charts(History(RANGES["1h"], now, list(points), {("", ""): total}, {}))
 
 
-def entries(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:
+def log_rows(model: Any, key: str, now: datetime) -> Iterator[tuple[SafeString | str, SafeString, str]]:
     """Yield the time, user and message of an object's log entries, or nothing if they take too long to read."""
     try:
-        found = audit.entries(model, key)
+        found = audit.get_log_entries(model, key)
     except databases.TooSlow:
         return
     for entry in found:
-        yield moment(entry.action_time, now), name(entry.user.get_username()), visible(entry.get_change_message())
+        yield (
+            relative_time_html(entry.action_time, now),
+            format_name(entry.user.get_username()),
+            visible(entry.get_change_message()),
+        )

@@ -25,17 +25,17 @@ from django_dhara import stats
 from django_dhara.admin import audit, databases, links
 from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.queue_pages import history, queue_data
-from django_dhara.admin.queue_pages.queue_data import RECENT, QueueData, QueueRow
+from django_dhara.admin.queue_pages.queue_data import RECENT_POINTS, QueueData, QueueRow
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.text import NAME_LENGTH, exact, name, span, tag, visible, worker_name
-from django_dhara.humanize import NO_BREAK, grouped, rate, short_time
+from django_dhara.admin.text import NAME_LENGTH, colored_label, exact_time, format_name, span, visible, worker_name
+from django_dhara.humanize import NO_BREAK, format_number, format_rate, format_short_time
 from django_dhara.models import Queue
 from django_dhara.operate import tasks as operations
 from django_dhara.states import State
 from django_dhara.stats import RANGES, Tally
 
 #: The maximum number of functions and workers on a queue's page.
-FUNCTIONS, SERVERS = 50, 50
+MAX_FUNCTIONS, MAX_WORKERS = 50, 50
 
 #: Query parameters for the task list, used to link the counts.
 _READY, _SCHEDULED = {"is": "ready"}, {"is": "scheduled"}
@@ -68,17 +68,17 @@ class QueueAdmin(ReadOnlyAdmin):
         """Show the list. POST requests are refused."""
         if request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        alias, known = databases.chosen(request), databases.aliases()
-        read = queue_data.read(alias)
+        alias, known = databases.selected_alias(request), databases.database_aliases()
+        read = queue_data.load_queues(alias)
         context = {
             "title": _("Queues"),
             # Only the frame of Django's list is used. Without actions, Django would add an inline style.
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             "backlog": read,
-            "rows": [self._shown(request, read, row) for row in read.rows],
-            "paused": [self._shown(request, read, row) for row in read.paused],
-            "unserved": [self._shown(request, read, row) for row in read.unserved],
+            "rows": [self._format_queue(request, read, row) for row in read.rows],
+            "paused": [self._format_queue(request, read, row) for row in read.paused],
+            "unserved": [self._format_queue(request, read, row) for row in read.unserved],
             "databases": [
                 (one, f"?{urlencode({databases.PARAMETER: one})}", one == alias) for one in known[1:] and known
             ],
@@ -93,21 +93,21 @@ class QueueAdmin(ReadOnlyAdmin):
         """The page of a queue."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
-        read, row = self._find(request, unquote(object_id))
+        read, row = self._find_queue(request, unquote(object_id))
         if row is None:
             self.message_user(request, _("Queue %s does not exist.") % visible(unquote(object_id)), messages.WARNING)
             return HttpResponseRedirect(self._reverse("changelist"))
-        shown = self._shown(request, read, row)
+        shown = self._format_queue(request, read, row)
         context = {
             "title": visible(row.queue),
             "original": visible(row.queue),
             "change": True,
             "has_view_permission": True,
             "queue": shown,
-            "charts": history.charts(row.points, read.now),
+            "charts": history.last_hour_charts(row.points, read.now),
             "hatch": HATCH,
-            "functions": self._functions(request, read.database, row),
-            "entries": [*history.entries(Queue, row.key, read.now)],
+            "functions": self._function_rows(request, read.database, row),
+            "entries": [*history.log_rows(Queue, row.key, read.now)],
             **(extra_context or {}),
         }
         return self.render_page(request, "admin/dhara/queue/page.html", context)
@@ -122,12 +122,12 @@ class QueueAdmin(ReadOnlyAdmin):
             return self.not_pressed(request, self._reverse("change", object_id))
         if not self.may_pause(request):
             raise PermissionDenied
-        read, row = self._find(request, unquote(object_id))
+        read, row = self._find_queue(request, unquote(object_id))
         if row is None:
             raise Http404
         is_new = set_paused(request.user, read.database, row, paused=paused)
-        is_gone = not paused and bool(queue_data.database_of(row.backend)) and _forget(row)
-        message = _message(paused=paused, is_new=is_new, is_gone=is_gone) % visible(row.queue)
+        is_gone = not paused and bool(queue_data.database_for_backend(row.backend)) and _forget_if_unused(row)
+        message = _pause_message(paused=paused, is_new=is_new, is_gone=is_gone) % visible(row.queue)
         self.message_user(request, message, messages.SUCCESS if is_new else messages.WARNING)
         if "list" in request.POST or is_gone:
             return HttpResponseRedirect(
@@ -135,16 +135,16 @@ class QueueAdmin(ReadOnlyAdmin):
             )
         return HttpResponseRedirect(self._address(read, row))
 
-    def _find(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
+    def _find_queue(self, request: HttpRequest, key: str) -> tuple[QueueData, QueueRow | None]:
         """Find a queue by key in its backend's database, or in the chosen database if the backend is not in TASKS."""
-        found = queue_data.name_of(key)
-        alias = (queue_data.database_of(found[0]) if found else None) or databases.chosen(request)
-        read = queue_data.read(alias)
+        found = queue_data.parse_key(key)
+        alias = (queue_data.database_for_backend(found[0]) if found else None) or databases.selected_alias(request)
+        read = queue_data.load_queues(alias)
         return read, read.find(found) if found else None
 
-    def _shown(self, request: HttpRequest, read: QueueData, row: QueueRow) -> FormattedQueue:
+    def _format_queue(self, request: HttpRequest, read: QueueData, row: QueueRow) -> FormattedQueue:
         may_see = request.user.has_perm(f"{self.opts.app_label}.view_task")
-        tasks = self._address_of("task", "changelist") if may_see else ""
+        tasks = self._model_url("task", "changelist") if may_see else ""
         button = self._reverse("resume" if row.paused_at else "pause", quote(row.key))
         return FormattedQueue(
             row,
@@ -156,22 +156,22 @@ class QueueAdmin(ReadOnlyAdmin):
             database=read.database,
         )
 
-    def _functions(self, request: HttpRequest, alias: str, row: QueueRow) -> list[dict[str, Any]]:
+    def _function_rows(self, request: HttpRequest, alias: str, row: QueueRow) -> list[dict[str, Any]]:
         """Return the functions that ran in the last hour, most frequent first."""
         try:
             found = stats.totals(alias, row.backend, RANGES["1h"], "function", queue=row.queue)
         except stats.TooSlow:
             return []
-        address, more = self._address_of("task", "changelist"), databases.named(alias)
+        address, more = self._model_url("task", "changelist"), databases.query_params(alias)
         return [
             {
-                "name": name(function),
+                "name": format_name(function),
                 "address": f"{address}?{urlencode({'queue': row.queue, 'function': function, **more})}",
-                "runs": grouped(tally.runs),
-                "failed": grouped(tally.failed),
-                "times": [_on_one_line(tally.run_time(share)) for share in (0.5, 0.95)],
+                "runs": format_number(tally.runs),
+                "failed": format_number(tally.failed),
+                "times": [_nonbreaking_duration(tally.run_time(share)) for share in (0.5, 0.95)],
             }
-            for function, tally in sorted(found.items(), key=lambda pair: -pair[1].runs)[:FUNCTIONS]
+            for function, tally in sorted(found.items(), key=lambda pair: -pair[1].runs)[:MAX_FUNCTIONS]
         ]
 
     def _address(self, read: QueueData, row: QueueRow) -> str:
@@ -179,15 +179,15 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def _with_database(self, read: QueueData, row: QueueRow, address: str) -> str:
         """Add the database to a URL if the backend is not in TASKS, because the key alone does not identify it then."""
-        if queue_data.database_of(row.backend):
+        if queue_data.database_for_backend(row.backend):
             return address
         return f"{address}?{urlencode({databases.PARAMETER: read.database})}"
 
     def _reverse(self, view: str, *arguments: Any) -> str:
-        return self._address_of("queue", view, *arguments)
+        return self._model_url("queue", view, *arguments)
 
-    def _address_of(self, model: str, view: str, *arguments: Any) -> str:
-        return links.to(self.admin_site.name, f"{model}_{view}", *arguments)
+    def _model_url(self, model: str, view: str, *arguments: Any) -> str:
+        return links.admin_url(self.admin_site.name, f"{model}_{view}", *arguments)
 
 
 def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool:
@@ -195,16 +195,16 @@ def set_paused(user: Any, database: str, row: QueueRow, *, paused: bool) -> bool
     with transaction.atomic(using=database):
         when = operations.set_paused(row.queue, paused=paused, backend=row.backend, database=database)
         if when is not None:
-            audit.write(user, Queue, row.key, row.queue, "Paused." if paused else "Resumed.", when)
+            audit.log_change(user, Queue, row.key, row.queue, "Paused." if paused else "Resumed.", when)
     return when is not None
 
 
-def _forget(row: QueueRow) -> bool:
+def _forget_if_unused(row: QueueRow) -> bool:
     """Forget a queue that nothing else uses, so that a misspelled name does not stay listed."""
-    return operations.forget_unknown(row.queue, backend=row.backend)
+    return operations.delete_unused_queue(row.queue, backend=row.backend)
 
 
-def _message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
+def _pause_message(*, paused: bool, is_new: bool, is_gone: bool) -> str:
     if is_gone:
         return _("Queue %s was resumed. It is no longer listed, because nothing else uses it.")
     if is_new:
@@ -219,7 +219,7 @@ class FormattedQueue:
         self, row: QueueRow, now: datetime, *, site: str, address: str, button: str, tasks: str, database: str
     ) -> None:
         self.row, self.now, self.address, self.button = row, now, address, button
-        self._query = {"queue": row.queue, **databases.named(database)}
+        self._query = {"queue": row.queue, **databases.query_params(database)}
         self.verb = "resume" if row.paused_at else "pause"
         self._site, self._tasks = site, tasks
 
@@ -230,21 +230,21 @@ class FormattedQueue:
 
     @property
     def name(self) -> SafeString:
-        return name(self.row.queue, NAME_LENGTH)
+        return format_name(self.row.queue, NAME_LENGTH)
 
     @property
     def backend(self) -> SafeString:
-        return name(self.row.backend)
+        return format_name(self.row.backend)
 
     @property
     def badge(self) -> SafeString:
         if self.row.paused_at:
-            return tag("pending", "‖", _("Paused"))
+            return colored_label("pending", "‖", _("Paused"))
         if self.row.is_unserved:
-            return tag("dead", "!", _("Not served"))
+            return colored_label("dead", "!", _("Not served"))
         if self.row.is_behind(self.now):
-            return tag("dead", "▾", _("Behind"))
-        return tag("completed", "✓", _("Open"))
+            return colored_label("dead", "▾", _("Behind"))
+        return colored_label("completed", "✓", _("Open"))
 
     @property
     def trouble(self) -> str:
@@ -254,7 +254,7 @@ class FormattedQueue:
     @property
     def pause(self) -> SafeString | str:
         """How long it has been paused, and by whom."""
-        return audit.pause(self.row.paused_at, self.now, self.row.paused_by) if self.row.paused_at else ""
+        return audit.format_pause(self.row.paused_at, self.now, self.row.paused_by) if self.row.paused_at else ""
 
     @property
     def standing(self) -> Iterator[SafeString | str]:
@@ -283,17 +283,17 @@ class FormattedQueue:
                 "%s of its tasks were running when a worker died. They are retried separately.",
                 row.held.suspects,
             )
-            yield message % grouped(row.held.suspects)
+            yield message % format_number(row.held.suspects)
 
     @property
     def servers(self) -> list[tuple[SafeString, str]]:
         """The name and busy slots of each worker that serves the queue."""
         return [
             (
-                worker_name(worker, links.to(self._site, "worker_change", worker.id)),
+                worker_name(worker, links.admin_url(self._site, "worker_change", worker.id)),
                 f"{worker.busy}/{worker.concurrency}",
             )
-            for worker in self.row.servers[:SERVERS]
+            for worker in self.row.servers[:MAX_WORKERS]
         ]
 
     @property
@@ -303,39 +303,39 @@ class FormattedQueue:
 
     @property
     def ready(self) -> SafeString | str:
-        shown, suspects = self._count(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
+        shown, suspects = self._count_link(self.row.ready, is_capped=self._is_capped, **_READY), self.row.held.suspects
         if not suspects:
             return shown
         title = _("were running when a worker died, and are retried separately")
-        return format_html('{} <small title="{}">+{}</small>', shown, title, grouped(suspects))
+        return format_html('{} <small title="{}">+{}</small>', shown, title, format_number(suspects))
 
     @property
     def scheduled(self) -> SafeString | str:
-        return self._count(self.row.scheduled, is_capped=self._is_capped, **_SCHEDULED)
+        return self._count_link(self.row.scheduled, is_capped=self._is_capped, **_SCHEDULED)
 
     @property
     def held(self) -> SafeString | str:
         waiting = self.row.waiting
-        return self._count(waiting.held, is_capped=waiting.is_held_capped, state=State.HELD) if waiting else "0"
+        return self._count_link(waiting.held, is_capped=waiting.is_held_capped, state=State.HELD) if waiting else "0"
 
     @property
     def running(self) -> SafeString | str:
-        return self._count(self.row.held.running, state=State.RUNNING)
+        return self._count_link(self.row.held.running, state=State.RUNNING)
 
     @property
     def dead(self) -> SafeString | str:
         """A link without a count, because counting would read every dead task."""
-        return self._link(_("Dead tasks"), state=State.DEAD)
+        return self._task_list_link(_("Dead tasks"), state=State.DEAD)
 
     @property
     def _is_capped(self) -> bool:
         return bool(self.row.waiting and self.row.waiting.is_capped)
 
-    def _count(self, count: int, *, is_capped: bool = False, **which: str) -> SafeString | str:
-        shown = f"{grouped(count)}+" if is_capped and count else grouped(count)
-        return self._link(shown, **which) if count else shown
+    def _count_link(self, count: int, *, is_capped: bool = False, **which: str) -> SafeString | str:
+        shown = f"{format_number(count)}+" if is_capped and count else format_number(count)
+        return self._task_list_link(shown, **which) if count else shown
 
-    def _link(self, shown: str, **which: str) -> SafeString | str:
+    def _task_list_link(self, shown: str, **which: str) -> SafeString | str:
         """Return a link to the queue's tasks, filtered by `which`."""
         if not self._tasks:
             return shown
@@ -349,12 +349,12 @@ class FormattedQueue:
             return "–"
         seconds = max((self.now - since).total_seconds(), 0)
         return format_html(
-            '<time datetime="{}" title="{}">{}</time>', since.isoformat(), exact(since), span(round(seconds))
+            '<time datetime="{}" title="{}">{}</time>', since.isoformat(), exact_time(since), span(round(seconds))
         )
 
     @cached_property
     def recent(self) -> PeriodStats:
-        return PeriodStats(*self.row.past(RECENT))
+        return PeriodStats(*self.row.past(RECENT_POINTS))
 
     @cached_property
     def hour(self) -> PeriodStats:
@@ -362,12 +362,12 @@ class FormattedQueue:
 
     @property
     def spark(self) -> SafeString:
-        return history.small(self.row.points)
+        return history.hourly_sparkline(self.row.points)
 
 
-def _on_one_line(seconds: float | None) -> str:
+def _nonbreaking_duration(seconds: float | None) -> str:
     """A duration whose number and unit stay on one line."""
-    return short_time(seconds).replace(" ", NO_BREAK)
+    return format_short_time(seconds).replace(" ", NO_BREAK)
 
 
 class PeriodStats(NamedTuple):
@@ -379,20 +379,20 @@ class PeriodStats(NamedTuple):
     @property
     def rate(self) -> str:
         """Runs per minute."""
-        return rate(self.tally.runs / max(self.seconds, 1) * 60)
+        return format_rate(self.tally.runs / max(self.seconds, 1) * 60)
 
     @property
     def latency(self) -> str:
-        return short_time(self.tally.latency(0.95))
+        return format_short_time(self.tally.latency(0.95))
 
     @property
     def latencies(self) -> str:
-        return " / ".join(_on_one_line(self.tally.latency(share)) for share in (0.5, 0.95, 0.99))
+        return " / ".join(_nonbreaking_duration(self.tally.latency(share)) for share in (0.5, 0.95, 0.99))
 
     @property
     def times(self) -> str:
-        return " / ".join(_on_one_line(self.tally.run_time(share)) for share in (0.5, 0.95, 0.99))
+        return " / ".join(_nonbreaking_duration(self.tally.run_time(share)) for share in (0.5, 0.95, 0.99))
 
     @property
     def failed(self) -> str:
-        return grouped(self.tally.failed)
+        return format_number(self.tally.failed)

@@ -20,8 +20,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.models import Queue
 from django_dhara.operate import fleet
-from django_dhara.operate.fleet import Held
-from django_dhara.stats import RANGES, Point, Tally, Waiting, WorkerSeen
+from django_dhara.operate.fleet import ActiveCounts
+from django_dhara.stats import RANGES, Point, QueueBacklog, Tally, WorkerInfo
 from django_dhara.stats.rules import BEHIND_SECONDS
 
 T = TypeVar("T")
@@ -30,17 +30,17 @@ T = TypeVar("T")
 Name = tuple[str, str]
 #: The maximum number of rows to read from `dhara_queue` (paused first), and of queues on a page (idle last).
 MAX_QUEUES = 1000
-NOTHING = Held(0, 0)
+NONE_HELD = ActiveCounts(0, 0)
 #: The number of points at the end of an hour that cover the last five minutes.
-RECENT = 6
+RECENT_POINTS = 6
 
 
-def key(backend: str, queue: str) -> str:
+def make_key(backend: str, queue: str) -> str:
     """Return the key that identifies a queue in URLs and in the log. It does not depend on a database row."""
     return f"{quote(backend, safe='')}:{queue}"
 
 
-def name_of(key: str) -> Name | None:
+def parse_key(key: str) -> Name | None:
     """Split a key into backend and queue. Return None if it is malformed or has a NUL, which PostgreSQL rejects."""
     backend, colon, queue = key.partition(":")
     backend = unquote(backend)
@@ -55,19 +55,19 @@ class QueueRow:
     queue: str
     #: Whether the queue is listed in its backend's QUEUES.
     is_configured: bool = False
-    waiting: Waiting | None = None
-    held: Held = NOTHING
+    waiting: QueueBacklog | None = None
+    held: ActiveCounts = NONE_HELD
     paused_at: datetime | None = None
     #: Who paused it, if this was done in the admin.
     paused_by: str = ""
     #: Live workers that serve it.
-    servers: Sequence[WorkerSeen] = ()
+    servers: Sequence[WorkerInfo] = ()
     #: The statistics of each minute of the last hour.
     points: Sequence[Point] = ()
 
     @property
     def key(self) -> str:
-        return key(self.backend, self.queue)
+        return make_key(self.backend, self.queue)
 
     @property
     def ready(self) -> int:
@@ -127,42 +127,48 @@ class QueueData:
         return next((row for row in self.rows if (row.backend, row.queue) == name), None)
 
 
-def configured(database: str) -> dict[str, Iterable[str]]:
+def configured_queues(database: str) -> dict[str, Iterable[str]]:
     """The backends in TASKS that use a database, each with its QUEUES."""
-    return {alias: queues for alias, place, queues in _backends() if place == database}
+    return {alias: queues for alias, place, queues in _configured_backends() if place == database}
 
 
-def database_of(backend: str) -> str | None:
+def database_for_backend(backend: str) -> str | None:
     """The database of a backend, if TASKS contains it."""
-    return next((place for alias, place, _ in _backends() if alias == backend), None)
+    return next((place for alias, place, _ in _configured_backends() if alias == backend), None)
 
 
-def _backends() -> Iterator[tuple[str, str, Sequence[str]]]:
+def _configured_backends() -> Iterator[tuple[str, str, Sequence[str]]]:
     for alias, parameters in getattr(settings, "TASKS", {}).items():
         try:
             if issubclass(import_string(parameters["BACKEND"]), DharaBackend):
                 queues = parameters.get("QUEUES", ["default"])
                 named = [queue for queue in queues if isinstance(queue, str)] if not isinstance(queues, str) else []
-                yield alias, conf.read(alias, parameters.get("OPTIONS", {})).database, named
+                yield alias, conf.read_options(alias, parameters.get("OPTIONS", {})).database, named
         except (ImportError, ImproperlyConfigured, KeyError, TypeError):
             continue  # a system check reports this; the other backends stay visible
 
 
-def read(database: str) -> QueueData:
+def load_queues(database: str) -> QueueData:
     """All queues that are in TASKS, have unfinished tasks, have ever been paused, or were served in the last day."""
     [[now]] = sql.on(database)("/* dhara:now */ SELECT statement_timestamp()", {})
     found = QueueData(database, now)
-    given, ever_paused = configured(database), _ever_paused(database)
-    waiting: dict[Name, Waiting] = _part(found, "waiting", partial(_waiting, database), {})
-    held: dict[Name, Held] = _part(found, "running", partial(_bounded, database, fleet.held), {})
-    served: set[Name] = _part(found, "day", partial(_bounded, database, fleet.lately_served), set())
-    names = {*waiting, *held, *ever_paused, *served, *_pairs(given)}
+    given, ever_paused = configured_queues(database), _load_pause_times(database)
+    waiting: dict[Name, QueueBacklog] = _read_or_default(found, "waiting", partial(_load_waiting, database), {})
+    held: dict[Name, ActiveCounts] = _read_or_default(
+        found, "running", partial(_read_with_timeout, database, fleet.count_active_tasks), {}
+    )
+    served: set[Name] = _read_or_default(
+        found, "day", partial(_read_with_timeout, database, fleet.recently_served_queues), set()
+    )
+    names = {*waiting, *held, *ever_paused, *served, *_backend_queue_pairs(given)}
     past: dict[str, Mapping[str, Sequence[Point]]] = {}
     for backend in {*given, *(backend for backend, _ in names)}:
-        past[backend] = _part(found, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {})
+        past[backend] = _read_or_default(
+            found, "past", partial(stats.series, database, backend, RANGES["1h"], "queue"), {}
+        )
         names |= {(backend, queue) for queue in past[backend]}
-    workers: list[WorkerSeen] = _part(found, "workers", partial(stats.workers, database, None), [])
-    authors = audit.authors(Queue, [(key(*name), at) for name, at in ever_paused.items() if at])
+    workers: list[WorkerInfo] = _read_or_default(found, "workers", partial(stats.workers, database, None), [])
+    authors = audit.find_authors(Queue, [(make_key(*name), at) for name, at in ever_paused.items() if at])
     idle = names - waiting.keys() - held.keys() - {name for name, at in ever_paused.items() if at}
     for backend, queue in sorted(sorted(names, key=lambda name: (name in idle, name))[:MAX_QUEUES]):
         found.rows.append(
@@ -171,9 +177,9 @@ def read(database: str) -> QueueData:
                 queue=queue,
                 is_configured=queue in given.get(backend, ()),
                 waiting=waiting.get((backend, queue)),
-                held=held.get((backend, queue), NOTHING),
+                held=held.get((backend, queue), NONE_HELD),
                 paused_at=ever_paused.get((backend, queue)),
-                paused_by=authors.get(key(backend, queue), ""),
+                paused_by=authors.get(make_key(backend, queue), ""),
                 servers=[worker for worker in workers if worker.serves(backend, queue)],
                 points=past[backend].get(queue, ()),
             )
@@ -181,11 +187,11 @@ def read(database: str) -> QueueData:
     return found
 
 
-def _pairs(given: Mapping[str, Iterable[str]]) -> set[Name]:
+def _backend_queue_pairs(given: Mapping[str, Iterable[str]]) -> set[Name]:
     return {(backend, queue) for backend, queues in given.items() for queue in queues}
 
 
-def _part(found: QueueData, name: str, read: Callable[[], T], nothing: T) -> T:
+def _read_or_default(found: QueueData, name: str, read: Callable[[], T], nothing: T) -> T:
     try:
         return read()
     except stats.TooSlow:
@@ -193,16 +199,16 @@ def _part(found: QueueData, name: str, read: Callable[[], T], nothing: T) -> T:
         return nothing
 
 
-def _waiting(database: str) -> dict[Name, Waiting]:
+def _load_waiting(database: str) -> dict[Name, QueueBacklog]:
     return {(one.backend, one.queue): one for one in stats.waiting(database, None)}
 
 
-def _bounded(database: str, read: Callable[[str], T]) -> T:
+def _read_with_timeout(database: str, read: Callable[[str], T]) -> T:
     with sql.time_limit(database, stats.LIMIT_SECONDS):
         return read(database)
 
 
-def _ever_paused(database: str) -> dict[Name, datetime | None]:
+def _load_pause_times(database: str) -> dict[Name, datetime | None]:
     """Map each queue that was ever paused to the start of its current pause, or to None."""
     rows = Queue.objects.using(database).order_by(F("paused_at").desc(nulls_last=True), "backend", "name")
     return {(row.backend, row.name): row.paused_at for row in rows[:MAX_QUEUES]}

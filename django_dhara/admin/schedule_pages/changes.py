@@ -46,7 +46,7 @@ class ScheduleAction:
 
 
 def _run_now(row: Any) -> bool:
-    backend = schedule_data.backend_of(row.backend)
+    backend = schedule_data.find_backend(row.backend)
     if backend is None or row.is_unknown:
         return False  # the task's queue and other options come from the function
     started = changes.run_now(sql.on(row.database), row.backend, backend.settings, row.pk)
@@ -64,7 +64,7 @@ def _remove(row: Any) -> bool:
     return is_removable(row) and changes.remove(sql.on(row.database), row.pk)
 
 
-VERBS = {
+ACTIONS = {
     "run": ScheduleAction(
         permission="run_schedule",
         label=gettext_lazy("Run now"),
@@ -122,12 +122,12 @@ VERBS = {
 }
 
 
-def change(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
+def apply_action(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tuple[int, str]]:
     """Apply an action to these schedules and log it. Yield messages with their levels."""
     done: list[Any] = []
     others: list[Any] = []
     for row in rows:
-        (done if _done(user, verb, row) else others).append(row)
+        (done if _apply_and_log(user, verb, row) else others).append(row)
     one, many = verb.told
     if len(done) == 1:
         yield messages.SUCCESS, one % visible(done[0].name)
@@ -138,10 +138,10 @@ def change(user: Any, verb: ScheduleAction, rows: Iterable[Any]) -> Iterator[tup
         yield messages.WARNING, message % grouped(len(others))
 
 
-def _done(user: Any, verb: ScheduleAction, row: Any) -> bool:
+def _apply_and_log(user: Any, verb: ScheduleAction, row: Any) -> bool:
     """Change one schedule and write its log entry. Return whether it changed."""
     with transaction.atomic(using=row.database):
         is_changed = verb.run(row)
         if is_changed:
-            audit.write(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
+            audit.log_change(user, Schedule, row.key, row.name, verb.logged, databases.now(row.database))
     return is_changed

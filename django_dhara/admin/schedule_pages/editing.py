@@ -62,7 +62,7 @@ class EditingAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, no_schedule(object_id))
+            return self.gone(request, missing_schedule_message(object_id))
         if not self.may_edit(request, row):
             raise PermissionDenied
         return self._edit(request, row, _("Edit"))
@@ -77,11 +77,11 @@ class EditingAdmin(ReadOnlyAdmin):
             else:
                 self.message_user(request, _("Schedule %s was saved.") % visible(saved.name), messages.SUCCESS)
                 return HttpResponseRedirect(self.address(schedule_data.key(form.backend.settings.database, saved.pk)))
-        return self._form(request, form, row, title)
+        return self._render_form(request, form, row, title)
 
-    def _form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
-        when = form.when or (schedule_text.stored(row) if row and not form.is_bound else None)
-        alias = row.database if row else databases.chosen(request)
+    def _render_form(self, request: HttpRequest, form: ScheduleForm, row: Any, title: str) -> HttpResponse:
+        when = form.when or (schedule_text.stored_recurrence(row) if row and not form.is_bound else None)
+        alias = row.database if row else databases.selected_alias(request)
         page = self.address(row.key) if row else ""
         errors = [error for field in ("cron", "time_zone", "interval") for error in form[field].errors]
         return self.answer(
@@ -109,7 +109,7 @@ class EditingAdmin(ReadOnlyAdmin):
         raise NotImplementedError
 
 
-def no_schedule(key: object) -> str:
+def missing_schedule_message(key: object) -> str:
     return _("Schedule %s does not exist.") % visible(key)
 
 
@@ -127,21 +127,21 @@ def save(user: Any, form: ScheduleForm) -> Schedule:
         if form.row:
             _rename(form, database)
         elif Schedule.objects.using(database).filter(backend=backend.alias, name=definition.name).exists():
-            raise Conflict("name", _taken())
+            raise Conflict("name", _duplicate_name_message())
         try:
             define(sql.on(database), backend.alias, [definition])
         except ScheduleError as error:
             raise Conflict("name", str(error)) from None
         saved = Schedule.objects.using(database).get(backend=backend.alias, name=definition.name)
         if form.row is None and saved.revision > 1:
-            raise Conflict("name", _taken())  # someone else created it after the check above
+            raise Conflict("name", _duplicate_name_message())  # someone else created it after the check above
         what = f"Changed: {', '.join(form.changed_data) or 'nothing'}." if form.row else "Added."
         key = schedule_data.key(database, saved.pk)
-        audit.write(user, Schedule, key, saved.name, what, databases.now(database))
+        audit.log_change(user, Schedule, key, saved.name, what, databases.now(database))
     return saved
 
 
-def _taken() -> str:
+def _duplicate_name_message() -> str:
     return _("A schedule with this name already exists.")
 
 
@@ -163,4 +163,4 @@ def _rename(form: ScheduleForm, database: str) -> None:
             with transaction.atomic(using=database):
                 rows.update(name=name, revision=F("revision") + 1, changed_at=Now())
         except IntegrityError:
-            raise Conflict("name", _taken()) from None
+            raise Conflict("name", _duplicate_name_message()) from None

@@ -24,15 +24,15 @@ from django_dhara.admin import databases, links
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, CappedPaginator, DatabaseFilter, Filter
 from django_dhara.admin.migrated import needs_tables
 from django_dhara.admin.schedule_pages import schedule_data
-from django_dhara.admin.schedule_pages.changes import VERBS, ScheduleAction, change
-from django_dhara.admin.schedule_pages.editing import EditingAdmin, no_schedule
-from django_dhara.admin.schedule_pages.profile import page, task_badge
-from django_dhara.admin.schedule_pages.schedule_text import badges, times
-from django_dhara.admin.text import NAME_LENGTH, exact, moment, name, visible
+from django_dhara.admin.schedule_pages.changes import ACTIONS, ScheduleAction, apply_action
+from django_dhara.admin.schedule_pages.editing import EditingAdmin, missing_schedule_message
+from django_dhara.admin.schedule_pages.profile import page_context, task_badge
+from django_dhara.admin.schedule_pages.schedule_text import badges, format_times
+from django_dhara.admin.text import NAME_LENGTH, exact_time, format_name, relative_time_html, visible
 from django_dhara.models import Schedule
 
 #: The number of slots on each page of the history.
-SLOTS = 25
+SLOTS_PER_PAGE = 25
 
 
 class StatusFilter(Filter):
@@ -47,7 +47,7 @@ class StatusFilter(Filter):
             case None:
                 return queryset
             case "trouble":
-                return queryset.filter(schedule_data.in_trouble(queryset.db))
+                return queryset.filter(schedule_data.needs_attention_filter(queryset.db))
             case "active":
                 return queryset.filter(paused_at=None, next_slot__isnull=False)
             case "paused":
@@ -74,7 +74,7 @@ class ScheduleChangeList(BoundedChangeList):
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
         self.result_list = list(self.result_list)
-        schedule_data.complete(databases.chosen(request), self.result_list)
+        schedule_data.attach_details(databases.selected_alias(request), self.result_list)
         may_see = request.user.has_perm("dhara.view_task")
         for row in self.result_list:
             row.may_see = may_see
@@ -108,34 +108,36 @@ class ScheduleAdmin(EditingAdmin):
     @needs_tables
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Return 403 if the user has no permission for any action. Django would say "No action selected"."""
-        if request.method == "POST" and not any(self.may(request, verb) for verb in VERBS.values()):
+        if request.method == "POST" and not any(self.may(request, verb) for verb in ACTIONS.values()):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
     @admin.display(description=gettext_lazy("schedule"))
     def name_(self, row: Any) -> SafeString:
         """The name, the function unless that is the name, and the status."""
-        linked = links.linked(self.address(row.key), name(row.name, NAME_LENGTH))
-        function = name(row.function) if row.function != row.name else ""
+        linked = links.link_or_text(self.address(row.key), format_name(row.name, NAME_LENGTH))
+        function = format_name(row.function) if row.function != row.name else ""
         found = format_html_join(" ", "{}", ((badge,) for badge in badges(row)))
         return format_html('{} <span class="dhara-quiet">{}</span> {}', linked, function, found)
 
     @admin.display(description=gettext_lazy("times"))
     def times_(self, row: Any) -> SafeString:
-        return times(row)
+        return format_times(row)
 
     @admin.display(description=gettext_lazy("next run"))
     def next_(self, row: Any) -> SafeString | str:
         if row.paused_at or row.due_at is None:
             return "–"
-        return format_html('{} <span class="dhara-quiet">{}</span>', moment(row.due_at, row.now), exact(row.due_at))
+        return format_html(
+            '{} <span class="dhara-quiet">{}</span>', relative_time_html(row.due_at, row.now), exact_time(row.due_at)
+        )
 
     @admin.display(description=gettext_lazy("last run"))
     def last_(self, row: Any) -> SafeString | str:
         if row.last_task is None:
-            return moment(row.last_slot, row.now)
+            return relative_time_html(row.last_slot, row.now)
         badge = task_badge(self.admin_site.name if row.may_see else None, row.last_task)
-        return format_html("{} {}", badge, moment(row.last_task.enqueued_at, row.now))
+        return format_html("{} {}", badge, relative_time_html(row.last_task.enqueued_at, row.now))
 
     # Actions
 
@@ -144,55 +146,57 @@ class ScheduleAdmin(EditingAdmin):
         return request.user.has_perm(f"dhara.{verb.permission}") and self.has_view_permission(request)
 
     def has_run_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, VERBS["run"])
+        return self.may(request, ACTIONS["run"])
 
     def has_pause_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, VERBS["pause"])
+        return self.may(request, ACTIONS["pause"])
 
     def has_remove_permission(self, request: HttpRequest) -> bool:
-        return self.may(request, VERBS["remove"])
+        return self.may(request, ACTIONS["remove"])
 
-    @admin.action(description=VERBS["run"].label, permissions=["run"])
+    @admin.action(description=ACTIONS["run"].label, permissions=["run"])
     def run_now(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._act(request, VERBS["run"], queryset)
+        return self._handle_action(request, ACTIONS["run"], queryset)
 
-    @admin.action(description=VERBS["pause"].label, permissions=["pause"])
+    @admin.action(description=ACTIONS["pause"].label, permissions=["pause"])
     def pause(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._act(request, VERBS["pause"], queryset)
+        return self._handle_action(request, ACTIONS["pause"], queryset)
 
-    @admin.action(description=VERBS["resume"].label, permissions=["pause"])
+    @admin.action(description=ACTIONS["resume"].label, permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._act(request, VERBS["resume"], queryset)
+        return self._handle_action(request, ACTIONS["resume"], queryset)
 
-    @admin.action(description=VERBS["remove"].label, permissions=["remove"])
+    @admin.action(description=ACTIONS["remove"].label, permissions=["remove"])
     def remove(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        return self._act(request, VERBS["remove"], queryset)
+        return self._handle_action(request, ACTIONS["remove"], queryset)
 
-    def _act(self, request: HttpRequest, verb: ScheduleAction, queryset: QuerySet[Any]) -> HttpResponse | None:
+    def _handle_action(
+        self, request: HttpRequest, verb: ScheduleAction, queryset: QuerySet[Any]
+    ) -> HttpResponse | None:
         rows = list(queryset[:MAX_ROWS])
-        schedule_data.complete(databases.chosen(request), rows)
+        schedule_data.attach_details(databases.selected_alias(request), rows)
         if verb.question and "confirmed" not in request.POST:
-            return self._confirmation(request, verb, rows, action=request.POST["action"])
-        self._change(request, verb, rows)
+            return self._render_confirmation(request, verb, rows, action=request.POST["action"])
+        self._apply_and_report(request, verb, rows)
         return None
 
-    def _confirmation(
+    def _render_confirmation(
         self, request: HttpRequest, verb: ScheduleAction, rows: list[Any], **context: Any
     ) -> HttpResponse:
-        whole = {
+        full_context = {
             "title": verb.question_for(len(rows)),
             "verb": verb,
-            "schedules": [(badges(row), name(row.name), times(row)) for row in rows],
+            "schedules": [(badges(row), format_name(row.name), format_times(row)) for row in rows],
             "ids": [row.pk for row in rows],
             "address": request.get_full_path(),
             "back": request.get_full_path(),
             "trail": self.trail(),
             **context,
         }
-        return self.answer(request, "confirm", **whole)
+        return self.answer(request, "confirm", **full_context)
 
-    def _change(self, request: HttpRequest, verb: ScheduleAction, rows: Iterable[Any]) -> None:
-        for level, message in change(request.user, verb, rows):
+    def _apply_and_report(self, request: HttpRequest, verb: ScheduleAction, rows: Iterable[Any]) -> None:
+        for level, message in apply_action(request.user, verb, rows):
             self.message_user(request, message, level)
 
     # The page of one schedule
@@ -202,32 +206,32 @@ class ScheduleAdmin(EditingAdmin):
         button = self.admin_site.admin_view(self.button_view)
         return [
             path("<path:object_id>/edit/", edit, name="dhara_schedule_edit"),
-            *(path(f"<path:object_id>/{verb}/", button, {"verb": verb}, f"dhara_schedule_{verb}") for verb in VERBS),
+            *(path(f"<path:object_id>/{verb}/", button, {"verb": verb}, f"dhara_schedule_{verb}") for verb in ACTIONS),
             *super().get_urls(),
         ]
 
     def find(self, request: HttpRequest, object_id: str) -> Any:
-        return schedule_data.find(unquote(object_id), databases.chosen(request))
+        return schedule_data.find(unquote(object_id), databases.selected_alias(request))
 
     def address(self, key: str, verb: str = "change") -> str:
-        return links.to(self.admin_site.name, f"schedule_{verb}", quote(key))
+        return links.admin_url(self.admin_site.name, f"schedule_{verb}", quote(key))
 
     @needs_tables
     def button_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
         """Handle a button on the detail page. It requires a POST; `admin_view` checks the CSRF token."""
         if request.method != "POST":
             return self.not_pressed(request, self.address(unquote(object_id)))
-        if not self.may(request, VERBS[verb]):
+        if not self.may(request, ACTIONS[verb]):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, no_schedule(unquote(object_id)))
+            return self.gone(request, missing_schedule_message(unquote(object_id)))
         back = self.address(row.key)
         if verb == "remove" and "confirmed" not in request.POST:
-            return self._confirmation(
-                request, VERBS[verb], [row], back=back, trail=self.trail((visible(row.name), back))
+            return self._render_confirmation(
+                request, ACTIONS[verb], [row], back=back, trail=self.trail((visible(row.name), back))
             )
-        self._change(request, VERBS[verb], [row])
+        self._apply_and_report(request, ACTIONS[verb], [row])
         return HttpResponseRedirect(back if self.find(request, object_id) else self.list_address)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
@@ -243,14 +247,14 @@ class ScheduleAdmin(EditingAdmin):
             raise PermissionDenied
         row = self.find(request, object_id)
         if row is None:
-            return self.gone(request, no_schedule(unquote(object_id)))
-        slots = CappedPaginator(schedule_data.history(row), SLOTS).get_page(request.GET.get("p"))
+            return self.gone(request, missing_schedule_message(unquote(object_id)))
+        slots = CappedPaginator(schedule_data.history(row), SLOTS_PER_PAGE).get_page(request.GET.get("p"))
         site = self.admin_site.name if request.user.has_perm("dhara.view_task") else None
         context = {
-            **page(row, slots, site),
+            **page_context(row, slots, site),
             "buttons": [
                 (verb.label, self.address(row.key, key), verb.look)
-                for key, verb in VERBS.items()
+                for key, verb in ACTIONS.items()
                 if verb.applies(row) and self.may(request, verb)
             ],
             "edit": self.address(row.key, "edit") if self.may_edit(request, row) else "",

@@ -15,49 +15,49 @@ from django.db.models.lookups import LessThan
 
 from django_dhara.access import redaction
 from django_dhara.admin.migrated import has_tables
-from django_dhara.admin.schedule_pages.schedule_text import LATE, SKIPS
+from django_dhara.admin.schedule_pages.schedule_text import LATE_AFTER, SKIPPED_SLOTS_THRESHOLD
 from django_dhara.backend import DharaBackend
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.models import Schedule, Slot, Task
-from django_dhara.schedules.define import recurrence_of
+from django_dhara.schedules.define import load_recurrence
 from django_dhara.states import State
 from django_dhara.stats.schedules import DUE_SINCE
 from django_dhara.tasks import registry
-from django_dhara.tasks.backends import aliases, our_backend
+from django_dhara.tasks.backends import database_aliases, get_dhara_backend
 
 #: The maximum number of scheduled functions that are checked for existence.
-FUNCTIONS = 1000
+MAX_FUNCTIONS = 1000
 
 
 def key(alias: str, id_: int) -> str:
     """Return the key that identifies a schedule in URLs and in the log. Ids are unique only within a database."""
-    return f"{id_}@{alias}" if len(aliases()) > 1 else str(id_)
+    return f"{id_}@{alias}" if len(database_aliases()) > 1 else str(id_)
 
 
-def place_of(key: str, default: str) -> tuple[str, int] | None:
+def parse_key(key: str, default: str) -> tuple[str, int] | None:
     """Split a key into a database alias and an id. If the key has no alias, `default` is used."""
     id_, _, alias = key.partition("@")
-    if not (id_.isascii() and id_.isdecimal() and len(id_) < 19) or (alias and alias not in aliases()):
+    if not (id_.isascii() and id_.isdecimal() and len(id_) < 19) or (alias and alias not in database_aliases()):
         return None
     return alias or default, int(id_)
 
 
 def find(key: str, default: str) -> Any:
-    """Return the schedule with this key, after `complete()`, or None."""
-    place = place_of(key, default)
+    """Return the schedule with this key, after `attach_details()`, or None."""
+    place = parse_key(key, default)
     if place is None or (place[0] != default and not has_tables(place[0])):
         return None
     alias, id_ = place
     row = Schedule.objects.using(alias).annotate(now=Now()).filter(pk=id_).first()
     if row:
-        complete(alias, [row])
+        attach_details(alias, [row])
     return row
 
 
-def complete(alias: str, rows: Sequence[Any]) -> None:
+def attach_details(alias: str, rows: Sequence[Any]) -> None:
     """Add each schedule's last task, and whether its function exists, as attributes."""
-    tasks = tasks_of(alias, [row.last_task_id for row in rows])
-    missing = _missing({row.function for row in rows})
+    tasks = fetch_tasks_by_id(alias, [row.last_task_id for row in rows])
+    missing = _missing_functions({row.function for row in rows})
     for row in rows:
         row.database, row.key = alias, key(alias, row.pk)
         row.last_task = tasks.get(row.last_task_id)
@@ -65,34 +65,36 @@ def complete(alias: str, rows: Sequence[Any]) -> None:
         row.is_unknown = row.function in missing
 
 
-def tasks_of(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
+def fetch_tasks_by_id(alias: str, ids: Iterable[Any]) -> dict[Any, Task]:
     """The tasks with these ids that still exist."""
     found = Task.objects.using(alias).only("id", "state", "enqueued_at", "function")
     return found.in_bulk({id_ for id_ in ids if id_ is not None})
 
 
-def _missing(functions: Iterable[str]) -> set[str]:
-    return {path for path in functions if resolved(path) is None}
+def _missing_functions(functions: Iterable[str]) -> set[str]:
+    return {path for path in functions if resolve_task(path) is None}
 
 
-def resolved(path: str) -> Any:
+def resolve_task(path: str) -> Any:
     """The task at this path, or None if this process does not have it."""
     with suppress(Exception):  # importing a project module can raise anything
         return registry.resolve(path)
     return None
 
 
-def in_trouble(alias: str) -> Q:
+def needs_attention_filter(alias: str) -> Q:
     """Return a filter for the schedules that `schedule_text.problems()` reports."""
-    functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:FUNCTIONS]
+    functions = Schedule.objects.using(alias).order_by().values_list("function", flat=True).distinct()[:MAX_FUNCTIONS]
     dead = Exists(Task.objects.filter(pk=OuterRef("last_task_id"), state=State.DEAD))
-    is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE))  # noqa: S611 - a constant
-    return Q(paused_at=None) & (Q(dead) | is_late | Q(skipped__gte=SKIPS) | Q(function__in=_missing(functions)))
+    is_late = Q(LessThan(RawSQL(DUE_SINCE, (), output_field=DateTimeField()), Now() - LATE_AFTER))  # noqa: S611 - a constant
+    return Q(paused_at=None) & (
+        Q(dead) | is_late | Q(skipped__gte=SKIPPED_SLOTS_THRESHOLD) | Q(function__in=_missing_functions(functions))
+    )
 
 
-def arguments(row: Any) -> redaction.Shown:
+def arguments(row: Any) -> redaction.DisplayedArguments:
     """The arguments, redacted, as JSON text."""
-    return redaction.shown(row.function, json.dumps(row.payload, ensure_ascii=False))
+    return redaction.redact_arguments(row.function, json.dumps(row.payload, ensure_ascii=False))
 
 
 class SlotOutcome(NamedTuple):
@@ -108,10 +110,10 @@ def history(schedule: Any) -> Any:
     return Slot.objects.using(schedule.database).filter(schedule_id=schedule.pk).order_by("-slot")
 
 
-def past(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
+def slot_outcomes(schedule: Any, slots: Iterable[Slot]) -> list[SlotOutcome]:
     """Return each slot with its task and how late a worker enqueued it. Jitter does not count as lateness."""
     rows = list(slots)
-    tasks = tasks_of(schedule.database, [row.task_id for row in rows])
+    tasks = fetch_tasks_by_id(schedule.database, [row.task_id for row in rows])
     return [SlotOutcome(row, tasks.get(row.task_id), _lateness(schedule, row)) for row in rows]
 
 
@@ -120,21 +122,21 @@ def _lateness(schedule: Any, row: Slot) -> timedelta | None:
         return None
     late = row.at - row.slot
     with suppress(ValueError):
-        late -= recurrence_of(schedule).delay(schedule.name, utc(row.slot))
+        late -= load_recurrence(schedule).delay(schedule.name, to_utc(row.slot))
     return max(late, timedelta())
 
 
-def backend_of(alias: str) -> DharaBackend | None:
+def find_backend(alias: str) -> DharaBackend | None:
     """Return the backend with this alias, or None if TASKS has no such Dhara backend."""
     with suppress(Exception):  # the system checks report invalid settings
-        return our_backend(alias)
+        return get_dhara_backend(alias)
     return None
 
 
-def functions(only: str = "") -> list[str]:
+def schedulable_functions(only: str = "") -> list[str]:
     """The paths of all functions that a schedule can start, or of those of one backend."""
     with suppress(Exception):  # if a module fails to import, list the functions that were found
         registry.discover()
     tasks = {path: registry.known(path) for path in registry.paths()}
-    ours = {alias for alias in {task.backend for task in tasks.values() if task} if backend_of(alias)}
+    ours = {alias for alias in {task.backend for task in tasks.values() if task} if find_backend(alias)}
     return [path for path, task in tasks.items() if task and task.backend in ours and only in ("", task.backend)]

@@ -22,8 +22,8 @@ from django_dhara.backend import DharaBackend
 from django_dhara.compat import InvalidTask
 from django_dhara.encoding.payload import check_text
 from django_dhara.errors import DharaError
-from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, definition, options_of
-from django_dhara.schedules.options import MISSED, Recurrence, cron, every, zone
+from django_dhara.schedules.define import MAX_NAME_LENGTH, Definition, build_definition, decode_task_options
+from django_dhara.schedules.options import MISSED, Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import Call, registry
 
 UNITS = {
@@ -34,10 +34,10 @@ UNITS = {
 }
 _SECONDS = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 #: An expression that is always valid, used to validate the other options one at a time.
-_ANY = "0 0 * * *"
+_VALID_CRON = "0 0 * * *"
 
 
-class Interval(forms.MultiWidget):
+class IntervalWidget(forms.MultiWidget):
     """A number and its unit."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Interval(forms.MultiWidget):
 class IntervalField(forms.MultiValueField):
     def __init__(self, **options: Any) -> None:
         fields = (forms.FloatField(required=False), forms.ChoiceField(choices=list(UNITS.items()), required=False))
-        super().__init__(fields, require_all_fields=False, widget=Interval(), **options)
+        super().__init__(fields, require_all_fields=False, widget=IntervalWidget(), **options)
 
     def compress(self, data: list[Any]) -> float | None:
         """The length in seconds."""
@@ -67,7 +67,7 @@ class IntervalField(forms.MultiValueField):
         return super().clean(value) if value and value[0] else None
 
 
-class JSONText(forms.CharField):
+class JSONTextField(forms.CharField):
     """A field for a JSON value of a given type. Blank input gives an empty value of that type."""
 
     def __init__(self, kind: type, **options: Any) -> None:
@@ -102,13 +102,13 @@ class ScheduleForm(forms.Form):
         label=gettext_lazy("Name"), max_length=MAX_NAME_LENGTH, widget=forms.TextInput(attrs={"class": "vTextField"})
     )
     function = forms.ChoiceField(label=gettext_lazy("Function"))
-    args = JSONText(
+    args = JSONTextField(
         list,
         label=gettext_lazy("Positional arguments"),
         widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
         help_text=gettext_lazy('A JSON list, such as [7, "de"].'),
     )
-    kwargs = JSONText(
+    kwargs = JSONTextField(
         dict,
         label=gettext_lazy("Keyword arguments"),
         widget=forms.Textarea(attrs={"rows": 2, "spellcheck": "false"}),
@@ -178,25 +178,25 @@ class ScheduleForm(forms.Form):
         #: The recurrence and the definition, if they are valid.
         self.when: Recurrence | None = None
         self.definition: Definition | None = None
-        super().__init__(data, initial=_initial(row) if row else None)
+        super().__init__(data, initial=_initial_data(row) if row else None)
         choices: Any = self.fields["function"]
-        choices.choices = [("", "---------"), *((path, path) for path in self._functions())]
+        choices.choices = [("", "---------"), *((path, path) for path in self._function_choices())]
         if self.hides_arguments:
             for field in ("args", "kwargs"):
                 self.fields[field].help_text = _("The arguments are hidden. Leave both fields empty to keep them.")
 
-    def _functions(self) -> list[str]:
+    def _function_choices(self) -> list[str]:
         """Return the functions to choose from. An existing schedule keeps its backend, which helps to identify it."""
-        return schedule_data.functions(self.row.backend if self.row else "")
+        return schedule_data.schedulable_functions(self.row.backend if self.row else "")
 
     @cached_property
     def hides_arguments(self) -> bool:
         """Does DHARA["REDACT"] hide a part of the arguments?"""
-        return self.row is not None and _hidden(self.row)
+        return self.row is not None and _has_hidden_arguments(self.row)
 
     @property
     def zones(self) -> list[str]:
-        return _zones()
+        return _time_zone_names()
 
     @property
     def parts(self) -> list[list[forms.BoundField]]:
@@ -208,72 +208,72 @@ class ScheduleForm(forms.Form):
     @property
     def backend(self) -> DharaBackend:
         """The backend of the chosen function."""
-        found = schedule_data.backend_of(schedule_data.resolved(self.cleaned_data["function"]).backend)
+        found = schedule_data.find_backend(schedule_data.resolve_task(self.cleaned_data["function"]).backend)
         if found is None:
             raise ValueError("the chosen function does not belong to a Dhara backend")
         return found
 
     def clean(self) -> None:
         """Build the schedule as a program would, and attach each error to the field that caused it."""
-        self._read_times()
+        self._build_recurrence()
         if name := self.cleaned_data.get("name"):
-            with self._beside("name"):
+            with self._report_errors_on("name"):
                 check_text(name, "the name of a schedule", max_length=MAX_NAME_LENGTH)
         if "function" not in self.cleaned_data:
             return
-        task = self._task()
+        task = self._build_task()
         if self.when is None or task is None or {"name", "args", "kwargs"} - self.cleaned_data.keys():
             return
-        args, kwargs = self._arguments()
-        with self._beside("args" if args or not kwargs else "kwargs"):
+        args, kwargs = self._get_arguments()
+        with self._report_errors_on("args" if args or not kwargs else "kwargs"):
             limit = self.backend.settings.max_payload_bytes
-            self.definition = definition(
+            self.definition = build_definition(
                 self.cleaned_data["name"], "ADMIN", self.when, Call(task, tuple(args), kwargs), max_bytes=limit
             )
 
-    def _read_times(self) -> None:
+    def _build_recurrence(self) -> None:
         """Set `when`. Each option is validated on its own first, so that errors appear next to the right field."""
         data: Any = self.cleaned_data
         options: Any = {}
         for field in ("start", "end", "missed", "jitter"):
-            with self._beside(field):
+            with self._report_errors_on(field):
                 options[field] = data.get(field) or (None if field in ("start", "end") else 0)
-                cron(_ANY, **{field: options[field]})
-        with self._beside("time_zone"):
-            zone(data.get("time_zone", ""))
-        with self._beside("overlap"):
+                cron(_VALID_CRON, **{field: options[field]})
+        with self._report_errors_on("time_zone"):
+            get_time_zone(data.get("time_zone", ""))
+        with self._report_errors_on("overlap"):
             options["overlap"] = data.get("overlap")
-            cron(_ANY, missed=options["missed"], overlap=options["overlap"])
+            cron(_VALID_CRON, missed=options["missed"], overlap=options["overlap"])
         line, seconds = data.get("cron"), data.get("interval")
         if bool(line) == (seconds is not None) and not {"cron", "interval"} & self.errors.keys():
             self.add_error("cron", _("Enter either a cron expression or an interval."))
         if {*options, "time_zone", "cron", "interval"} & self.errors.keys():
             return
-        with self._beside("cron" if line else "interval"):
+        with self._report_errors_on("cron" if line else "interval"):
             options |= {"tz": data["time_zone"]} if line else {"seconds": seconds}
             self.when = cron(line, **options) if line else every(**options)
 
     def _keeps_function(self) -> bool:
         """Whether the schedule already has the chosen function, perhaps under an earlier name."""
-        chosen = schedule_data.resolved(self.cleaned_data["function"])
+        chosen = schedule_data.resolve_task(self.cleaned_data["function"])
         return bool(self.row and chosen) and self.row.function in registry.names_of(chosen)
 
-    def _task(self) -> Any:
+    def _build_task(self) -> Any:
         """The chosen function, with the chosen queue and priority, and the options that the form does not show."""
-        task = schedule_data.resolved(self.cleaned_data["function"])
+        task = schedule_data.resolve_task(self.cleaned_data["function"])
         if self._keeps_function():
-            with self._beside("function"):
-                task = task.using(**{**options_of(self.row.options), "queue_name": None, "priority": None})
+            with self._report_errors_on("function"):
+                task = task.using(**{**decode_task_options(self.row.options), "queue_name": None, "priority": None})
         for field, option in (("queue", "queue_name"), ("priority", "priority")):
             value = self.cleaned_data.get(field)
             if value in (None, ""):
                 continue
-            with self._beside(field):
+            with self._report_errors_on(field):
                 task = task.using(**{option: value})
                 self.backend.validate_task(task)
         return None if {"queue", "priority"} & self.errors.keys() else task
 
-    def _arguments(self) -> tuple[list[Any], dict[str, Any]]:
+    def _get_arguments(self) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = self.cleaned_data["args"], self.cleaned_data["kwargs"]
         # Do not pass hidden arguments to a different function, whose redaction rules might reveal them.
         if self.hides_arguments and not (args or kwargs) and self._keeps_function():
@@ -281,7 +281,7 @@ class ScheduleForm(forms.Form):
         return args, kwargs
 
     @contextmanager
-    def _beside(self, field: str) -> Iterator[None]:
+    def _report_errors_on(self, field: str) -> Iterator[None]:
         try:
             yield
         except (DharaError, InvalidTask) as error:
@@ -289,18 +289,18 @@ class ScheduleForm(forms.Form):
 
 
 @cache
-def _zones() -> list[str]:
+def _time_zone_names() -> list[str]:
     """Return the names of all time zones. This is cached because Python reads hundreds of files to find them."""
     return sorted(available_timezones())
 
 
-def _hidden(row: Any) -> bool:
+def _has_hidden_arguments(row: Any) -> bool:
     shown = schedule_data.arguments(row)
     return shown.is_hidden or (shown.is_redacted and json.loads(shown.text) != row.payload)
 
 
-def _initial(row: Any) -> dict[str, Any]:
-    payload = {"args": [], "kwargs": {}} if _hidden(row) else row.payload
+def _initial_data(row: Any) -> dict[str, Any]:
+    payload = {"args": [], "kwargs": {}} if _has_hidden_arguments(row) else row.payload
     return {
         "name": row.name,
         "function": row.function,

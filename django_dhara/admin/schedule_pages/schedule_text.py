@@ -16,22 +16,22 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import moment, tag, visible
-from django_dhara.database.times import utc
-from django_dhara.schedules.define import recurrence_of
-from django_dhara.schedules.options import Recurrence, zone
+from django_dhara.admin.text import colored_label, relative_time_html, visible
+from django_dhara.database.times import to_utc
+from django_dhara.schedules.define import load_recurrence
+from django_dhara.schedules.options import Recurrence, get_time_zone
 from django_dhara.states import State
 
 #: The number of runs in a preview.
-PREVIEW = 5
+PREVIEW_RUNS = 5
 #: How overdue a schedule must be to count as late, and how many consecutive skipped slots count as a problem.
-LATE, SKIPS = timedelta(minutes=1), 3
+LATE_AFTER, SKIPPED_SLOTS_THRESHOLD = timedelta(minutes=1), 3
 _UNITS = (("%s d", 86_400), ("%s h", 3600), ("%s min", 60), ("%s s", 1))
 
 
-def times(row: Any) -> SafeString:
+def format_times(row: Any) -> SafeString:
     """Describe when a schedule runs: in words, as a cron expression, and with its time zone."""
-    words = visible(_in_words(row))
+    words = visible(_describe_recurrence(row))
     if not row.cron:
         return format_html("{}", words)
     line = format_html('<code class="dhara-cron">{}</code>', visible(row.cron))
@@ -39,11 +39,11 @@ def times(row: Any) -> SafeString:
     return format_html('{} {} <span class="dhara-quiet">{}</span>', words, line, place)
 
 
-def _in_words(row: Any) -> str:
-    return cron_words(row.cron) if row.cron else every_words(row.every_seconds or 0)
+def _describe_recurrence(row: Any) -> str:
+    return describe_cron(row.cron) if row.cron else describe_interval(row.every_seconds or 0)
 
 
-def every_words(seconds: float) -> str:
+def describe_interval(seconds: float) -> str:
     """Describe an interval without rounding, such as "every 1 h 30 min"."""
     single = {60: _("every minute"), 3600: _("every hour"), 86_400: _("every day")}
     if seconds in single:
@@ -56,32 +56,32 @@ def every_words(seconds: float) -> str:
     return _("every %s") % " ".join(parts)
 
 
-def cron_words(line: str) -> str:
+def describe_cron(line: str) -> str:
     """Describe a common cron expression in words. Return "" for others, which are easier to read as they are."""
     match line.split():
         case ["*", "*", "*", "*", "*"]:
-            return every_words(60)
+            return describe_interval(60)
         case [minute, "*", "*", "*", "*"] if minute.startswith("*/") and minute[2:].isdecimal():
             # The gaps are equal only if the step divides 60: */7 has a gap of 4 minutes at the end of each hour.
-            return every_words(int(minute[2:]) * 60) if int(minute[2:]) and not 60 % int(minute[2:]) else ""
+            return describe_interval(int(minute[2:]) * 60) if int(minute[2:]) and not 60 % int(minute[2:]) else ""
         case [minute, "*", "*", "*", "*"] if minute.isdecimal():
             return _("every hour at minute %s") % int(minute)
         case [minute, hour, day, "*", weekday] if minute.isdecimal() and hour.isdecimal():
-            return _at(f"{int(hour):02}:{int(minute):02}", day, weekday)
+            return _describe_days_and_time(f"{int(hour):02}:{int(minute):02}", day, weekday)
     return ""
 
 
-def _at(time: str, day: str, weekday: str) -> str:
+def _describe_days_and_time(time: str, day: str, weekday: str) -> str:
     if day == weekday == "*":
         return _("every day at %s") % time
     if weekday == "*" and day.isdecimal():
         return _("on day %(day)s of each month at %(time)s") % {"day": int(day), "time": time}
-    if day == "*" and (days := _weekdays(weekday)):
+    if day == "*" and (days := _weekday_names(weekday)):
         return _("%(days)s at %(time)s") % {"days": days, "time": time}
     return ""
 
 
-def _weekdays(field: str) -> str:
+def _weekday_names(field: str) -> str:
     """Return the weekday names for a field such as `1,3` or `1-5`, or "" for anything else."""
     numbers = field.replace("-", ",").split(",")
     if not all(number in "01234567" and number for number in numbers) or ("-" in field and len(numbers) != 2):
@@ -90,7 +90,7 @@ def _weekdays(field: str) -> str:
     return ("–" if "-" in field else ", ").join(names)
 
 
-class Run(NamedTuple):
+class UpcomingRun(NamedTuple):
     """A time at which a schedule will run."""
 
     when: SafeString | str
@@ -99,25 +99,29 @@ class Run(NamedTuple):
     here: str
 
 
-def preview(recurrence: Recurrence, now: datetime) -> list[Run]:
+def preview(recurrence: Recurrence, now: datetime) -> list[UpcomingRun]:
     """The next runs after `now`."""
-    place = zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
-    return [_run(slot, place, utc(now)) for slot in islice(recurrence.upcoming(utc(now)), PREVIEW)]
+    place = get_time_zone(recurrence.tz) if recurrence.line else timezone.get_current_timezone()
+    return [_format_run(slot, place, to_utc(now)) for slot in islice(recurrence.upcoming(to_utc(now)), PREVIEW_RUNS)]
 
 
-def stored(row: Any) -> Recurrence | None:
+def stored_recurrence(row: Any) -> Recurrence | None:
     """Return the recurrence of a stored schedule, or None if the stored value is invalid."""
     with suppress(ValueError, OverflowError):
-        return recurrence_of(row)
+        return load_recurrence(row)
     return None
 
 
-def _run(slot: datetime, place: tzinfo, now: datetime) -> Run:
+def _format_run(slot: datetime, place: tzinfo, now: datetime) -> UpcomingRun:
     there, here = slot.astimezone(place), slot.astimezone(timezone.get_current_timezone())
-    return Run(moment(slot, now), _clock(there), "" if there.utcoffset() == here.utcoffset() else _clock(here))
+    return UpcomingRun(
+        relative_time_html(slot, now),
+        _format_local_time(there),
+        "" if there.utcoffset() == here.utcoffset() else _format_local_time(here),
+    )
 
 
-def _clock(wall: datetime) -> str:
+def _format_local_time(wall: datetime) -> str:
     seconds = ":%S" if wall.second else ""
     return f"{WEEKDAYS_ABBR[wall.weekday()]} {wall:%Y-%m-%d %H:%M}{wall.strftime(seconds)} {wall:%Z}"
 
@@ -127,17 +131,17 @@ class Problem(NamedTuple):
     sentence: str
 
 
-def has_failed(row: Any) -> bool:
+def failed_to_start(row: Any) -> bool:
     """Whether a worker failed to start the next slot. If so, `due_at` is the time of the next try."""
     if row.due_at is None or row.next_slot is None:
         return False
-    return bool((utc(row.due_at) - utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
+    return bool((to_utc(row.due_at) - to_utc(row.next_slot)).total_seconds() > row.jitter_seconds + 0.5)
 
 
-def _delays(row: Any) -> Iterator[Problem]:
-    if has_failed(row) and (row.now - row.next_slot - LATE).total_seconds() > row.jitter_seconds:
+def _delay_problems(row: Any) -> Iterator[Problem]:
+    if failed_to_start(row) and (row.now - row.next_slot - LATE_AFTER).total_seconds() > row.jitter_seconds:
         yield Problem(_("Cannot start"), _("A worker could not start it. The reason is in the worker's log."))
-    elif row.due_at and row.due_at < row.now - LATE:
+    elif row.due_at and row.due_at < row.now - LATE_AFTER:
         yield Problem(
             _("Late"), _("The schedule is overdue. No live worker serves its backend, or none has its function.")
         )
@@ -152,10 +156,10 @@ def problems(row: Any) -> Iterator[Problem]:
             _("Function unknown"),
             _("The function does not exist in this site's code. A worker that has it can still run the next slot."),
         )
-    yield from _delays(row)
+    yield from _delay_problems(row)
     if row.last_state == State.DEAD:
         yield Problem(_("Last task dead"), _("The last task has used up its attempts. The next slot will still run."))
-    if row.skipped >= SKIPS:
+    if row.skipped >= SKIPPED_SLOTS_THRESHOLD:
         message = ngettext("%s slot skipped", "%s slots skipped", row.skipped) % row.skipped
         yield Problem(message, _("Slots are being skipped because the previous task has not finished."))
 
@@ -163,9 +167,9 @@ def problems(row: Any) -> Iterator[Problem]:
 def badges(row: Any) -> list[SafeString]:
     """Return the schedule's status as colored labels."""
     if row.paused_at:
-        return [tag("pending", "‖", _("Paused"))]
-    if found := [tag("dead", "!", problem.label) for problem in problems(row)]:
+        return [colored_label("pending", "‖", _("Paused"))]
+    if found := [colored_label("dead", "!", problem.label) for problem in problems(row)]:
         return found
     if row.next_slot is None:
-        return [tag("canceled", "■", _("Ended"))]
-    return [tag("completed", "✓", _("Active"))]
+        return [colored_label("canceled", "■", _("Ended"))]
+    return [colored_label("completed", "✓", _("Active"))]

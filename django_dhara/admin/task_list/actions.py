@@ -26,13 +26,13 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import bulk_changes, filters
 from django_dhara.admin.task_list import operations as wishes
 from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
-from django_dhara.admin.text import badge, no_task, visible
+from django_dhara.admin.text import missing_task_message, state_badge, visible
 from django_dhara.models import Task
 from django_dhara.operate import fleet, tasks
 from django_dhara.states import FINAL, State
 
 #: The maximum length of a reason.
-REASON = 300
+MAX_REASON_LENGTH = 300
 
 
 class TaskActionsAdmin(ReadOnlyAdmin):
@@ -40,7 +40,7 @@ class TaskActionsAdmin(ReadOnlyAdmin):
 
     def may(self, request: HttpRequest, verb: TaskAction) -> bool:
         """Whether the user has both the permission for `verb` and the permission to view tasks."""
-        return bulk_changes.may(request, verb) and self.has_view_permission(request)
+        return bulk_changes.has_action_permission(request, verb) and self.has_view_permission(request)
 
     def allowed(self, request: HttpRequest) -> list[TaskAction]:
         return [verb for verb in VERBS.values() if self.may(request, verb)]
@@ -59,60 +59,60 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         ids, verb = _posted_ids(request), VERBS.get(request.POST.get("action", ""))
         if verb and not self.may(request, verb):
             raise PermissionDenied
-        if not verb or not (ids or _is_everything(request)):
+        if not verb or not (ids or _is_select_across(request)):
             self.message_user(request, _("Nothing was changed. Select tasks and an action."), messages.WARNING)
             return HttpResponseRedirect(request.get_full_path())
-        if _is_everything(request):
-            return self._everything(request, verb)
-        return self._selection(request, verb, ids)
+        if _is_select_across(request):
+            return self._act_on_all_matches(request, verb)
+        return self._act_on_selection(request, verb, ids)
 
-    def _selection(self, request: HttpRequest, verb: TaskAction, posted: Sequence[UUID]) -> HttpResponse:
-        alias = databases.chosen(request)
+    def _act_on_selection(self, request: HttpRequest, verb: TaskAction, posted: Sequence[UUID]) -> HttpResponse:
+        alias = databases.selected_alias(request)
         states = dict(Task.objects.using(alias).filter(pk__in=posted).values_list("pk", "state"))
         counts = Counter(states.values())
         context = {
-            "title": wishes.question(verb, len(states)),
+            "title": wishes.confirmation_question(verb, len(states)),
             "ids": posted,
-            "states": [(badge(state), counts[state]) for state in State.values if state in counts],
+            "states": [(state_badge(state), counts[state]) for state in State.values if state in counts],
         }
-        wish, errors = wish_of(request, verb)
-        if wish is None:
+        requested, errors = parse_requested_change(request, verb)
+        if requested is None:
             return self._confirmation(request, verb, context, errors)
-        self._perform(request, wish, alias, sorted(states), missing=len(posted) - len(states))
+        self._perform(request, requested, alias, sorted(states), missing=len(posted) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
-    def _everything(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
-        if not bulk_changes.are_on(self.admin_site.name):
+    def _act_on_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
+        if not bulk_changes.is_available(self.admin_site.name):
             raise BadRequest("This site has no bulk changes.")
-        alias = databases.chosen(request)
+        alias = databases.selected_alias(request)
         try:
-            asked = search.parse(filters.asked_by(request.GET))
+            asked = search.parse(filters.search_text_from_query(request.GET))
             with databases.time_limit(alias, bulk_changes.TIMEOUT_SECONDS):
                 found = search.count(alias, asked)
         except search.SearchError as error:
             raise BadRequest("Invalid search.") from error
-        shown = bulk_changes.told(found)
+        shown = bulk_changes.format_match_count(found)
         context = {
-            "title": wishes.question(verb, found.number, shown if found.more else ""),
+            "title": wishes.confirmation_question(verb, found.number, shown if found.more else ""),
             "everything": True,
             "search": visible(asked),
         }
-        wish, errors = wish_of(request, verb)
-        if wish is None:
+        requested, errors = parse_requested_change(request, verb)
+        if requested is None:
             return self._confirmation(request, verb, context, errors)
-        change = bulk_changes.begin(request, alias, wish, asked)
-        self._warn(request, wish, alias)
-        return HttpResponseRedirect(bulk_changes.page_on(self.admin_site.name, change))
+        change = bulk_changes.start_bulk_change(request, alias, requested, asked)
+        self._warn_if_unserved(request, requested, alias)
+        return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _perform(
         self, request: HttpRequest, wish: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
     ) -> Outcome:
-        done = wishes.perform(wish, alias, ids, missing=missing)
+        done = wishes.apply_change(wish, alias, ids, missing=missing)
         self.message_user(request, done.summary, messages.SUCCESS if done.complete else messages.WARNING)
-        self._warn(request, wish, alias)
+        self._warn_if_unserved(request, wish, alias)
         return done
 
-    def _warn(self, request: HttpRequest, wish: RequestedChange, alias: str) -> None:
+    def _warn_if_unserved(self, request: HttpRequest, wish: RequestedChange, alias: str) -> None:
         """Warn if no live worker serves the new queue, because its name may be misspelled."""
         queue = wish.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
@@ -130,23 +130,25 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, no_task(task_id))
-        wish, errors = wish_of(request, asked, confirmed=not asked.argument and asked is not wishes.DELETE)
+            return self.gone(request, missing_task_message(task_id))
+        requested, errors = parse_requested_change(
+            request, asked, confirmed=not asked.argument and asked is not wishes.DELETE
+        )
         page = self.page_of(task.pk)
-        if wish is None:
+        if requested is None:
             context = {
-                "title": wishes.question(asked, 1),
-                "states": [(badge(task.state), task.function)],
+                "title": wishes.confirmation_question(asked, 1),
+                "states": [(state_badge(task.state), task.function)],
                 "back": page,
                 "trail": self.trail((task.function, page)),
             }
             return self._confirmation(request, asked, context, errors)
-        done = self._perform(request, wish, task.database, [task.pk])
+        done = self._perform(request, requested, task.database, [task.pk])
         if asked is wishes.DELETE and done.refused and task.state in FINAL:
             message = _("Other tasks still need this task. Delete it when they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
-        back = _back(request) if asked is wishes.RETRY else ""
-        return HttpResponseRedirect(back or self._after(wish, task.pk, done))
+        back = _safe_return_url(request) if asked is wishes.RETRY else ""
+        return HttpResponseRedirect(back or self._after(requested, task.pk, done))
 
     def _after(self, wish: RequestedChange, id_: UUID, done: Outcome) -> str:
         """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
@@ -164,53 +166,53 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             "errors": errors,
             "argument": visible(request.POST.get("argument", "")),
             "reason": visible(request.POST.get("reason", "")),
-            "queues": _queues(databases.chosen(request)) if verb is wishes.CHANGE_QUEUE else (),
+            "queues": _suggested_queues(databases.selected_alias(request)) if verb is wishes.CHANGE_QUEUE else (),
             "action": here,
-            "back": _back(request) or here,
-            "reason_length": REASON,
+            "back": _safe_return_url(request) or here,
+            "reason_length": MAX_REASON_LENGTH,
             **context,
         }
         return self.render_page(request, "admin/dhara/task/confirm.html", shown)
 
 
-def _back(request: HttpRequest) -> str:
+def _safe_return_url(request: HttpRequest) -> str:
     """Return the posted URL to go back to, if any. URLs of other sites are ignored."""
     given = request.POST.get("back", "")
     is_ours = url_has_allowed_host_and_scheme(given, {request.get_host()}, require_https=request.is_secure())
     return given if is_ours else ""
 
 
-def wish_of(
+def parse_requested_change(
     request: HttpRequest, verb: TaskAction, *, confirmed: bool = False
 ) -> tuple[RequestedChange | None, list[str]]:
     """Return the requested change, or None and any errors if it is unconfirmed or invalid."""
     if not (confirmed or "confirmed" in request.POST):
         return None, []
     try:
-        arguments = tasks.check_arguments(verb.change, _argument(request, verb))
+        arguments = tasks.check_arguments(verb.change, _parse_argument(request, verb))
     except ValueError as error:
         return None, [visible(capfirst(str(error)))]
-    reason = request.POST.get("reason", "").strip().replace("\x00", "")[:REASON]
+    reason = request.POST.get("reason", "").strip().replace("\x00", "")[:MAX_REASON_LENGTH]
     return RequestedChange(verb, request.user.pk, arguments, reason), []
 
 
-def _argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
+def _parse_argument(request: HttpRequest, verb: TaskAction) -> dict[str, Any]:
     text = request.POST.get("argument", "").strip()
     if verb.argument != "seconds":
         return {verb.argument: text} if verb.argument else {}
     try:
-        return {"seconds": search.duration(text)}
+        return {"seconds": search.parse_duration_seconds(text)}
     except ValueError:
         raise ValueError(_("Enter a duration such as 30m, 2h or 1d.")) from None
 
 
-def _queues(alias: str) -> list[str]:
+def _suggested_queues(alias: str) -> list[str]:
     """Return the queue names to suggest: those in TASKS, and those used by existing tasks."""
     configured = [name for parameters in settings.TASKS.values() for name in parameters.get("QUEUES", ())]
-    return [visible(name) for name in dict.fromkeys([*configured, *filters.known(alias).queue])]
+    return [visible(name) for name in dict.fromkeys([*configured, *filters.load_filter_names(alias).queue])]
 
 
-def _is_everything(request: HttpRequest) -> bool:
+def _is_select_across(request: HttpRequest) -> bool:
     return request.POST.get("select_across") == "1"
 
 

@@ -28,8 +28,8 @@ from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_list import operations as wishes
 from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
-from django_dhara.admin.text import exact, grouped, moment, name, tag, visible
-from django_dhara.database.times import utc
+from django_dhara.admin.text import colored_label, exact_time, format_name, grouped, relative_time_html, visible
+from django_dhara.database.times import to_utc
 from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk
@@ -39,25 +39,25 @@ TIMEOUT_SECONDS = 2.0
 #: The maximum number of remaining tasks to count.
 MAX_REMAINING = 100_000
 
-_BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
+_ACTIONS_BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
 
-def may(request: HttpRequest, verb: TaskAction) -> bool:
+def has_action_permission(request: HttpRequest, verb: TaskAction) -> bool:
     """Does this user have the permission for `verb`?"""
     return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
 
-def are_on(site: str) -> bool:
+def is_available(site: str) -> bool:
     """Whether this admin site has the bulk change pages. Without them, a bulk change could never run."""
-    return bool(links.to(site, "bulkchange_changelist"))
+    return bool(links.admin_url(site, "bulkchange_changelist"))
 
 
-def page_on(site: str, change: BulkChange) -> str:
+def detail_url(site: str, change: BulkChange) -> str:
     """Return the URL of the page that runs a bulk change."""
-    return links.to(site, "bulkchange_change", change.pk)
+    return links.admin_url(site, "bulkchange_change", change.pk)
 
 
-def told(found: search.Found) -> str:
+def format_match_count(found: search.MatchCount) -> str:
     """A number of tasks as text: "12", "about 5,012,345", "more than 10,000", "at least 7"."""
     if not found.more:
         return grouped(found.number)
@@ -68,7 +68,7 @@ def told(found: search.Found) -> str:
     return _("at least %s") % grouped(found.number) if found.number else _("an unknown number")
 
 
-def begin(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
+def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
     """Create a bulk change for this user, and log it."""
     user = request.user
     change = bulk.create(
@@ -80,18 +80,20 @@ def begin(request: HttpRequest, alias: str, wish: RequestedChange, asked: search
         user_id=wish.user_id,
         user_name=user.get_username(),
     )
-    _log(wish.user_id, change, ADDITION, lambda: f"Began: {wish.verb.label}, all that match. {visible(wish.reason)}")
+    _write_log_entry(
+        wish.user_id, change, ADDITION, lambda: f"Began: {wish.verb.label}, all that match. {visible(wish.reason)}"
+    )
     return change
 
 
-def _log(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
+def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
     """Write a log entry. It is stored, so it is in English whatever the user's language."""
     change.search = visible(change.search)[:150]
     with override("en"):
         LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
 
 
-def _author(request: HttpRequest, change: BulkChange) -> Any:
+def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
     """Return the user for log entries: the creator of the change, or the current user if the creator was deleted."""
     users = get_user_model()._default_manager  # noqa: SLF001 - it has no public name
     try:
@@ -101,9 +103,9 @@ def _author(request: HttpRequest, change: BulkChange) -> Any:
     return author.pk if author else request.user.pk
 
 
-def _wish(change: BulkChange, author: Any) -> RequestedChange:
+def _to_requested_change(change: BulkChange, author: Any) -> RequestedChange:
     reason = f"{change.reason} (bulk change {change.pk})".strip()
-    return RequestedChange(_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
+    return RequestedChange(_ACTIONS_BY_CHANGE[change.verb], author, change.arguments, reason)  # type: ignore[index]
 
 
 @admin.register(BulkChange)
@@ -143,11 +145,11 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, change: Any) -> SafeString:
-        return status(change)
+        return status_badge(change)
 
     @admin.display(description=gettext_lazy("action"))
     def verb_(self, change: Any) -> SafeString:
-        return format_html('<a href="{}">{}</a>', self.page_of(change.pk), label(change))
+        return format_html('<a href="{}">{}</a>', self.page_of(change.pk), action_label(change))
 
     @admin.display(description=gettext_lazy("search"))
     def search_(self, change: Any) -> SafeString:
@@ -155,7 +157,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("result"))
     def summary_(self, change: Any) -> str:
-        return summary(change)
+        return result_summary(change)
 
     @admin.display(description=gettext_lazy("reason"))
     def reason_(self, change: Any) -> str:
@@ -163,11 +165,11 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("user"))
     def who_(self, change: Any) -> SafeString:
-        return name(change.user_name)
+        return format_name(change.user_name)
 
     @admin.display(description=gettext_lazy("started"))
     def began_(self, change: Any) -> SafeString | str:
-        return moment(change.created_at, change.now)
+        return relative_time_html(change.created_at, change.now)
 
     # The detail page
 
@@ -181,43 +183,43 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         if change is None:
             raise Http404
         context = {
-            "title": label(change),
-            "original": visible(label(change)),
+            "title": action_label(change),
+            "original": visible(action_label(change)),
             "change": True,
             "has_view_permission": True,
-            **self._progress(request, change),
+            **self._progress_context(request, change),
             **(extra_context or {}),
         }
         return self.render_page(request, "admin/dhara/bulkchange/page.html", context)
 
-    def _tasks(self, change: Any, text: str) -> str:
-        parameters = {"q": text, **databases.named(change.database)}
+    def _task_list_url(self, change: Any, text: str) -> str:
+        parameters = {"q": text, **databases.query_params(change.database)}
         return f"{reverse('admin:dhara_task_changelist', current_app=self.admin_site.name)}?{urlencode(parameters)}"
 
-    def _changed(self, change: Any) -> str:
+    def _changed_tasks_url(self, change: Any) -> str:
         """Return the URL that lists the changed tasks, or "" if no search can find them."""
-        asked = after(change)
-        return self._tasks(change, str(asked)) if asked else ""
+        asked = search_after_change(change)
+        return self._task_list_url(change, str(asked)) if asked else ""
 
-    def _progress(self, request: HttpRequest, change: Any) -> dict[str, Any]:
+    def _progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
-        verb, goes_on = _BY_CHANGE.get(change.verb), is_going(change)
+        verb, goes_on = _ACTIONS_BY_CHANGE.get(change.verb), is_in_progress(change)
         addresses = {key: self._address(key, change.pk) for key in ("step", "stop")}
         done, known = change.looked_at, request.POST.get("all", "")
         if known.isdecimal() and len(known) < 12:
             # The page sends the total with each step, so that the remaining tasks are not counted again.
             left, shown = max(int(known) - done, 0), grouped(max(int(known) - done, 0)) if int(known) else ""
         else:
-            left, shown = self._left(change) if goes_on else (0, "")
+            left, shown = self._count_remaining(change) if goes_on else (0, "")
         return {
             "change": change,
-            "status": status(change),
-            "summary": summary(change),
-            "facts": [*facts(change)],
-            "tasks": self._tasks(change, change.search),
-            "changed": "" if goes_on else self._changed(change),
+            "status": status_badge(change),
+            "summary": result_summary(change),
+            "facts": [*detail_rows(change)],
+            "tasks": self._task_list_url(change, change.search),
+            "changed": "" if goes_on else self._changed_tasks_url(change),
             "goes_on": goes_on,
-            "may_go_on": bool(verb and goes_on and may(request, verb)),
+            "may_go_on": bool(verb and goes_on and has_action_permission(request, verb)),
             "left": shown,
             "done": done,
             "done_shown": grouped(done),
@@ -226,144 +228,144 @@ class BulkChangeAdmin(ReadOnlyAdmin):
             **addresses,
         }
 
-    def _left(self, change: Any) -> tuple[int, str]:
+    def _count_remaining(self, change: Any) -> tuple[int, str]:
         """Return the number of remaining tasks, both as an integer (0 if unknown) and as text."""
         try:
             with databases.time_limit(change.database, TIMEOUT_SECONDS):
-                found = bulk.left(change.database, change, most=MAX_REMAINING)
+                found = bulk.count_remaining(change.database, change, most=MAX_REMAINING)
         except (databases.TooSlow, search.SearchError):
             return 0, ""
-        return (0 if found.more else found.number), told(found)
+        return (0 if found.more else found.number), format_match_count(found)
 
     def step_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
         """Continue the change for half a second."""
-        change = self._posted(request, change_id)
+        change = self._get_change_for_post(request, change_id)
         if isinstance(change, HttpResponse):
             return change
-        alias, author = change.database, _author(request, change)
+        alias, author = change.database, _log_user_id(request, change)
         try:
-            after: Any = bulk.step(alias, change.pk, on_changed=_logged(alias, author))
+            after: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
         except databases.TooSlow:
-            return self._refused(
+            return self._cannot_continue(
                 request, change, _("This bulk change cannot continue, because its search takes too long.")
             )
         except search.SearchError as error:  # redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
-            return self._refused(request, change, reason)
+            return self._cannot_continue(request, change, reason)
         if change.finished_at is None and after.finished_at is not None:
-            _log(author, after, CHANGE, lambda: f"Ended: {summary(after)}")
-        return self._answer(request, change.pk)
+            _write_log_entry(author, after, CHANGE, lambda: f"Ended: {result_summary(after)}")
+        return self._progress_response(request, change.pk)
 
-    def _refused(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
+    def _cannot_continue(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
         advice = _("Stop it, and start another one with a different search.")
         message = f"{reason} {advice}"
-        if _is_script(request):
+        if _wants_json(request):
             return JsonResponse({"told": message}, status=HTTPStatus.CONFLICT)
         self.message_user(request, message, messages.ERROR)
         return HttpResponseRedirect(self.page_of(change.pk))
 
     def stop_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
         """Stop the change."""
-        change = self._posted(request, change_id)
+        change = self._get_change_for_post(request, change_id)
         if isinstance(change, HttpResponse):
             return change
         if bulk.stop(change.database, change.pk):
             stopped = BulkChange.objects.using(change.database).get(pk=change.pk)
-            _log(request.user.pk, stopped, CHANGE, lambda: f"Stopped: {summary(stopped)}")
-        return self._answer(request, change.pk)
+            _write_log_entry(request.user.pk, stopped, CHANGE, lambda: f"Stopped: {result_summary(stopped)}")
+        return self._progress_response(request, change.pk)
 
-    def _posted(self, request: HttpRequest, change_id: UUID) -> Any:
+    def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
         """Return the bulk change, or a response if the request is not a POST. Raise 403 without permission."""
         if request.method != "POST":
             return self.not_pressed(request, self.page_of(change_id))
         change = self.get_object(request, str(change_id)) if self.has_view_permission(request) else None
-        verb = _BY_CHANGE.get(change.verb) if change else None
-        if verb is None or not may(request, verb):
+        verb = _ACTIONS_BY_CHANGE.get(change.verb) if change else None
+        if verb is None or not has_action_permission(request, verb):
             raise PermissionDenied
         return change
 
-    def _answer(self, request: HttpRequest, id_: UUID) -> HttpResponse:
+    def _progress_response(self, request: HttpRequest, id_: UUID) -> HttpResponse:
         """Redirect to the page, or return just the progress section if the page's script sent the request."""
-        if not _is_script(request):
+        if not _wants_json(request):
             return HttpResponseRedirect(self.page_of(id_))
         change = self.get_object(request, str(id_))
-        context = self._progress(request, change)
+        context = self._progress_context(request, change)
         html = render_to_string("admin/dhara/bulkchange/progress.html", context, request)
-        stand = utc(change.changed_at).isoformat()
+        stand = to_utc(change.changed_at).isoformat()
         return JsonResponse({"goes_on": context["goes_on"], "html": html, "stand": stand})
 
     def _address(self, view: str, id_: UUID) -> str:
         return reverse(f"admin:dhara_bulkchange_{view}", args=[id_], current_app=self.admin_site.name)
 
 
-def _is_script(request: HttpRequest) -> bool:
+def _wants_json(request: HttpRequest) -> bool:
     """Whether the request was sent by the page's JavaScript rather than by a form."""
     return request.headers.get("accept") == "application/json"
 
 
-def _logged(alias: str, author: Any) -> Callable[[BulkChange, Tally], None]:
-    return lambda change, tally: wishes.log(_wish(change, author), alias, tally)
+def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally], None]:
+    return lambda change, tally: wishes.log_changes(_to_requested_change(change, author), alias, tally)
 
 
 #: For each verb, the search fields whose values it changes.
-_ALTERED = {
+_CHANGED_FIELDS = {
     "cancel": ("state", "is", "finished_after", "finished_before"),
     "change_queue": ("queue",),
     "change_priority": ("priority",),
 }
 
 
-def after(change: Any) -> search.Search | None:
+def search_after_change(change: Any) -> search.Search | None:
     """Return the search that finds the tasks after the change, or None if no search can identify them."""
     try:
         asked = search.parse(change.search, is_kept=True)
     except search.SearchError:
         return None
-    if change.verb not in _ALTERED:
+    if change.verb not in _CHANGED_FIELDS:
         return None
-    for field in _ALTERED[change.verb]:
+    for field in _CHANGED_FIELDS[change.verb]:
         asked = asked.replaced(field)
     if change.verb == "cancel":
         asked = asked.replaced("state", search.Value("canceled"))
-        return asked.replaced("finished_after", search.Value(utc(change.created_at).isoformat(), exact=True))
-    [argument] = _ALTERED[change.verb]
+        return asked.replaced("finished_after", search.Value(to_utc(change.created_at).isoformat(), exact=True))
+    [argument] = _CHANGED_FIELDS[change.verb]
     value = str(change.arguments.get(argument, ""))
     return asked.replaced(argument, search.Value(value) if argument == "priority" else search.Value.of(value))
 
 
-def is_going(change: Any) -> bool:
+def is_in_progress(change: Any) -> bool:
     return change.finished_at is None and change.stopped_at is None
 
 
-def status(change: Any) -> SafeString:
+def status_badge(change: Any) -> SafeString:
     if change.finished_at:
-        return tag("completed", "✓", _("Done"))
+        return colored_label("completed", "✓", _("Done"))
     if change.stopped_at:
-        return tag("canceled", "■", _("Stopped"))
-    return tag("running", "▸", _("In progress"))
+        return colored_label("canceled", "■", _("Stopped"))
+    return colored_label("running", "▸", _("In progress"))
 
 
-def label(change: Any) -> str:
+def action_label(change: Any) -> str:
     """The name of the action, with its argument."""
-    verb = _BY_CHANGE.get(change.verb)
+    verb = _ACTIONS_BY_CHANGE.get(change.verb)
     if verb is None:
         return visible(change.verb)
     value = change.arguments.get(verb.argument, "")
     return f"{verb.label}: {visible(value)}" if verb.argument else str(verb.label)
 
 
-def summary(change: Any) -> str:
-    verb = _BY_CHANGE.get(change.verb)
-    return wishes.summary(verb, change.counts) if verb else str(change.counts)
+def result_summary(change: Any) -> str:
+    verb = _ACTIONS_BY_CHANGE.get(change.verb)
+    return wishes.format_summary(verb, change.counts) if verb else str(change.counts)
 
 
-def facts(change: Any) -> Any:
+def detail_rows(change: Any) -> Any:
     yield _("Search"), format_html("<code>{}</code>", visible(change.search) or _("all tasks"))
-    yield _("User"), name(change.user_name)
+    yield _("User"), format_name(change.user_name)
     if change.reason:
         yield _("Reason"), format_html("<bdi>{}</bdi>", visible(change.reason))
-    yield _("Started"), exact(change.created_at)
+    yield _("Started"), exact_time(change.created_at)
     if change.stopped_at:
-        yield _("Stopped"), exact(change.stopped_at)
+        yield _("Stopped"), exact_time(change.stopped_at)
     if change.finished_at:
-        yield _("Ended"), exact(change.finished_at)
+        yield _("Ended"), exact_time(change.finished_at)

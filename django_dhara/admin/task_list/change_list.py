@@ -26,12 +26,23 @@ from django_dhara.admin.lists import BoundedChangeList
 from django_dhara.admin.task_list import bulk_changes, filters, hints
 from django_dhara.admin.task_list.actions import TaskActionsAdmin
 from django_dhara.admin.task_page import task_data
-from django_dhara.admin.text import age, allowed, badge, counted, exact, first_line, grouped, moment, name, visible
+from django_dhara.admin.text import (
+    age_html,
+    attempts_allowed,
+    attempts_used,
+    exact_time,
+    first_line,
+    format_name,
+    grouped,
+    relative_time_html,
+    state_badge,
+    visible,
+)
 from django_dhara.models import Attempt
 from django_dhara.states import FINAL, QUEUED, State
 
 #: The number of tasks per page, and the maximum displayed length of an error and of a queue name.
-SIZE, ERROR, QUEUE = 100, 160, 32
+SIZE, MAX_ERROR_LENGTH, MAX_QUEUE_LENGTH = 100, 160, 32
 
 #: The query parameters that the list accepts.
 _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", "_to_field", "_changelist_filters"}
@@ -70,8 +81,8 @@ class TaskChangeList(BoundedChangeList):
         for parameter in request.GET:
             if parameter not in {*_PARAMETERS, *filters.PARAMETERS, databases.PARAMETER}:
                 raise DisallowedModelAdminLookup(f"Filtering by {parameter} not allowed")
-        self.alias = databases.chosen(request)
-        self.text = filters.asked_by(request.GET)
+        self.alias = databases.selected_alias(request)
+        self.text = filters.search_text_from_query(request.GET)
         self.asked, self.problem = search.Search(), None
         try:
             self.asked = search.parse(self.text)
@@ -88,7 +99,7 @@ class TaskChangeList(BoundedChangeList):
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
         rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
-        found = {task.pk: task for task in reasons.read(rows, *task_data.HEAVY)}
+        found = {task.pk: task for task in reasons.fetch_tasks(rows, *task_data.LARGE_COLUMNS)}
         self.result_list = [found[id_] for id_ in self.page.ids if id_ in found]
         self.result_count = len(self.result_list)
         self.full_result_count, self.show_full_result_count, self.show_admin_actions = None, False, False
@@ -134,7 +145,7 @@ class TaskChangeList(BoundedChangeList):
     @property
     def hint(self) -> tuple[str, str] | None:
         """A similar search to suggest if this one found nothing, and its URL."""
-        near = hints.nearest(self.asked, self.known)
+        near = hints.suggest_search(self.asked, self.known)
         return (visible(near), self.address(near)) if near else None
 
     @property
@@ -146,20 +157,20 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def chips(self) -> list[filters.Chip]:
-        return filters.chips(self.asked, self.address)
+        return filters.build_chips(self.asked, self.address)
 
     @property
     def groups(self) -> list[filters.Group]:
-        return [*filters.groups(self.asked, self.known, self.address)]
+        return [*filters.build_filters(self.asked, self.known, self.address)]
 
     @cached_property
     def known(self) -> filters.FilterNames:
-        return filters.known(self.alias)
+        return filters.load_filter_names(self.alias)
 
     @property
     def has_bulk_changes(self) -> bool:
         """Whether bulk changes are available. A custom admin site may not have their page."""
-        return bulk_changes.are_on(self.model_admin.admin_site.name)
+        return bulk_changes.is_available(self.model_admin.admin_site.name)
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
@@ -172,26 +183,26 @@ class TaskChangeList(BoundedChangeList):
     @property
     def databases(self) -> list[tuple[str, str, bool]]:
         """Each database with its URL and whether it is the current one. Empty if there is only one."""
-        known = databases.aliases()
+        known = databases.database_aliases()
         query = [(each, urlencode({"q": self.text, databases.PARAMETER: each})) for each in known]
         return [(each, f"?{text}", each == self.alias) for each, text in query] if len(known) > 1 else []
 
     @property
-    def found(self) -> search.Found:
+    def found(self) -> search.MatchCount:
         """The number of tasks that match. They are counted only once."""
         if not hasattr(self, "_found"):
             self._found = self._count()
         return self._found
 
-    def _count(self) -> search.Found:
+    def _count(self) -> search.MatchCount:
         if self.page.looked.complete and not self.page.newer:
-            return search.Found(self.result_count, more=False, estimate=None, looked=self.page.looked)
+            return search.MatchCount(self.result_count, more=False, estimate=None, looked=self.page.looked)
         return search.count(self.alias, self.asked)
 
     @property
     def total(self) -> str:
         """The number of tasks that match, as text."""
-        return bulk_changes.told(self.found)
+        return bulk_changes.format_match_count(self.found)
 
     @property
     def window(self) -> str:
@@ -201,69 +212,73 @@ class TaskChangeList(BoundedChangeList):
             return ""
         if looked.until is None:
             return _("Up to %s tasks were searched.") % grouped(looked.rows)
-        if self._by_end:
+        if self._is_sorted_by_finish_time:
             text = _("The %(rows)s most recently finished tasks were searched, back to %(until)s.")
         else:
             text = _("The newest %(rows)s tasks were searched, back to %(until)s.")
         if "cursor" in self.request.GET:
             text = _("The next %(rows)s tasks were searched, back to %(until)s.")
-        return text % {"rows": grouped(looked.rows), "until": exact(looked.until)}
+        return text % {"rows": grouped(looked.rows), "until": exact_time(looked.until)}
 
     @property
-    def _by_end(self) -> bool:
+    def _is_sorted_by_finish_time(self) -> bool:
         return any(set(term.texts) <= {state.lower() for state in FINAL} for term in self.asked.of("state"))
 
     @property
     def rows(self) -> Iterator[Row]:
-        messages = _messages(self.alias, self.result_list)
+        messages = _last_error_messages(self.alias, self.result_list)
         for task in self.result_list:
-            yield _row(task, messages.get(task.pk, ""), self.model_admin.admin_site.name)
+            yield _build_row(task, messages.get(task.pk, ""), self.model_admin.admin_site.name)
 
 
-def _messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
+def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
     """The first line of the error message of the last failed run, by task."""
     failed = [task.pk for task in tasks if task.error_class]
     runs = Attempt.objects.using(alias).filter(task_id__in=failed).order_by("task_id", "-id").distinct("task_id")
-    return {task: first_line(text, ERROR) for task, text in runs.values_list("task_id", Left("message", 500))}
+    return {
+        task: first_line(text, MAX_ERROR_LENGTH) for task, text in runs.values_list("task_id", Left("message", 500))
+    }
 
 
-def _row(task: Any, message: str, site: str) -> Row:
+def _build_row(task: Any, message: str, site: str) -> Row:
     address = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
-    link = format_html('<a href="{}" title="{}">{}</a>', address, task.pk, name(task.function))
+    link = format_html('<a href="{}" title="{}">{}</a>', address, task.pk, format_name(task.function))
     error = visible(task.error_class or "")
     short = error.rpartition(".")[2]
     return Row(
         id=task.pk,
         label=_("Select %s") % visible(task.function),
-        state=_state(task),
+        state=_state_cell(task),
         function=link,
         error=f"{short}: {message}" if message else short,
         error_title=f"{error}: {message}" if message else error,
-        queue=name(task.queue, QUEUE),
+        queue=format_name(task.queue, MAX_QUEUE_LENGTH),
         priority=task.priority,
-        attempts=f"{counted(task)}/{allowed(task)}",
-        when=_when(task),
-        age=age(task.enqueued_at, task.now),
+        attempts=f"{attempts_used(task)}/{attempts_allowed(task)}",
+        when=_timing_cell(task),
+        age=age_html(task.enqueued_at, task.now),
     )
 
 
-def _state(task: Any) -> SafeString:
+def _state_cell(task: Any) -> SafeString:
     if task.state == State.RUNNING and task.cancel_requested_at:
-        return format_html('{} <span class="dhara-quiet">{}</span>', badge(task.state), _("asked to stop"))
-    return badge(task.state)
+        return format_html('{} <span class="dhara-quiet">{}</span>', state_badge(task.state), _("asked to stop"))
+    return state_badge(task.state)
 
 
-def _when(task: Any) -> SafeString | str:
+def _timing_cell(task: Any) -> SafeString | str:
     """When the task will run, how long it has been running, or when it ended."""
     if task.state == State.HELD and task.awaits:
         return format_html('<span class="dhara-quiet">{}</span>', _("after other tasks"))
     if task.state in QUEUED:
         word = _("due") if task.run_at <= task.now else _("runs")
-        return format_html('<span class="dhara-quiet">{}</span> {}', word, moment(task.run_at, task.now))
+        return format_html('<span class="dhara-quiet">{}</span> {}', word, relative_time_html(task.run_at, task.now))
     if task.state == State.RUNNING:
         since = task.attempted_at or task.now
-        return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age(since, task.now))
-    return format_html('<span class="dhara-quiet">{}</span> {}', _("ended"), moment(task.finished_at, task.now))
+        return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age_html(since, task.now))
+    return format_html(
+        '<span class="dhara-quiet">{}</span> {}', _("ended"), relative_time_html(task.finished_at, task.now)
+    )
 
 
 class TaskListAdmin(TaskActionsAdmin):
@@ -283,7 +298,7 @@ class TaskListAdmin(TaskActionsAdmin):
         js = ("dhara/tasks.js",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.HEAVY).annotate(now=Now())
+        tasks: QuerySet[Any] = super().get_queryset(request).defer(*task_data.LARGE_COLUMNS).annotate(now=Now())
         return tasks
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> Any:

@@ -10,15 +10,15 @@ from django.db import connections
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_dhara.admin.text import name, visible
+from django_dhara.admin.text import format_name, visible
 from django_dhara.models import WAITING
 from django_dhara.search import Search, Term, Value
 from django_dhara.states import State
 
 #: The maximum number of choices in a filter.
-CHOICES = 30
+MAX_CHOICES = 30
 #: The maximum length of a name in a filter.
-LABEL = 60
+MAX_LABEL_LENGTH = 60
 
 #: A function that returns the URL of a search.
 Address = Callable[[Search], str]
@@ -66,11 +66,11 @@ SELECT 'worker', name FROM (
 """
 
 
-def known(alias: str) -> FilterNames:
+def load_filter_names(alias: str) -> FilterNames:
     """Names to offer as choices."""
     found = FilterNames()
     with connections[alias].cursor() as cursor:
-        cursor.execute(_KNOWN, {"choices": CHOICES})
+        cursor.execute(_KNOWN, {"choices": MAX_CHOICES})
         for kind, text in cursor.fetchall():
             getattr(found, kind).append(text)
     return found
@@ -85,7 +85,7 @@ class Choice(NamedTuple):
 
     @property
     def shown(self) -> SafeString:
-        return name(self.label)
+        return format_name(self.label)
 
 
 class Group(NamedTuple):
@@ -104,24 +104,30 @@ class Group(NamedTuple):
         return not self.choices[0].selected
 
 
-def groups(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
+def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
     """Yield the sidebar filters for the current search."""
-    yield _group(asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State])
-    yield _group(asked, address, _("Queue"), "queue", _named(names.queue), entry="email")
-    yield _group(asked, address, _("Function"), "function", _exact(names.function), entry="send_receipt")
-    errors = [(_("any"), Value("any")), (_("none"), Value("none")), *_exact(names.error)]
-    yield _group(asked, address, _("Error"), "error", errors, entry="Timeout")
-    yield _group(asked, address, _("Enqueued"), "after", _times(), entry="2026-11-30")
-    yield _group(asked, address, _("Priority"), "priority", _numbers((">0", "0", "<0")), entry=">=10")
-    yield _group(asked, address, _("Attempts"), "attempts", _numbers(("0", "1", ">1", ">4")), entry="2..4")
-    yield _group(asked, address, _("Worker"), "worker", _named(names.worker), entry="box7:4711")
-    yield _group(asked, address, _("Idempotency key"), "key", [], entry="receipt-7")
+    yield _build_filter(
+        asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State]
+    )
+    yield _build_filter(asked, address, _("Queue"), "queue", _name_options(names.queue), entry="email")
+    yield _build_filter(
+        asked, address, _("Function"), "function", _exact_name_options(names.function), entry="send_receipt"
+    )
+    errors = [(_("any"), Value("any")), (_("none"), Value("none")), *_exact_name_options(names.error)]
+    yield _build_filter(asked, address, _("Error"), "error", errors, entry="Timeout")
+    yield _build_filter(asked, address, _("Enqueued"), "after", _time_options(), entry="2026-11-30")
+    yield _build_filter(asked, address, _("Priority"), "priority", _number_options((">0", "0", "<0")), entry=">=10")
+    yield _build_filter(
+        asked, address, _("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), entry="2..4"
+    )
+    yield _build_filter(asked, address, _("Worker"), "worker", _name_options(names.worker), entry="box7:4711")
+    yield _build_filter(asked, address, _("Idempotency key"), "key", [], entry="receipt-7")
 
 
-_Offered = Iterable[tuple[str, Value]]
+_Options = Iterable[tuple[str, Value]]
 
 
-def _group(asked: Search, address: Address, title: str, name: str, offered: _Offered, entry: str = "") -> Group:
+def _build_filter(asked: Search, address: Address, title: str, name: str, offered: _Options, entry: str = "") -> Group:
     """Build a filter with "All", the offered choices, and the current value if it is not among them."""
     chosen = [term for term in asked.terms if term.field == name]
     choices = [Choice(_("All"), address(asked.replaced(name)), not chosen)]
@@ -130,28 +136,28 @@ def _group(asked: Search, address: Address, title: str, name: str, offered: _Off
         choices.append(Choice(label, address(asked.replaced(name, value)), chosen == [term]))
     if chosen and not any(choice.selected for choice in choices):
         label = " ".join(str(term).replace(f"{name}:", "", 1) for term in chosen)
-        choices.append(Choice(_short(label), address(asked), selected=True))
+        choices.append(Choice(_truncate_label(label), address(asked), selected=True))
     return Group(title, choices, name if entry else "", entry, str(asked.replaced(name)))
 
 
-def _named(names: Iterable[str]) -> _Offered:
-    return [(_short(name), Value.of(name)) for name in names]
+def _name_options(names: Iterable[str]) -> _Options:
+    return [(_truncate_label(name), Value.of(name)) for name in names]
 
 
-def _short(name: str) -> str:
-    return visible(name if len(name) <= LABEL else f"{name[:LABEL]}…")
+def _truncate_label(name: str) -> str:
+    return visible(name if len(name) <= MAX_LABEL_LENGTH else f"{name[:MAX_LABEL_LENGTH]}…")
 
 
-def _exact(names: Iterable[str]) -> _Offered:
+def _exact_name_options(names: Iterable[str]) -> _Options:
     """Return choices that match these names exactly, so that they do not match the suffix of a longer name."""
-    return [(_short(name), Value(name, exact=True)) for name in names]
+    return [(_truncate_label(name), Value(name, exact=True)) for name in names]
 
 
-def _numbers(texts: Iterable[str]) -> _Offered:
+def _number_options(texts: Iterable[str]) -> _Options:
     return [(text, Value(text)) for text in texts]
 
 
-def _times() -> _Offered:
+def _time_options() -> _Options:
     return [
         (_("last 10 minutes"), Value("10m")),
         (_("last hour"), Value("1h")),
@@ -167,7 +173,7 @@ class Chip(NamedTuple):
     address: str
 
 
-def chips(asked: Search, address: Address) -> list[Chip]:
+def build_chips(asked: Search, address: Address) -> list[Chip]:
     return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
@@ -183,7 +189,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
 }
 
 
-def asked_by(parameters: Any) -> str:
+def search_text_from_query(parameters: Any) -> str:
     """The search text for a query string. It combines `q`, the parameters of other pages, and the form of a filter."""
     parts = [parameters.get("q", "").strip()]
     parts += [term(text) for name, term in PARAMETERS.items() if (text := parameters.get(name, ""))]

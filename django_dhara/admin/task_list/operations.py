@@ -228,7 +228,7 @@ class RequestedChange(NamedTuple):
     reason: str = ""
 
 
-def perform(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
+def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
     """Change tasks, in chunks. Each chunk is a transaction that includes its log entries.
 
     Args:
@@ -243,14 +243,16 @@ def perform(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: 
         with transaction.atomic(using=alias):
             gone = _functions_to_log(wish, alias, part)
             tally = operations.change(wish.verb.change, part, database=alias, **wish.arguments)
-            _add(total, tally)
-            log(wish, alias, tally, gone)
-    said = summary(wish.verb, {answer: len(each) for answer, each in total.changed.items()} | _rest(total))
+            _merge_tally(total, tally)
+            log_changes(wish, alias, tally, gone)
+    summary_text = format_summary(
+        wish.verb, {answer: len(each) for answer, each in total.changed.items()} | _unchanged_counts(total)
+    )
     is_complete = not (total.refused or total.busy or total.missing)
-    return Outcome(said, is_complete, total.copies, total.refused, "discarded" in total.changed)
+    return Outcome(summary_text, is_complete, total.copies, total.refused, "discarded" in total.changed)
 
 
-def _rest(tally: Tally) -> dict[str, int]:
+def _unchanged_counts(tally: Tally) -> dict[str, int]:
     return {bulk.REFUSED: tally.refused, bulk.BUSY: tally.busy, bulk.MISSING: tally.missing}
 
 
@@ -261,7 +263,7 @@ def _functions_to_log(wish: RequestedChange, alias: str, ids: Sequence[UUID]) ->
     return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))
 
 
-def _add(total: Tally, part: Tally) -> None:
+def _merge_tally(total: Tally, part: Tally) -> None:
     for answer, ids in part.changed.items():
         total.changed.setdefault(answer, []).extend(ids)
     total.copies |= part.copies
@@ -270,7 +272,9 @@ def _add(total: Tally, part: Tally) -> None:
     total.missing += part.missing
 
 
-def log(wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})) -> None:
+def log_changes(
+    wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})
+) -> None:
     """Write a log entry for each changed task.
 
     Args:
@@ -284,10 +288,10 @@ def log(wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str
         for task in tasks:
             task.function = visible(task.function)
         flag = DELETION if answer == "deleted" else CHANGE
-        LogEntry.objects.log_actions(wish.user_id, tasks, flag, said(wish, answer))
+        LogEntry.objects.log_actions(wish.user_id, tasks, flag, log_message(wish, answer))
 
 
-def said(wish: RequestedChange, answer: str) -> str:
+def log_message(wish: RequestedChange, answer: str) -> str:
     """The log message for a change."""
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
@@ -295,12 +299,12 @@ def said(wish: RequestedChange, answer: str) -> str:
     return f"{text} {visible(wish.reason)}" if wish.reason else text
 
 
-def summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
+def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
     """The result as a sentence, such as "12 canceled, 3 had already finished, 2 no longer exist."."""
-    return ", ".join(_parts(verb, counts)) + "."
+    return ", ".join(_summary_parts(verb, counts)) + "."
 
 
-def _parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
+def _summary_parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
     nothing = not any(counts.get(answer) for answer in verb.answers)
     for position, (answer, (words, _logged)) in enumerate(verb.answers.items()):
         if counts.get(answer) or (position == 0 and nothing):
@@ -315,7 +319,7 @@ def _with_count(words: Any, count: int) -> str:
     return str(words % {"count": count}).replace(str(count), grouped(count), 1)
 
 
-def question(verb: TaskAction, count: int, shown: str = "") -> str:
+def confirmation_question(verb: TaskAction, count: int, shown: str = "") -> str:
     """The question on the confirmation page.
 
     Args:

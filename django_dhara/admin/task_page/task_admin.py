@@ -27,7 +27,7 @@ from django_dhara.admin.task_list.operations import (
 )
 from django_dhara.admin.task_page import fields, task_data
 from django_dhara.admin.task_page.views import TaskPageAdmin
-from django_dhara.admin.text import no_task, visible
+from django_dhara.admin.text import missing_task_message, visible
 from django_dhara.models import Task
 from django_dhara.states import FINAL, QUEUED, REVIVABLE, State
 
@@ -43,7 +43,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
 
     def __init__(self, model: Any, admin_site: Any) -> None:
         super().__init__(model, admin_site)
-        entries.add(admin_site)
+        entries.register_entries(admin_site)
 
     # The page of one task
 
@@ -55,11 +55,11 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
             raise PermissionDenied
         task = self.get_object(request, object_id)
         if task is None:
-            return self.gone(request, no_task(object_id))
-        return self._page(request, task, extra_context)
+            return self.gone(request, missing_task_message(object_id))
+        return self._render_task_page(request, task, extra_context)
 
-    def _page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
-        full = task_data.one(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
+    def _render_task_page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
+        full = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
         if full is None:
             raise Http404
         full.database = task.database
@@ -71,7 +71,7 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
             "buttons": [*self._buttons(request, full)],
             "flow": self._reverse("flow", task.pk),
             "history": self._reverse("history", task.pk),
-            **fields.context(task_data.read(task.database, full, self.admin_site.name)),
+            **fields.page_context(task_data.load_page_data(task.database, full, self.admin_site.name)),
             **self.live_context(request, full),
             **(extra_context or {}),
         }
@@ -79,9 +79,9 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
 
     def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
         """Yield the buttons that the user may press and that would have an effect, most likely first."""
-        for verb, is_useful in _useful(task):
+        for verb, is_useful in _action_applicability(task):
             if is_useful and self.may(request, verb):
-                yield Button(verb, self._reverse(verb.name, task.pk), _LOOKS.get(verb.name, "dhara-second"))
+                yield Button(verb, self._reverse(verb.name, task.pk), _BUTTON_CLASSES.get(verb.name, "dhara-second"))
 
     def _reverse(self, view: str, *arguments: Any) -> str:
         return reverse(f"admin:dhara_task_{view}", args=arguments, current_app=self.admin_site.name)
@@ -96,10 +96,15 @@ class Button(NamedTuple):
     look: str
 
 
-_LOOKS = {RETRY.name: "default", RUN_NOW.name: "default", CANCEL.name: "", DELETE.name: "dhara-second dhara-grave"}
+_BUTTON_CLASSES = {
+    RETRY.name: "default",
+    RUN_NOW.name: "default",
+    CANCEL.name: "",
+    DELETE.name: "dhara-second dhara-grave",
+}
 
 
-def _useful(task: Any) -> Iterator[tuple[TaskAction, bool]]:
+def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
     """All verbs, and whether each applies to the task in its current state."""
     waits, runs, has_failed = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
     yield RETRY, has_failed

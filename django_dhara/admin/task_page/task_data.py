@@ -16,16 +16,16 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.access import reasons, redaction
 from django_dhara.admin import audit, databases
-from django_dhara.admin.queue_pages.queue_data import key
+from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
-from django_dhara.admin.text import grouped, pretty
+from django_dhara.admin.text import grouped, indent_json
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.search import flow
 from django_dhara.states import QUEUED
 
 #: Columns that can be large. Lists do not read them, and pages read only their beginning, as text.
-HEAVY = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
+LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TITLES = {
     "payload": gettext_lazy("Payload"),
     "result": gettext_lazy("Result"),
@@ -35,10 +35,10 @@ _TITLES = {
 }
 DOCUMENTS = tuple(_TITLES)
 #: How many characters of such a column are shown as text, and the largest value that is shown as a tree.
-SHOWN, WHOLE = 20_000, 2_000_000
+MAX_TEXT_LENGTH, WHOLE = 20_000, 2_000_000
 #: How many characters of a traceback are shown. They are taken from the end, where the error is.
-TRACEBACK = 16_000
-ATTEMPTS, CHILDREN, ENTRIES = 20, 50, 30
+MAX_TRACEBACK_LENGTH = 16_000
+MAX_ATTEMPTS_SHOWN, MAX_CHILDREN, MAX_LOG_ENTRIES = 20, 50, 30
 
 
 class Document(NamedTuple):
@@ -102,7 +102,7 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length of each large column, and with its beginning as text."""
     texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
     beginnings = {f"{name}_text": Left(text, WHOLE) for name, text in texts.items()}
-    return queryset.defer(*HEAVY).annotate(
+    return queryset.defer(*LARGE_COLUMNS).annotate(
         **beginnings,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.COLUMNS,
@@ -110,35 +110,35 @@ def with_documents(queryset: TaskQuerySet) -> Any:
     )
 
 
-def one(queryset: TaskQuerySet) -> Any:
+def first_task(queryset: TaskQuerySet) -> Any:
     """Return the queryset's task without its large columns, or None if it no longer exists."""
-    return next(iter(reasons.read(queryset, *HEAVY)), None)
+    return next(iter(reasons.fetch_tasks(queryset, *LARGE_COLUMNS)), None)
 
 
-def read(alias: str, task: Any, site: str) -> TaskData:
+def load_page_data(alias: str, task: Any, site: str) -> TaskData:
     """The data for the page of `task`, a row of `with_documents()`."""
-    attempts = list(_attempts(alias, task.id))
+    attempts = list(_load_attempts(alias, task.id))
     return TaskData(
         task=task,
         site=site,
         now=task.now,
-        attempts=attempts[:ATTEMPTS][::-1],
-        more_attempts=attempts[0].number_of_all - ATTEMPTS if len(attempts) > ATTEMPTS else 0,
-        workers=_workers(alias, task, attempts),
-        entries=_entries(task.id),
-        children=_children(alias, task),
+        attempts=attempts[:MAX_ATTEMPTS_SHOWN][::-1],
+        more_attempts=attempts[0].number_of_all - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
+        workers=_load_workers(alias, task, attempts),
+        entries=_load_log_entries(task.id),
+        children=_load_children(alias, task),
         parent=Task.objects.using(alias).filter(id=task.parent_id).only("id", "function", "state").first()
         if task.parent_id
         else None,
         is_linked=flow.is_linked(alias, task.id),
-        origin=origins.of(alias, task, site),
-        **_obstacles(alias, task),
-        documents=[*documents(task)],
+        origin=origins.find_origin(alias, task, site),
+        **_waiting_reasons(alias, task),
+        documents=[*build_documents(task)],
         backend_known=_is_backend_known(task),
     )
 
 
-def glance(alias: str, task: Any, site: str) -> TaskData:
+def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
     """Read the data for a refresh of the page, which takes only a few small queries."""
     return TaskData(
         task=task,
@@ -146,17 +146,17 @@ def glance(alias: str, task: Any, site: str) -> TaskData:
         now=task.now,
         attempts=(),
         more_attempts=0,
-        workers=_workers(alias, task, ()),
+        workers=_load_workers(alias, task, ()),
         entries=(),
         children=(),
         parent=None,
-        **_obstacles(alias, task),
+        **_waiting_reasons(alias, task),
         documents=(),
         backend_known=_is_backend_known(task),
     )
 
 
-def _obstacles(alias: str, task: Any) -> dict[str, Any]:
+def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
     """The reasons why a pending or held task waits."""
     if task.state not in QUEUED:
         return {"paused_at": None, "served": True}
@@ -173,52 +173,58 @@ def _is_backend_known(task: Any) -> bool:
     return task.backend in getattr(settings, "TASKS", {})
 
 
-def documents(task: Any) -> Iterable[Document]:
+def build_documents(task: Any) -> Iterable[Document]:
     """Yield the non-empty JSON columns of a row from `with_documents()`, with redaction applied."""
     for name in DOCUMENTS:
         text, size = getattr(task, f"{name}_text"), getattr(task, f"{name}_size")
         if text is None:
             continue
         if name == "payload" and redaction.is_redacting():
-            yield _redacted(task.function, text, size)
+            yield _redacted_payload(task.function, text, size)
         else:
-            yield _document(name, text, size)
+            yield _build_document(name, text, size)
 
 
-def _document(name: str, text: str, size: int, *, is_redacted: bool = False) -> Document:
-    body = pretty(text[:SHOWN], SHOWN)
-    return Document(name, body, _tree(text, size), size, size > SHOWN or body.endswith("…"), is_redacted)
+def _build_document(name: str, text: str, size: int, *, is_redacted: bool = False) -> Document:
+    body = indent_json(text[:MAX_TEXT_LENGTH], MAX_TEXT_LENGTH)
+    return Document(
+        name, body, _render_tree_or_empty(text, size), size, size > MAX_TEXT_LENGTH or body.endswith("…"), is_redacted
+    )
 
 
-def _tree(text: str, size: int) -> str:
+def _render_tree_or_empty(text: str, size: int) -> str:
     if size > WHOLE:
         return ""
     try:
-        return json_tree.tree(json_tree.parse(text))
+        return json_tree.render_tree(json_tree.parse(text))
     except ValueError:
         return ""
 
 
-def _redacted(function: str, text: str, size: int) -> Document:
+def _redacted_payload(function: str, text: str, size: int) -> Document:
     """Redact arguments. If they are too large to be read in full, hide them."""
-    redacted = redaction.shown(function, text) if size <= WHOLE else redaction.Shown("", is_hidden=True)
+    redacted = (
+        redaction.redact_arguments(function, text)
+        if size <= WHOLE
+        else redaction.DisplayedArguments("", is_hidden=True)
+    )
     if redacted.is_hidden:
         return Document("payload", "", "", size, cut=False, is_redacted=True, is_hidden=True)
-    return _document("payload", redacted.text, len(redacted.text), is_redacted=True)
+    return _build_document("payload", redacted.text, len(redacted.text), is_redacted=True)
 
 
-def document(alias: str, task: Any, name: str) -> str | None:
+def load_document_text(alias: str, task: Any, name: str) -> str | None:
     """Return a whole JSON column as redacted text, or None if it is empty or must not be shown."""
     found = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
     if found is None or found[0] is None:
         return None
     if name != "payload":
         return str(found[0])
-    redacted = redaction.shown(found[1], found[0])
+    redacted = redaction.redact_arguments(found[1], found[0])
     return None if redacted.is_hidden else redacted.text
 
 
-def _attempts(alias: str, id_: UUID) -> Any:
+def _load_attempts(alias: str, id_: UUID) -> Any:
     total = Func(function="count", template="count(*) OVER ()", output_field=IntegerField())
     return (
         Attempt.objects.using(alias)
@@ -227,29 +233,29 @@ def _attempts(alias: str, id_: UUID) -> Any:
         .annotate(
             number_of_all=total,
             told=Left("message", 2000),
-            trace=Right("traceback", TRACEBACK),
+            trace=Right("traceback", MAX_TRACEBACK_LENGTH),
             trace_size=Length("traceback"),
         )
-        .order_by("-id")[: ATTEMPTS + 1]
+        .order_by("-id")[: MAX_ATTEMPTS_SHOWN + 1]
     )
 
 
-def _workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mapping[UUID, Worker]:
+def _load_workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mapping[UUID, Worker]:
     ids = {attempt.worker_id for attempt in attempts} | ({task.worker_id} if task.worker_id else set())
     return Worker.objects.using(alias).in_bulk(ids)
 
 
-def _entries(id_: UUID) -> Sequence[LogEntry] | None:
+def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
     """Return a task's log entries, oldest first, or None if they take too long to read."""
     try:
-        return audit.entries(Task, str(id_), ENTRIES)[::-1]
+        return audit.get_log_entries(Task, str(id_), MAX_LOG_ENTRIES)[::-1]
     except databases.TooSlow:
         return None
 
 
-def _children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
+def _load_children(alias: str, task: Task) -> Sequence[tuple[UUID, str, str]]:
     children = Task.objects.using(alias).filter(parent_id=task.id).order_by("id")
-    return list(children.values_list("id", "function", "state")[: CHILDREN + 1])
+    return list(children.values_list("id", "function", "state")[: MAX_CHILDREN + 1])
 
 
 def _paused_at(alias: str, task: Task) -> datetime | None:
@@ -258,5 +264,5 @@ def _paused_at(alias: str, task: Task) -> datetime | None:
 
 
 def _paused_by(task: Task, since: datetime) -> str:
-    queue = key(task.backend, task.queue)
-    return audit.authors(Queue, [(queue, since)]).get(queue, "")
+    queue = make_key(task.backend, task.queue)
+    return audit.find_authors(Queue, [(queue, since)]).get(queue, "")

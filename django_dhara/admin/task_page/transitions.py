@@ -7,14 +7,14 @@ from typing import Any
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_dhara.admin.text import badge
+from django_dhara.admin.text import state_badge
 from django_dhara.states import ARROWS, QUEUED, Arrow, State
 
 _FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
 _STOPS, _LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
 
 #: The cause of each transition.
-WORDS = {
+CAUSES = {
     ("claim", State.RUNNING): _("a worker claims it"),
     ("cancel", State.CANCELED): _("someone cancels it"),
     ("complete", State.COMPLETED): _("the function returns"),
@@ -45,24 +45,26 @@ WORDS = {
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
 # A task with limits goes to HELD instead of PENDING, for the same causes.
-WORDS |= {(verb, target): WORDS[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in WORDS}
+CAUSES |= {
+    (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in CAUSES
+}
 _UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
 #: Verbs that lead to DEAD if no attempt is left.
-_COUNTED = ("fail", "time out", "rescue")
+_ATTEMPT_USING_VERBS = ("fail", "time out", "rescue")
 
 
-def ways(task: Any) -> list[tuple[SafeString, list[Any]]]:
+def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
     """The possible next states as labels, each with its causes."""
     found: dict[State, list[Any]] = {}
     for arrow in ARROWS:
-        if arrow.source == task.state and _fits_waiting(arrow, task) and _is_possible(arrow, task):
-            found.setdefault(arrow.target, []).append(WORDS[arrow.verb, arrow.target])
+        if arrow.source == task.state and _matches_wait_conditions(arrow, task) and _is_possible(arrow, task):
+            found.setdefault(arrow.target, []).append(CAUSES[arrow.verb, arrow.target])
     if task.state == State.RUNNING and not task.cancel_requested_at:
-        found[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, WORDS["call off", State.CANCELED]]
-    return [(badge(state), reasons) for state, reasons in found.items()]
+        found[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, CAUSES["call off", State.CANCELED]]
+    return [(state_badge(state), reasons) for state, reasons in found.items()]
 
 
-def _fits_waiting(arrow: Arrow, task: Any) -> bool:
+def _matches_wait_conditions(arrow: Arrow, task: Any) -> bool:
     """Whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
     match arrow.verb:
         case "expire":
@@ -85,6 +87,6 @@ def _is_possible(arrow: Arrow, task: Any) -> bool:
         return arrow.target == State.CANCELED
     if arrow.verb == "rescue" and task.max_attempts > 1:
         return arrow.target != State.CANCELED  # a setting of the workers limits the number of lost runs
-    if arrow.verb in _COUNTED:
+    if arrow.verb in _ATTEMPT_USING_VERBS:
         return arrow.target in ((State.DEAD,) if task.failures + 1 >= task.max_attempts else QUEUED)
     return arrow.target != State.CANCELED

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 
 from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.task_page import fields, live, task_data
-from django_dhara.admin.text import no_task
+from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
 from django_dhara.states import State
 
@@ -47,22 +47,22 @@ class TaskPageAdmin(ReadOnlyAdmin):
         asked = request.GET.get(STACK, "")
         stack = None
         if asked.isdecimal() and len(asked) < 19 and self.may_see_stacks(request):
-            stack = live.stack(task.database, task.pk, int(asked), task.function)
+            stack = live.get_stack(task.database, task.pk, int(asked), task.function)
         return {
             "is_running": task.state == State.RUNNING,
             "may_see_stacks": self.may_see_stacks(request),
             "stack": stack,
-            "mark": live.mark(task),
-            "progress_seconds": live.seconds(task),
+            "mark": live.reload_marker(task),
+            "progress_seconds": live.refresh_interval(task),
             "stack_seconds": live.STACK_SECONDS,
         }
 
     def document_view(self, request: HttpRequest, task_id: UUID, document: str) -> HttpResponse:
         """A whole JSON column as a file."""
-        task = self._seen(request, task_id)
+        task = self._get_viewable_task(request, task_id)
         if document not in task_data.DOCUMENTS:
             raise Http404
-        text = task_data.document(task.database, task, document)
+        text = task_data.load_document_text(task.database, task, document)
         if text is None:
             raise Http404
         response = HttpResponse(text, content_type="text/plain; charset=utf-8")
@@ -73,14 +73,14 @@ class TaskPageAdmin(ReadOnlyAdmin):
 
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """The part of the page that changes while the task is running."""
-        task = self._seen(request, task_id)
-        row = task_data.one(live.glance(Task.objects.using(task.database).filter(pk=task.pk)))
+        task = self._get_viewable_task(request, task_id)
+        row = task_data.first_task(live.with_progress(Task.objects.using(task.database).filter(pk=task.pk)))
         if row is None:
             raise Http404
         row.database = task.database
-        seen = task_data.glance(task.database, row, self.admin_site.name)
-        context = {**fields.glance(seen), **self.live_context(request, row)}
-        return self._fragment(request, "live", row, context)
+        seen = task_data.load_refresh_data(task.database, row, self.admin_site.name)
+        context = {**fields.status_context(seen), **self.live_context(request, row)}
+        return self._render_fragment(request, "live", row, context)
 
     def stack_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
         """Ask the worker of a running task for its stack. The page then shows the answer."""
@@ -90,8 +90,8 @@ class TaskPageAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, no_task(task_id))
-        command = live.ask(task.database, task)
+            return self.gone(request, missing_task_message(task_id))
+        command = live.request_stack(task.database, task)
         address = self.page_of(task.pk)
         if command is None:
             self.message_user(request, _("The task is no longer running."))
@@ -104,13 +104,13 @@ class TaskPageAdmin(ReadOnlyAdmin):
         """Show the worker's answer, or say that it has not answered yet."""
         if not self.may_see_stacks(request):
             raise PermissionDenied
-        task = self._seen(request, task_id)
-        stack = live.stack(task.database, task.pk, command, task.function)
+        task = self._get_viewable_task(request, task_id)
+        stack = live.get_stack(task.database, task.pk, command, task.function)
         if stack is None:
             raise Http404
-        return self._fragment(request, "stack", task, {"stack": stack, "stack_seconds": live.STACK_SECONDS})
+        return self._render_fragment(request, "stack", task, {"stack": stack, "stack_seconds": live.STACK_SECONDS})
 
-    def _seen(self, request: HttpRequest, task_id: UUID) -> Any:
+    def _get_viewable_task(self, request: HttpRequest, task_id: UUID) -> Any:
         """The task. Raises 403 if the user may not view it."""
         if not self.has_view_permission(request):
             raise PermissionDenied
@@ -119,7 +119,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
             raise Http404
         return task
 
-    def _fragment(self, request: HttpRequest, name: str, task: Any, context: dict[str, Any]) -> HttpResponse:
+    def _render_fragment(self, request: HttpRequest, name: str, task: Any, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name
         response = TemplateResponse(request, f"admin/dhara/task/{name}.html", {"original": task, **context})
         response["Cache-Control"] = "no-store"

@@ -27,10 +27,19 @@ from django_dhara.admin.drawing.charts import HATCH
 from django_dhara.admin.lists import MAX_ROWS, BoundedChangeList, DatabaseFilter, Filter
 from django_dhara.admin.queue_pages import history
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.text import age, grouped, moment, name, visible, worker_name
+from django_dhara.admin.text import age_html, format_name, grouped, relative_time_html, visible, worker_name
 from django_dhara.admin.worker_pages import worker_data
-from django_dhara.admin.worker_pages.profile import badge, facts, lifetime, memory, queues, settled, slots, standing
-from django_dhara.admin.worker_pages.worker_data import NAMED, NAMED_ON_PAGE
+from django_dhara.admin.worker_pages.profile import (
+    badge,
+    describe_status,
+    detail_rows,
+    format_memory,
+    format_queues,
+    format_run_counts,
+    format_slots,
+    format_uptime,
+)
+from django_dhara.admin.worker_pages.worker_data import MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE
 from django_dhara.models import Command, Worker
 from django_dhara.operate import fleet
 from django_dhara.operate.fleet import PRESENT, Status
@@ -79,10 +88,10 @@ class WorkerChangeList(BoundedChangeList):
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
         self.result_list = list(self.result_list)
-        alias = databases.chosen(request)
+        alias = databases.selected_alias(request)
         running, settled = (
             worker_data.running_tasks(alias, [worker.pk for worker in self.result_list]),
-            worker_data.lately(alias),
+            worker_data.recent_totals(alias),
         )
         for worker in self.result_list:
             worker.database = alias
@@ -127,56 +136,59 @@ class WorkerAdmin(ReadOnlyAdmin):
     def status_(self, worker: Any) -> SafeString:
         """The status, and the time of the last heartbeat."""
         if worker.stopped_at:
-            said = moment(worker.stopped_at, worker.now)
+            last_seen = relative_time_html(worker.stopped_at, worker.now)
         else:
-            said = format_html(_("last seen {} ago"), age(worker.heartbeat_at, worker.now))
-        return format_html('{} <span class="dhara-quiet">{}</span>', badge(worker.status), said)
+            last_seen = format_html(_("last seen {} ago"), age_html(worker.heartbeat_at, worker.now))
+        return format_html('{} <span class="dhara-quiet">{}</span>', badge(worker.status), last_seen)
 
     @admin.display(description=gettext_lazy("worker"))
     def worker_(self, worker: Any) -> SafeString:
         named = worker_name(worker, self._reverse("change", worker.pk))
-        return format_html('{} <span class="dhara-quiet">{}</span>', named, lifetime(worker))
+        return format_html('{} <span class="dhara-quiet">{}</span>', named, format_uptime(worker))
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_(self, worker: Any) -> SafeString | str:
-        return queues(worker)
+        return format_queues(worker)
 
     @admin.display(description=gettext_lazy("busy"))
     def slots_(self, worker: Any) -> SafeString | str:
-        return slots(worker)
+        return format_slots(worker)
 
     @admin.display(description=gettext_lazy("running now"))
     def runs_(self, worker: Any) -> SafeString | str:
         if not worker.running:
             return "–"
-        address = self._all_of(worker) if worker.running[0].number > NAMED else ""
+        address = self._running_tasks_url(worker) if worker.running[0].number > MAX_TASKS_IN_LIST else ""
         last = format_html('<li><a href="{}">{}</a></li>', address, _("all")) if address else ""
-        return format_html('<ul class="dhara-plain">{}{}</ul>', self._items(worker, is_short=True), last)
+        return format_html('<ul class="dhara-plain">{}{}</ul>', self._running_task_items(worker, is_short=True), last)
 
-    def _items(self, worker: Any, *, is_short: bool = False) -> SafeString:
-        rows = ((self._task(task, is_short=is_short), moment(task.attempted_at, worker.now)) for task in worker.running)
+    def _running_task_items(self, worker: Any, *, is_short: bool = False) -> SafeString:
+        rows = (
+            (self._task_link(task, is_short=is_short), relative_time_html(task.attempted_at, worker.now))
+            for task in worker.running
+        )
         return format_html_join("", '<li>{} <span class="dhara-quiet">{}</span></li>', rows)
 
-    def _task(self, task: Any, *, is_short: bool) -> SafeString:
+    def _task_link(self, task: Any, *, is_short: bool) -> SafeString:
         """The function of a task, as a link if this admin site has task pages."""
-        shown = name(task.function.rpartition(".")[2] if is_short else task.function)
+        shown = format_name(task.function.rpartition(".")[2] if is_short else task.function)
         address = self._reverse("change", task.pk, model="task")
         if not address:
             return shown
         return format_html('<a href="{}" title="{}">{}</a>', address, visible(task.function), shown)
 
-    def _all_of(self, worker: Any) -> str:
+    def _running_tasks_url(self, worker: Any) -> str:
         address = self._reverse("changelist", model="task")
-        query = {"state": State.RUNNING, "worker": worker.pk, **databases.named(worker.database)}
+        query = {"state": State.RUNNING, "worker": worker.pk, **databases.query_params(worker.database)}
         return f"{address}?{urlencode(query)}" if address else ""
 
     @admin.display(description=gettext_lazy("5 min"))
     def settled_(self, worker: Any) -> SafeString | str:
-        return settled(worker.settled)
+        return format_run_counts(worker.settled)
 
     @admin.display(description=gettext_lazy("memory"))
     def memory_(self, worker: Any) -> str:
-        return memory(worker)
+        return format_memory(worker)
 
     # Drain
 
@@ -193,8 +205,10 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Drain workers, after a confirmation, since a drain cannot be undone."""
         workers = list(queryset[:MAX_ROWS])
         if "confirmed" not in request.POST:
-            return self._confirmation(request, workers)
-        self._order(request, databases.chosen(request), Command.Verb.DRAIN, [worker.pk for worker in workers])
+            return self._render_confirmation(request, workers)
+        self._send_command(
+            request, databases.selected_alias(request), Command.Verb.DRAIN, [worker.pk for worker in workers]
+        )
         return None
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
@@ -203,7 +217,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         return super().changelist_view(request, {"now": timezone.now(), **(extra_context or {})})
 
-    def _confirmation(self, request: HttpRequest, workers: list[Any], **page: Any) -> HttpResponse:
+    def _render_confirmation(self, request: HttpRequest, workers: list[Any], **page: Any) -> HttpResponse:
         """The confirmation before a drain.
 
         Args:
@@ -212,7 +226,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         count = len(workers)
         context = {
             "title": ngettext("Drain %s worker?", "Drain %s workers?", count) % grouped(count),
-            "workers": [(badge(one.status), worker_name(one), queues(one)) for one in workers],
+            "workers": [(badge(one.status), worker_name(one), format_queues(one)) for one in workers],
             "ids": [worker.pk for worker in workers],
             "action": request.get_full_path(),
             "back": request.get_full_path(),
@@ -221,12 +235,12 @@ class WorkerAdmin(ReadOnlyAdmin):
         }
         return self.render_page(request, "admin/dhara/worker/confirm.html", context)
 
-    def _order(self, request: HttpRequest, alias: str, verb: Command.Verb, ids: list[UUID]) -> None:
-        asked = fleet.order(alias, verb, ids)
-        for worker in asked:
-            audit.write(request.user, Worker, str(worker.pk), worker.name, DONE[verb], worker.now)  # type: ignore[attr-defined]
-        message = _summary(verb, len(asked), len(ids) - len(asked))
-        self.message_user(request, message, messages.SUCCESS if len(asked) == len(ids) else messages.WARNING)
+    def _send_command(self, request: HttpRequest, alias: str, verb: Command.Verb, ids: list[UUID]) -> None:
+        recipients = fleet.send_command(alias, verb, ids)
+        for worker in recipients:
+            audit.log_change(request.user, Worker, str(worker.pk), worker.name, LOG_MESSAGES[verb], worker.now)  # type: ignore[attr-defined]
+        message = _command_result_message(verb, len(recipients), len(ids) - len(recipients))
+        self.message_user(request, message, messages.SUCCESS if len(recipients) == len(ids) else messages.WARNING)
 
     # The page of one worker
 
@@ -246,11 +260,11 @@ class WorkerAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         worker = self.get_object(request, str(worker_id))
         if worker is None:
-            return self.gone(request, _no_worker(worker_id))
+            return self.gone(request, _missing_worker_message(worker_id))
         page = self._reverse("change", worker.pk)
         if verb == Command.Verb.DRAIN and "confirmed" not in request.POST:
-            return self._confirmation(request, [worker], back=page, trail=self.trail((worker.name, page)))
-        self._order(request, worker.database, verb, [worker.pk])
+            return self._render_confirmation(request, [worker], back=page, trail=self.trail((worker.name, page)))
+        self._send_command(request, worker.database, verb, [worker.pk])
         return HttpResponseRedirect(page)
 
     def history_view(self, request: HttpRequest, object_id: str, extra_context: Any = None) -> HttpResponse:
@@ -265,20 +279,22 @@ class WorkerAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         worker = self.get_object(request, object_id)
         if worker is None:
-            return self.gone(request, _no_worker(object_id))
-        context = {**self._page(request, worker), **(extra_context or {})}
+            return self.gone(request, _missing_worker_message(object_id))
+        context = {**self._page_context(request, worker), **(extra_context or {})}
         return self.render_page(request, "admin/dhara/worker/page.html", context)
 
-    def _page(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
+    def _page_context(self, request: HttpRequest, worker: Any) -> dict[str, Any]:
         alias, is_present = worker.database, worker.status in PRESENT
-        worker.running = worker_data.running_tasks(alias, [worker.pk], NAMED_ON_PAGE).get(worker.pk, [])
-        worker.settled = worker_data.lately(alias).get(str(worker.pk)) or Tally()
-        asked, is_open = worker_data.commands(alias, worker.pk), set()
+        worker.running = worker_data.running_tasks(alias, [worker.pk], MAX_TASKS_ON_PAGE).get(worker.pk, [])
+        worker.settled = worker_data.recent_totals(alias).get(str(worker.pk)) or Tally()
+        asked, unanswered = worker_data.recent_commands(alias, worker.pk), set()
         for command in asked:
             if command.answered_at is None:
-                is_open.add(command.verb)
-        may_look = self.may(request, Command.Verb.STACKS)
-        answered = [one for one in asked if one.verb == Command.Verb.STACKS and one.answered_at] if may_look else []
+                unanswered.add(command.verb)
+        may_view_stacks = self.may(request, Command.Verb.STACKS)
+        answered = (
+            [one for one in asked if one.verb == Command.Verb.STACKS and one.answered_at] if may_view_stacks else []
+        )
         useful = {
             Command.Verb.DRAIN: worker.status in (Status.ALIVE, Status.LATE),
             Command.Verb.STACKS: is_present,
@@ -290,41 +306,41 @@ class WorkerAdmin(ReadOnlyAdmin):
             "has_view_permission": True,
             "badge": badge(worker.status),
             "is_in_trouble": worker.status in (Status.LATE, Status.LOST),
-            "standing": standing(worker),
+            "standing": describe_status(worker),
             "buttons": [
-                (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in is_open)
+                (LABELS[verb], self._reverse(verb.lower(), worker.pk), verb in unanswered)
                 for verb, is_useful in useful.items()
                 if is_useful and self.may(request, verb)
             ],
-            "facts": [*facts(worker)],
-            "runs": self._items(worker),
-            "all_runs": self._all_of(worker) if worker.running[NAMED_ON_PAGE - 1 :] else "",
+            "facts": [*detail_rows(worker)],
+            "runs": self._running_task_items(worker),
+            "all_runs": self._running_tasks_url(worker) if worker.running[MAX_TASKS_ON_PAGE - 1 :] else "",
             # For a single worker, there are only counts and no durations.
-            "charts": history.charts(worker_data.hour(alias, worker.pk), worker.now)[:1],
+            "charts": history.last_hour_charts(worker_data.last_hour_series(alias, worker.pk), worker.now)[:1],
             "hatch": HATCH,
             "now": worker.now,
-            "asked": [*_asked(asked, worker, is_present=is_present)],
+            "asked": [*_command_rows(asked, worker, is_present=is_present)],
             "stacks": worker_data.stacks(alias, answered[0]) if answered else [],
-            "stacks_at": moment(answered[0].answered_at, worker.now) if answered else "",
-            "entries": [*history.entries(Worker, str(worker.pk), worker.now)],
+            "stacks_at": relative_time_html(answered[0].answered_at, worker.now) if answered else "",
+            "entries": [*history.log_rows(Worker, str(worker.pk), worker.now)],
         }
 
     def _reverse(self, view: str, *arguments: Any, model: str = "worker") -> str:
-        return links.to(self.admin_site.name, f"{model}_{view}", *arguments)
+        return links.admin_url(self.admin_site.name, f"{model}_{view}", *arguments)
 
 
 #: The permissions, from `models.Worker.Meta.permissions`.
 PERMISSIONS = {Command.Verb.DRAIN: "drain_worker", Command.Verb.STACKS: "view_stacks"}
 LABELS = {Command.Verb.DRAIN: gettext_lazy("Drain"), Command.Verb.STACKS: gettext_lazy("Show stacks")}
 #: The messages in the log.
-DONE = {Command.Verb.DRAIN: "Asked to drain.", Command.Verb.STACKS: "Asked for its stacks."}
+LOG_MESSAGES = {Command.Verb.DRAIN: "Asked to drain.", Command.Verb.STACKS: "Asked for its stacks."}
 
 
-def _no_worker(id_: object) -> str:
+def _missing_worker_message(id_: object) -> str:
     return _("Worker %s does not exist. Workers are removed a day after their last heartbeat.") % visible(id_)
 
 
-def _summary(verb: Command.Verb, asked: int, refused: int) -> str:
+def _command_result_message(verb: Command.Verb, asked: int, refused: int) -> str:
     if verb == Command.Verb.STACKS:
         if asked:
             return _("The request was sent. The worker's answer will appear below.")
@@ -336,11 +352,13 @@ def _summary(verb: Command.Verb, asked: int, refused: int) -> str:
     return f"{message}, {other}."
 
 
-def _asked(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:
+def _command_rows(commands: Iterable[Command], worker: Any, *, is_present: bool) -> Iterator[tuple[Any, Any, Any]]:
     """Yield the label, the time and the answer status of each command sent to a worker."""
     for command in commands:
         if command.answered_at is not None:
-            came: SafeString | str = format_html(_("answered {}"), moment(command.answered_at, worker.now))
+            answer: SafeString | str = format_html(
+                _("answered {}"), relative_time_html(command.answered_at, worker.now)
+            )
         else:
-            came = _("no answer yet") if is_present else _("never answered, since the worker was gone")
-        yield LABELS[Command.Verb(command.verb)], moment(command.created_at, worker.now), came
+            answer = _("no answer yet") if is_present else _("never answered, since the worker was gone")
+        yield LABELS[Command.Verb(command.verb)], relative_time_html(command.created_at, worker.now), answer

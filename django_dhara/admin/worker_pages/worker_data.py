@@ -18,14 +18,14 @@ from django_dhara.models import Command, Task
 from django_dhara.stats import RANGES, Point, Tally
 
 #: The maximum number of running tasks shown for a worker, in the list and on its page.
-NAMED, NAMED_ON_PAGE = 5, 50
+MAX_TASKS_IN_LIST, MAX_TASKS_ON_PAGE = 5, 50
 #: How many of the most recent commands are searched, and how many are shown.
-LAST_COMMANDS, COMMANDS = 10_000, 10
+MAX_COMMANDS_SEARCHED, MAX_COMMANDS_SHOWN = 10_000, 10
 #: The maximum number of threads to show, and of characters per stack, counted from the innermost call.
-THREADS, STACK = 300, 6000
+MAX_THREADS, MAX_STACK_LENGTH = 300, 6000
 
 
-def running_tasks(alias: str, workers: Iterable[UUID], named: int = NAMED) -> dict[UUID, list[Task]]:
+def running_tasks(alias: str, workers: Iterable[UUID], named: int = MAX_TASKS_IN_LIST) -> dict[UUID, list[Task]]:
     """The running tasks of these workers, oldest run first, at most `named` for each. `number` has the full count."""
     tasks: QuerySet[Any] = Task.objects.using(alias).running().filter(worker_id__in=list(workers))
     by_worker: Any = {"partition_by": F("worker_id")}
@@ -37,7 +37,7 @@ def running_tasks(alias: str, workers: Iterable[UUID], named: int = NAMED) -> di
     return found
 
 
-def lately(alias: str) -> Mapping[str, Tally]:
+def recent_totals(alias: str) -> Mapping[str, Tally]:
     """The statistics of the last five minutes, by worker id."""
     try:
         return stats.totals(alias, None, RANGES["5m"], "worker")
@@ -45,7 +45,7 @@ def lately(alias: str) -> Mapping[str, Tally]:
         return {}
 
 
-def hour(alias: str, worker: UUID) -> Sequence[Point]:
+def last_hour_series(alias: str, worker: UUID) -> Sequence[Point]:
     """The statistics of a worker for each minute of the last hour."""
     try:
         return stats.series(alias, None, RANGES["1h"], worker=worker)[""]
@@ -53,13 +53,15 @@ def hour(alias: str, worker: UUID) -> Sequence[Point]:
         return []
 
 
-def commands(alias: str, worker: UUID) -> Sequence[Command]:
+def recent_commands(alias: str, worker: UUID) -> Sequence[Command]:
     """The last commands to this worker, newest first, without those for a single task."""
     all_ = Command.objects.using(alias)
-    oldest = all_.order_by("-pk").values_list("pk", flat=True)[LAST_COMMANDS : LAST_COMMANDS + 1].first()
+    oldest = (
+        all_.order_by("-pk").values_list("pk", flat=True)[MAX_COMMANDS_SEARCHED : MAX_COMMANDS_SEARCHED + 1].first()
+    )
     whole = (Command.Verb.DRAIN, Command.Verb.STACKS)
     asked = all_.filter(worker_id=worker, verb__in=whole, argument__isnull=True, pk__gt=oldest or 0)
-    return list(asked.defer("answer").order_by("-pk")[:COMMANDS])
+    return list(asked.defer("answer").order_by("-pk")[:MAX_COMMANDS_SHOWN])
 
 
 class Stack(NamedTuple):
@@ -76,7 +78,7 @@ class Stack(NamedTuple):
     @property
     def where(self) -> str:
         """The innermost call in the project's own code, or else the innermost of all."""
-        return tracebacks.own_frame(self.text, "")
+        return tracebacks.error_location(self.text, "")
 
     @property
     def shown(self) -> str:
@@ -85,9 +87,9 @@ class Stack(NamedTuple):
 
 # The answer can be megabytes long, so only the part that is shown is read.
 _STACKS = f"""/* dhara:stacks */
-SELECT thread, right(text, {STACK}) FROM (
+SELECT thread, right(text, {MAX_STACK_LENGTH}) FROM (
     SELECT answer FROM dhara_command WHERE id = %(id)s AND jsonb_typeof(answer) = 'object') AS command
-CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY thread LIMIT {THREADS}
+CROSS JOIN LATERAL jsonb_each_text(answer) AS stack(thread, text) ORDER BY thread LIMIT {MAX_THREADS}
 """
 
 
@@ -100,9 +102,9 @@ def stacks(alias: str, command: Command) -> list[Stack]:
     same: dict[str, list[str]] = defaultdict(list)
     for thread, text in sql.on(alias)(_STACKS, {"id": command.pk}):
         same[text or ""].append(thread)
-    return sorted((Stack(threads, text) for text, threads in same.items()), key=_likelihood)
+    return sorted((Stack(threads, text) for text, threads in same.items()), key=_stack_sort_key)
 
 
-def _likelihood(stack: Stack) -> tuple[bool, bool, int]:
+def _stack_sort_key(stack: Stack) -> tuple[bool, bool, int]:
     is_loop = any(thread.startswith("MainThread") for thread in stack.threads)
-    return is_loop, not tracebacks.has_own_frame(stack.text), -stack.text.count("\n")
+    return is_loop, not tracebacks.has_project_frame(stack.text), -stack.text.count("\n")

@@ -13,52 +13,56 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 #: Django reserves the parameter name `context`, so a function's own `context` argument is stored under another name.
-_STORED, _RECEIVED = {"context": "context__"}, {"context__": "context"}
-_ANY = signature(lambda *args, **kwargs: None)
+_STORED_NAMES, _RECEIVED_NAMES = {"context": "context__"}, {"context__": "context"}
+_ANY_SIGNATURE = signature(lambda *args, **kwargs: None)
 
 
-def accepted(task: Task) -> Signature:
+def accepted_signature(task: Task) -> Signature:
     """The signature that calls are checked against. Wrapped functions are ignored: a decorator may add arguments."""
     is_checked = task.app.strict_typing if task.typing is None else task.typing
     try:
-        return signature(task.__wrapped__, follow_wrapped=False) if is_checked else _ANY
+        return signature(task.__wrapped__, follow_wrapped=False) if is_checked else _ANY_SIGNATURE
     except (AttributeError, NameError, ValueError):  # a class, a lazy annotation, a builtin
-        return _ANY
+        return _ANY_SIGNATURE
 
 
-def with_context(task: Task) -> Signature:
+def worker_signature(task: Task) -> Signature:
     """The signature of the function that workers call."""
     plain = Parameter.POSITIONAL_OR_KEYWORD
-    own = accepted(task).parameters.items()
-    stored = [each.replace(name=_STORED.get(name, name), kind=max(each.kind, plain)) for name, each in own]
+    own = accepted_signature(task).parameters.items()
+    stored = [each.replace(name=_STORED_NAMES.get(name, name), kind=max(each.kind, plain)) for name, each in own]
     return Signature([Parameter("context", plain), *stored])
 
 
 def encode(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     if not (isinstance(args, (list, tuple)) and issubclass(type(kwargs), Mapping)):
         raise TypeError(f"{task.name}: args must be a list or a tuple and kwargs a dict, not {args!r} and {kwargs!r}.")
-    named = {_STORED.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()}
+    named = {_STORED_NAMES.get(key, key): _values.encode(each, f"{task.name}: {key}") for key, each in kwargs.items()}
     return _values.encode(args, f"{task.name}: args"), named
 
 
-def order_of(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
+def build_order_note(task: Task, args: list[Any], kwargs: dict[str, Any]) -> list[Any]:
     """The `_order` note for encoded arguments.
 
     Positional arguments are listed last to first, so that prepending the result of an earlier step does not shift their
     entries.
     """
-    if len(kwargs) > 1 and not any(each.kind == each.VAR_KEYWORD for each in accepted(task).parameters.values()):
-        kwargs = _order.as_stored(kwargs)  # the function cannot see the order of its named arguments
-    return _order.note_of([kwargs, *reversed(args)])
+    if len(kwargs) > 1 and not any(
+        each.kind == each.VAR_KEYWORD for each in accepted_signature(task).parameters.values()
+    ):
+        kwargs = _order.in_jsonb_order(kwargs)  # the function cannot see the order of its named arguments
+    return _order.build_note([kwargs, *reversed(args)])
 
 
 def decode(
     args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
     """Decode a row's stored arguments into those that the function receives."""
-    named, *backwards = _order.restored([dict(kwargs), *reversed(args)], (metadata or {}).get(_facts.ORDER))
-    return _lookup.decode(backwards[::-1]), {_RECEIVED.get(key, key): _lookup.decode(x) for key, x in named.items()}
+    named, *backwards = _order.apply_note([dict(kwargs), *reversed(args)], (metadata or {}).get(_facts.ORDER))
+    return _lookup.decode(backwards[::-1]), {
+        _RECEIVED_NAMES.get(key, key): _lookup.decode(x) for key, x in named.items()
+    }
 
 
-def of_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:
-    return decode(result.args, result.kwargs, _facts.metadata_of(result))
+def decode_from_result(result: TaskResult) -> tuple[list[Any], dict[str, Any]]:
+    return decode(result.args, result.kwargs, _facts.get_metadata(result))

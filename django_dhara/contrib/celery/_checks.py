@@ -12,9 +12,9 @@ from django_dhara.contrib.celery import _loading, _lookup, _options, _relay, _se
 from django_dhara.contrib.celery._libraries import check_libraries
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.app import Celery
-from django_dhara.contrib.celery.app.settings import EFFECTIVE, LIBRARY_PREFIXES
+from django_dhara.contrib.celery.app.settings import LIBRARY_PREFIXES, SUPPORTED_SETTINGS
 from django_dhara.contrib.celery.app.task import Task
-from django_dhara.contrib.celery.schedules import differences, running_entries
+from django_dhara.contrib.celery.schedules import find_timing_differences, running_entries
 from django_dhara.tasks import registry
 
 _OPTIONS = [name for name, value in vars(Task).items() if not (callable(value) or isinstance(value, property))]
@@ -31,7 +31,7 @@ def check_celery(**named: Any) -> list[CheckMessage]:
         registry.discover()
         if not _loading.is_used():
             return []
-        _lookup.backend()
+        _lookup.get_backend()
         problems = _loading.load()
     except Exception as error:  # noqa: BLE001 - importing a module can raise anything
         message = f"Celery's tasks cannot be loaded: {type(error).__name__}: {error}"
@@ -43,24 +43,24 @@ def check_celery(**named: Any) -> list[CheckMessage]:
         *(message for app in _state.apps() for message in _check_settings(app)),
         *(
             message
-            for app, name, entry in _loading.entries()
+            for app, name, entry in _loading.beat_entries()
             if isinstance(entry, Mapping)
             for message in _check_entry(app, name, entry)
         ),
         *_check_extensions(),
-        *_check_names(),
+        *_check_duplicate_names(),
         *check_libraries(),
     ]
 
 
-def _similar(name: str, known: Iterable[str]) -> str | None:
+def _suggest_name(name: str, known: Iterable[str]) -> str | None:
     return next((f"Did you mean {each!r}?" for each in get_close_matches(name, list(known), cutoff=0.8)), None)
 
 
 def _check_task(task: Task) -> Iterator[CheckMessage]:
     own = {name for cls in type(task).__mro__ for name, value in vars(cls).items() if not callable(value)}
     for name in sorted(name for name in own - {*dir(Task)} if not name.startswith("_")):
-        if hint := _similar(name, _OPTIONS):
+        if hint := _suggest_name(name, _OPTIONS):
             yield Warning(f"{task.name} has the unknown option {name!r}.", hint=hint, id="dhara.W101")
     for name in _UNMAPPED_OPTIONS:
         if getattr(task, name, None) not in (None, False, "json"):
@@ -70,7 +70,7 @@ def _check_task(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
-    soft, hard = _options.setting(task, "soft_time_limit"), _options.setting(task, "time_limit")
+    soft, hard = _options.get_option(task, "soft_time_limit"), _options.get_option(task, "time_limit")
     if isinstance(soft, (int, float)) and isinstance(hard, (int, float)) and soft > hard > 0:
         message = f"The soft_time_limit of {task.name} ({soft}) is above its time_limit ({hard}). Celery refuses that."
         yield Warning(
@@ -83,9 +83,9 @@ def _check_time_limits(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_rate(task: Task) -> Iterator[CheckMessage]:
-    limit = _options.rate_limit(task)
+    limit = _options.get_rate_limit(task)
     try:
-        rate = _options.rate_of(str(limit or 0))
+        rate = _options.parse_rate_limit(str(limit or 0))
     except ValueError as error:
         yield Warning(f"The option 'rate_limit' of {task.name} has no effect.", hint=str(error), id="dhara.W102")
         return
@@ -105,20 +105,20 @@ def _check_settings(app: Celery) -> Iterator[CheckMessage]:
     for old, new in app.conf.outdated().items():
         message = f"The setting {old} is honored here and in Celery 5.7, but Celery 5.6 ignores it."
         yield Warning(message, hint=f"Rename it to {new}, or remove it.", id="dhara.W110")
-    needless = []
+    unread = []
     for name, spelling in sorted(app.conf.given().items()):
         value = app.conf.get(name)
-        is_effective = name in EFFECTIVE and (name != "task_serializer" or value == "json")
+        is_effective = name in SUPPORTED_SETTINGS and (name != "task_serializer" or value == "json")
         if value is None or is_effective or name.lower().startswith(LIBRARY_PREFIXES):
             continue
         remedy = REMEDIES.get(name) or REMEDIES.get(name.removeprefix("task_").removeprefix("worker_"))
-        if hint := remedy or (name != "task_queues" and _similar(name, EFFECTIVE)):
+        if hint := remedy or (name != "task_queues" and _suggest_name(name, SUPPORTED_SETTINGS)):
             yield Warning(f"The setting {spelling} has no effect.", hint=hint, id="dhara.W103")
         else:
-            needless.append(spelling)
-    if needless:
+            unread.append(spelling)
+    if unread:
         yield Warning(
-            f"django_dhara does not read these settings: {', '.join(needless)}.",
+            f"django_dhara does not read these settings: {', '.join(unread)}.",
             hint="Remove those that only Celery reads, once you are sure that you will not switch back.",
             id="dhara.W104",
         )
@@ -128,28 +128,28 @@ def _check_entry(app: Celery, name: str, entry: Mapping[str, Any]) -> Iterator[C
     where, task, times = f"The entry {name!r} of beat_schedule", str(entry.get("task")), entry.get("schedule")
     if task not in _state.declared.tasks:
         remedy = "Name its module in CELERY_IMPORTS. A task of django_dhara takes @task(schedule=...) instead."
-        hint = f"{_similar(task, _state.declared.tasks) or ''} {remedy}".strip()
+        hint = f"{_suggest_name(task, _state.declared.tasks) or ''} {remedy}".strip()
         yield Warning(f"{where} never runs: no Celery task is called {task!r}.", hint=hint, id="dhara.W105")
     if len(getattr(times, "minute", ())) == 60 and len(getattr(times, "hour", ())) < 24:
         hint = "For one run in each of these hours, add minute=0."
         yield Warning(f"{where} runs every minute of its hours, as in Celery: {times!r}.", hint=hint, id="dhara.W106")
-    for problem, hint in differences(times, app) if name in running_entries() else ():
+    for problem, hint in find_timing_differences(times, app) if name in running_entries() else ():
         yield Warning(f"{where} {problem}.", hint=hint, id="dhara.W120")
     for option in sorted({*(entry.get("options") or ())} - _ENTRY_OPTIONS):
-        hint = REMEDIES.get(option) or _similar(option, _ENTRY_OPTIONS) or "Leave it out."
+        hint = REMEDIES.get(option) or _suggest_name(option, _ENTRY_OPTIONS) or "Leave it out."
         yield Warning(f"{where} has the option {option!r}, which has no effect.", hint=hint, id="dhara.W102")
 
 
 def _check_extensions() -> Iterator[CheckMessage]:
     unsent = [each for name, each in vars(signals).items() if isinstance(each, signals.Signal) and name in REMEDIES]
     unused = [(signal.name, receiver) for signal in unsent for receiver in signal.receivers.values()]
-    unused += [("steps", step) for step in _relay.boot_steps() if not _relay.is_run(step)]
+    unused += [("steps", step) for step in _relay.boot_steps() if not _relay.is_supported_step(step)]
     for name, code in unused:
         message = f"{getattr(code, '__qualname__', code)} is never called: workers have no {name}."
         yield Warning(message, hint=REMEDIES[name], id="dhara.W107")
 
 
-def _check_names() -> Iterator[CheckMessage]:
+def _check_duplicate_names() -> Iterator[CheckMessage]:
     for path, name in _state.declared.shadowed.items():
         message = f"{path} never runs: another function is the task {name!r}."
         yield Warning(message, hint="Give each task a name of its own.", id="dhara.W108")

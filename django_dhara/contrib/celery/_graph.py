@@ -16,36 +16,36 @@ if TYPE_CHECKING:
 _FAILED = (State.DEAD, State.CANCELED)
 
 
-def dead_upstream(task: str) -> TaskResult | None:
+def find_dead_upstream(task: str) -> TaskResult | None:
     """The nearest DEAD task that this one waits for, directly or through others."""
     for edges in _unmet_dependencies(UUID(task)):
-        states = _states({upstream for _, upstream in edges})
+        states = _get_states({upstream for _, upstream in edges})
         if dead := [id_ for id_, state in states.items() if state == State.DEAD]:
             return _lookup.find(min(dead))
     return None
 
 
-def is_waiting_for_work(task: str) -> bool:
+def has_runnable_upstream(task: str) -> bool:
     """Whether any task that this one waits for can still run. A task that waits for a failed task cannot."""
     edges = [edge for level in _unmet_dependencies(UUID(task)) for edge in level]
     unheld = {upstream for _, upstream in edges} - {owner for owner, _ in edges}
-    return any(state not in _FAILED for state in _states(unheld).values())
+    return any(state not in _FAILED for state in _get_states(unheld).values())
 
 
 def _unmet_dependencies(task: UUID) -> Iterator[list[tuple[UUID, UUID]]]:
     """Yield (task, dependency) pairs, nearest level first, for the upstream tasks and parts that have not succeeded."""
     seen = owners = {task}
-    while edges := _unmet_of(owners):
+    while edges := _direct_unmet_dependencies(owners):
         yield edges
         owners = {upstream for _, upstream in edges} - seen
         seen = seen | owners
 
 
-def _unmet_of(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
-    if _lookup.has_rows():
-        unmet = _links().filter(status__in=(OPEN, DEAD, CANCELED), owner_id__in=owners)
+def _direct_unmet_dependencies(owners: Collection[UUID]) -> list[tuple[UUID, UUID]]:
+    if _lookup.uses_database():
+        unmet = _link_queryset().filter(status__in=(OPEN, DEAD, CANCELED), owner_id__in=owners)
         return list(unmet.values_list("owner_id", "upstream_id"))
-    entries = map(_lookup.memory().find, owners)
+    entries = map(_lookup.memory_store().find, owners)
     return [(entry.id, each.id) for entry in entries for each in (*entry.after, *entry.parts) if not _is_done(each)]
 
 
@@ -56,61 +56,61 @@ def _is_done(entry: Any) -> bool:
     return all(each.state == State.COMPLETED for each in entries)
 
 
-def _states(ids: Collection[UUID]) -> dict[UUID, str]:
-    if _lookup.has_rows():
-        return dict(_lookup.rows().filter(id__in=ids).values_list("id", "state"))
-    return {id_: _lookup.memory().find(id_).state for id_ in ids}
+def _get_states(ids: Collection[UUID]) -> dict[UUID, str]:
+    if _lookup.uses_database():
+        return dict(_lookup.task_queryset().filter(id__in=ids).values_list("id", "state"))
+    return {id_: _lookup.memory_store().find(id_).state for id_ in ids}
 
 
-def followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
+def find_followers(task: str, celery_id: str, roles: Collection[str]) -> dict[UUID, dict[str, Any]]:
     """The metadata of the steps or links that wait for a task, or for the tasks that it continues."""
-    found = _metadata(_waiters(UUID(task)))
-    return {id_: each for id_, each in found.items() if _parent(each) == celery_id and _role(each) in roles}
+    found = _load_metadata(_find_waiters(UUID(task)))
+    return {id_: each for id_, each in found.items() if _get_parent_id(each) == celery_id and _get_role(each) in roles}
 
 
-def started_by(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
+def find_children(task: str, celery_id: str) -> dict[UUID, dict[str, Any]]:
     """The metadata of the tasks that this task's function enqueued, excluding the later steps of their flows."""
-    if _lookup.has_rows():
-        found = _metadata(_lookup.rows().filter(parent_id=task).values_list("id", flat=True))
+    if _lookup.uses_database():
+        found = _load_metadata(_lookup.task_queryset().filter(parent_id=task).values_list("id", flat=True))
     else:
-        found = _metadata([entry.id for entry in _lookup.memory().entries])
-    return {id_: each for id_, each in found.items() if _parent(each) == celery_id and _role(each) is None}
+        found = _load_metadata([entry.id for entry in _lookup.memory_store().entries])
+    return {id_: each for id_, each in found.items() if _get_parent_id(each) == celery_id and _get_role(each) is None}
 
 
-def _parent(metadata: dict[str, Any]) -> Any:
-    return _facts.part(metadata, _facts.REQUEST).get("parent_id")
+def _get_parent_id(metadata: dict[str, Any]) -> Any:
+    return _facts.get_section(metadata, _facts.REQUEST).get("parent_id")
 
 
-def _role(metadata: dict[str, Any]) -> Any:
-    return _facts.part(metadata, _facts.FLOW).get("role")
+def _get_role(metadata: dict[str, Any]) -> Any:
+    return _facts.get_section(metadata, _facts.FLOW).get("role")
 
 
-def _waiters(task: UUID) -> set[UUID]:
+def _find_waiters(task: UUID) -> set[UUID]:
     """The tasks that wait for this one, or for any task or set that contains it."""
     waiters, wholes = set(), {task}
     while wholes:
-        owners = _owners(wholes)
+        owners = _find_link_owners(wholes)
         waiters |= {owner for owner, kind in owners if kind == "AFTER"}
         wholes = {owner for owner, kind in owners if kind == "PART"}
     return waiters
 
 
-def _owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
-    if _lookup.has_rows():
-        return list(_links().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
-    entries = _lookup.memory().entries
+def _find_link_owners(ids: Collection[UUID]) -> list[tuple[UUID, str]]:
+    if _lookup.uses_database():
+        return list(_link_queryset().filter(upstream_id__in=ids).values_list("owner_id", "kind"))
+    entries = _lookup.memory_store().entries
     linked = [(each.id, kind, to) for each in entries for kind, to in (("AFTER", each.after), ("PART", each.parts))]
     return [(owner, kind) for owner, kind, upstreams in linked if any(each.id in ids for each in upstreams)]
 
 
-def _metadata(ids: Any) -> dict[UUID, dict[str, Any]]:
-    if _lookup.has_rows():
-        found = _lookup.rows().filter(id__in=ids).order_by("id").values_list("id", "metadata")
+def _load_metadata(ids: Any) -> dict[UUID, dict[str, Any]]:
+    if _lookup.uses_database():
+        found = _lookup.task_queryset().filter(id__in=ids).order_by("id").values_list("id", "metadata")
         return {id_: metadata or {} for id_, metadata in found}
-    return {id_: _facts.metadata_of(_lookup.memory().find(id_).result) for id_ in sorted(ids)}
+    return {id_: _facts.get_metadata(_lookup.memory_store().find(id_).result) for id_ in sorted(ids)}
 
 
-def _links() -> Any:
+def _link_queryset() -> Any:
     from django_dhara.models import Link
 
-    return Link.objects.using(_lookup.rows().db)
+    return Link.objects.using(_lookup.task_queryset().db)

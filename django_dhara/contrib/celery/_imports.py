@@ -17,7 +17,7 @@ from types import FrameType, ModuleType
 from typing import Never
 
 from django_dhara.contrib.celery._missing import MODULES
-from django_dhara.contrib.celery._unmapped import advice, remedy_for
+from django_dhara.contrib.celery._unmapped import format_advice, remedy_for
 
 
 def install() -> None:
@@ -25,13 +25,13 @@ def install() -> None:
     names = [each.name for each in walk_packages(package.__path__, f"{__package__}.")]
     public = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import `_state`
     for module in (package, *map(import_module, public)):
-        vars(module).setdefault("__getattr__", partial(_missing_name, module))
-    sys.meta_path.append(MissingModules())
+        vars(module).setdefault("__getattr__", partial(_raise_missing_name, module))
+    sys.meta_path.append(MissingModuleFinder())
 
 
-def _missing_name(module: ModuleType, name: str) -> Never:
+def _raise_missing_name(module: ModuleType, name: str) -> Never:
     path = "celery" + module.__name__.removeprefix(__package__)
-    rest = advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
+    rest = format_advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
     is_loading = f"{module.__name__}.{name}" in sys.modules  # after an AttributeError, `from` looks there
     if not is_loading and _is_from_import(sys._getframe(1)):  # noqa: SLF001 - documented, despite the underscore
         message = f"cannot import name {name!r} from {module.__name__!r}."
@@ -44,14 +44,14 @@ def _is_from_import(caller: FrameType) -> bool:
     return opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
 
 
-class MissingModules(MetaPathFinder):
+class MissingModuleFinder(MetaPathFinder):
     """Raises for a missing module of this package. Python consults it only after the regular finders have failed."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         parent, _, last = name.rpartition(".")
         package = getattr(sys.modules.get(parent), "__name__", "")  # "celery" may be an alias of this package
         if f"{package}.".startswith(f"{__package__}.") and _is_import(sys._getframe(1)):  # noqa: SLF001
-            rest = advice(last, _remedy_for_module(package, last), (each.name for each in iter_modules(path)))
+            rest = format_advice(last, _remedy_for_module(package, last), (each.name for each in iter_modules(path)))
             raise ModuleNotFoundError(f"No module named {name!r}.{rest}", name=name)
 
 

@@ -16,16 +16,16 @@ from django.urls import get_resolver
 from django_dhara.contrib.celery import _loading, _state, signals
 from django_dhara.contrib.celery.app import Celery
 
-_STAND_IN = "Call stand_in_for_celery() at the top of the project's __init__.py"
+_STAND_IN_HINT = "Call stand_in_for_celery() at the top of the project's __init__.py"
 _PING = "health_check.contrib.celery.Ping"
 
 
 def check_libraries() -> Iterator[CheckMessage]:
     if _real_celery() is not None:
-        yield from _check_tasks_left_behind()
-        yield from _check_receivers_left_behind()
+        yield from _check_unmigrated_tasks()
+        yield from _check_unmigrated_receivers()
     if sys.modules.get("celery") is not sys.modules[__package__]:
-        yield from _check_readers_of_celery()
+        yield from _check_celery_clients()
     yield from _check_unused_tables()
     yield from _check_sentry()
     if apps.is_installed("django_tenants"):
@@ -37,7 +37,7 @@ def _real_celery() -> Any:
     return None if found is sys.modules[__package__] else found
 
 
-def _check_tasks_left_behind() -> Iterator[CheckMessage]:
+def _check_unmigrated_tasks() -> Iterator[CheckMessage]:
     """Tasks declared with Celery's own `shared_task` are sent to its default broker if there is no real Celery app."""
     theirs = _real_celery().current_app
     if theirs.main != "default":
@@ -54,11 +54,11 @@ def _check_tasks_left_behind() -> Iterator[CheckMessage]:
         )
 
 
-def _check_receivers_left_behind() -> Iterator[CheckMessage]:
+def _check_unmigrated_receivers() -> Iterator[CheckMessage]:
     by_package: dict[str, list[str]] = {}
     for name, signal in vars(sys.modules.get("celery.signals", object)).items():
-        heard = list(_receivers(getattr(signals, name, None)))
-        for receiver in (each for each in _receivers(signal) if each not in heard):
+        connected = list(_iter_receivers(getattr(signals, name, None)))
+        for receiver in (each for each in _iter_receivers(signal) if each not in connected):
             module = getattr(receiver, "__module__", None) or type(receiver).__module__
             path = f"{module}.{getattr(receiver, '__qualname__', type(receiver).__name__)}"
             by_package.setdefault(module.partition(".")[0], []).append(f"{path} ({name})")
@@ -69,13 +69,13 @@ def _check_receivers_left_behind() -> Iterator[CheckMessage]:
             f"{', '.join(sorted(paths))}.",
             hint=(
                 "In your own code, import the signals from django_dhara.contrib.celery.signals. "
-                f"For a library, connect its receivers to those signals too. Or: {_STAND_IN}."
+                f"For a library, connect its receivers to those signals too. Or: {_STAND_IN_HINT}."
             ),
             id="dhara.W111",
         )
 
 
-def _receivers(signal: object) -> Iterator[Any]:
+def _iter_receivers(signal: object) -> Iterator[Any]:
     """The receivers of one of Celery's signals, or of one of ours."""
     entries = getattr(signal, "receivers", None) or ()
     for _, entry in entries.items() if isinstance(entries, Mapping) else entries:
@@ -84,25 +84,25 @@ def _receivers(signal: object) -> Iterator[Any]:
             yield receiver
 
 
-def _check_readers_of_celery() -> Iterator[CheckMessage]:
+def _check_celery_clients() -> Iterator[CheckMessage]:
     if apps.is_installed("celery_progress") or "celery_progress.views" in sys.modules:
         yield Warning(
             "The views of celery-progress read Celery's result backend, which does not contain django_dhara's tasks.",
-            hint=f"{_STAND_IN}.",
+            hint=f"{_STAND_IN_HINT}.",
             id="dhara.W112",
         )
     has_urls = apps.is_installed("health_check") and getattr(settings, "ROOT_URLCONF", None)
-    if has_urls and any(map(_pings_celery, _health_checks(get_resolver().url_patterns))):
+    if has_urls and any(map(_pings_celery, _iter_health_checks(get_resolver().url_patterns))):
         yield Warning(
             "The Ping of django-health-check uses Celery's broker, so it cannot reach django_dhara's workers.",
-            hint=f"Give it your app: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN}.",
+            hint=f"Give it your app: ({_PING!r}, {{'app': app}}). Or: {_STAND_IN_HINT}.",
             id="dhara.W112",
         )
 
 
-def _health_checks(patterns: Iterable[Any]) -> Iterator[Any]:
+def _iter_health_checks(patterns: Iterable[Any]) -> Iterator[Any]:
     for pattern in patterns:
-        yield from _health_checks(getattr(pattern, "url_patterns", ()))
+        yield from _iter_health_checks(getattr(pattern, "url_patterns", ()))
         view = getattr(pattern.callback, "view_class", object)
         if any(each.__module__ == "health_check.views" for each in view.__mro__):
             checks = pattern.callback.view_initkwargs.get("checks", getattr(view, "checks", ()))
@@ -162,12 +162,12 @@ def _check_tenants() -> Iterator[CheckMessage]:
         yield Warning(
             f"These tasks run in the public schema, whichever tenant calls them: {', '.join(names)}.",
             hint=(
-                f"{_STAND_IN}, and create the CeleryApp of tenant-schemas-celery before any task is imported. "
+                f"{_STAND_IN_HINT}, and create the CeleryApp of tenant-schemas-celery before any task is imported. "
                 "A class given as base= must inherit from TenantTask."
             ),
             id="dhara.W115",
         )
-    for app, name, entry in _loading.entries():
+    for app, name, entry in _loading.beat_entries():
         is_per_tenant = "TenantAware" in str(app.conf.beat_scheduler)
         if is_per_tenant or (isinstance(entry, Mapping) and "tenant_schemas" in entry):
             yield Warning(

@@ -12,7 +12,7 @@ from django.core.signals import setting_changed
 from django_dhara.contrib.celery import _arguments, _native, _options, _sending, _state
 from django_dhara.contrib.celery.schedules import recurrence_of
 from django_dhara.errors import ScheduleError, UnknownFunction
-from django_dhara.schedules.define import definition
+from django_dhara.schedules.define import build_definition
 from django_dhara.schedules.options import Recurrence
 from django_dhara.tasks import Call, registry
 from django_dhara.tasks.celery_hints import BUILT_IN_TASKS
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 
 
 def install() -> None:
-    registry.loaders.append(_load_changes)
-    setting_changed.connect(_note_change)
+    registry.loaders.append(_reload_if_changed)
+    setting_changed.connect(_count_setting_change)
 
 
-def _note_change(**named: Any) -> None:
+def _count_setting_change(**named: Any) -> None:
     _state.declared.changes += 1
 
 
-def _load_changes() -> None:
+def _reload_if_changed() -> None:
     if _state.declared.loaded != _state.declared.changes:
         for problem in load():
             log_lines.CELERY_LEFT_OUT.log(reason=problem)
@@ -60,17 +60,17 @@ def load() -> list[str]:
         app.import_modules()
         app.finalize()
     changes, schedules = declared.changes, dict[str, list[Recurrence]]()
-    for app, name, entry in entries():
+    for app, name, entry in beat_entries():
         with _collect_errors(problems, f"The entry {name!r} of beat_schedule"):
             if entry.get("task") in declared.tasks:  # a system check reports entries with an unknown task
-                schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_recurrence(app, name, entry))
+                schedules.setdefault(declared.tasks[entry["task"]].name, []).append(_build_recurrence(app, name, entry))
     declared.schedules = schedules
     for task in list(declared.tasks.values()):
         with _collect_errors(problems, f"The task {task.name}"):
-            _native.task_of(task)
+            _native.get_native_task(task)
     for name in BUILT_IN_TASKS if declared.tasks else ():
         with _collect_errors(problems, f"The task {name}"):
-            _native.task_of(task_named(name))
+            _native.get_native_task(task_named(name))
     declared.loaded = changes
     return problems
 
@@ -83,7 +83,7 @@ def _collect_errors(problems: list[str], what: str) -> Iterator[None]:
         problems.append(f"{what} cannot run: {error}")
 
 
-def entries() -> list[tuple[Celery, str, Any]]:
+def beat_entries() -> list[tuple[Celery, str, Any]]:
     """The app, name and value of each beat entry. An entry that several apps share is listed once."""
     found = {}
     for app in _state.apps() if is_used() else ():
@@ -92,23 +92,26 @@ def entries() -> list[tuple[Celery, str, Any]]:
     return list(found.values())
 
 
-def _recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
+def _build_recurrence(app: Celery, name: str, entry: Mapping[str, Any]) -> Recurrence:
     task, options = _state.declared.tasks[entry["task"]], _options.without_none(entry.get("options") or {})
     given = entry.get("args") or (), entry.get("kwargs") or {}
     args, kwargs = _arguments.encode(task, *given)
-    metadata = _metadata(task, options, _arguments.order_of(task, args, kwargs))
-    using = _options.without_none(_options.of_call(task, *given, options) | {"metadata": metadata})
+    metadata = _build_entry_metadata(task, options, _arguments.build_order_note(task, args, kwargs))
+    using = _options.without_none(_options.call_options(task, *given, options) | {"metadata": metadata})
     times = recurrence_of(entry.get("schedule"), timezone=app.timezone, name=name)
     # Validate now, so that a mistake disables only this entry and not its task or the other schedules.
-    definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
+    build_definition(f"{task.name} {name}", "CODE", times, Call(task.native.using(**using), tuple(args), kwargs))
     return replace(times, args=args, kwargs=kwargs, using=using)
 
 
-def _metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
+def _build_entry_metadata(task: Task, options: Mapping[str, Any], order: list[Any]) -> Any:
     if links := [name for name in ("link", "link_error") if options.get(name)]:
         raise ScheduleError(f"it cannot have {links[0]}: schedule a task that makes the call with that option.")
     if fixed := options.keys() & {"eta", "task_id"}:
         raise ScheduleError(f"each of its tasks has its own {min(fixed)}: leave that option out.")
     expires = options.get("expires") or options.get("expire_seconds") or task.expires
-    lasts, pause = _options.length(expires or 0, "expires"), _options.length(options.get("countdown", 0), "countdown")
+    lasts, pause = (
+        _options.to_timedelta(expires or 0, "expires"),
+        _options.to_timedelta(options.get("countdown", 0), "countdown"),
+    )
     return _sending.beat_metadata(options, order, lasts=lasts.total_seconds(), pause=pause.total_seconds())

@@ -81,25 +81,26 @@ class _SingletonLock:
 
 
 _Lock = _OnceLock | _SingletonLock
-_LOCKS: dict[str, type[_Lock]] = {
+_LOCK_CLASSES: dict[str, type[_Lock]] = {
     "celery_once.tasks.QueueOnce": _OnceLock,
     "celery_singleton.singleton.Singleton": _SingletonLock,
 }
 
 
-def guard(task: Task) -> None:
-    """If the task inherits from a class of these libraries, insert `_Guarded` just before that class in its MRO."""
+def install_lock_guard(task: Task) -> None:
+    """If the task inherits from a class of these libraries, insert `_LockGuardMixin` just before that class in its
+    MRO."""
     own: Any = type(task)
-    for library in () if issubclass(own, _Guarded) else own.__mro__:
-        if lock := _LOCKS.get(f"{library.__module__}.{library.__name__}"):
-            guarded = type("Guarded", (_Guarded, library), {"_library": library, "_lock_class": lock})
+    for library in () if issubclass(own, _LockGuardMixin) else own.__mro__:
+        if lock := _LOCK_CLASSES.get(f"{library.__module__}.{library.__name__}"):
+            guarded = type("Guarded", (_LockGuardMixin, library), {"_library": library, "_lock_class": lock})
             task.__class__ = type(own.__name__, (own, guarded), {"__module__": own.__module__, "__doc__": own.__doc__})
-            signals.task_canceled.connect(_ended)
-            signals.task_dead.connect(_ended)
+            signals.task_canceled.connect(_free_lock_of_ended_task)
+            signals.task_dead.connect(_free_lock_of_ended_task)
             return
 
 
-class _Guarded:
+class _LockGuardMixin:
     """Wraps the library's `apply_async`, so it sees the arguments that form the lock key after any subclass edits."""
 
     _library: Any
@@ -111,7 +112,7 @@ class _Guarded:
         locking: Any = super()
         if self.app.conf.task_always_eager or options.get("retries"):
             return locking.apply_async(args, kwargs, *more, **options)
-        if self._key_needs_inputs(args or (), kwargs or {}, _sending.place_of(cast("Task", self), options).inputs):
+        if self._key_needs_inputs(args or (), kwargs or {}, _sending.get_position(cast("Task", self), options).inputs):
             warn(
                 f"{self.name} runs without its lock, because the key depends on the result of an earlier step. "
                 "Use .si(), or replace the lock by dhara={'limits': Limit(1, per=...)}."
@@ -125,7 +126,7 @@ class _Guarded:
         except (db.Error, DharaError):  # raised by the enqueue, so the lock is already held
             lock.free(None)
             raise
-        if getattr(result, "enqueued", None) is not None and _lookup.has_rows():
+        if getattr(result, "enqueued", None) is not None and _lookup.uses_database():
             _free_unless_committed(lock, result.id)
         return result
 
@@ -144,7 +145,7 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
     Django has no rollback hook, but a rollback discards the `on_commit` callbacks, which a finalizer can detect. Django
     also discards them when it rolls back to a savepoint, and when the connection is closed.
     """
-    connection = db.connections[_lookup.backend().settings.database]
+    connection = db.connections[_lookup.get_backend().settings.database]
     if connection.in_atomic_block or (connection.connection is not None and not connection.autocommit):
         lock.await_commit()
     if not connection.in_atomic_block:
@@ -161,9 +162,9 @@ def _free_unless_committed(lock: _Lock, task_id: str) -> None:
     connection.on_commit(committed, robust=True)
 
 
-def _ended(task_result: TaskResult, **named: Any) -> None:
+def _free_lock_of_ended_task(task_result: TaskResult, **named: Any) -> None:
     """Free the lock of a CANCELED or DEAD task, because the library's own hooks may not have run."""
     task = cast("object", _state.declared.tasks.get(task_result.task.module_path))
-    if isinstance(task, _Guarded):
-        args, kwargs = _arguments.of_result(task_result)
+    if isinstance(task, _LockGuardMixin):
+        args, kwargs = _arguments.decode_from_result(task_result)
         task._lock_class(task, args, kwargs).free_if_abandoned(task_result)  # noqa: SLF001 - a class of this module

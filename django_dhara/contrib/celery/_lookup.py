@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-def backend() -> QueueBackend:
+def get_backend() -> QueueBackend:
     """The backend that all Celery tasks use.
 
     Raises:
@@ -42,94 +42,102 @@ def backend() -> QueueBackend:
     return found
 
 
-def has_rows() -> bool:
+def uses_database() -> bool:
     """Whether tasks are stored in the database. The test backends keep them in memory."""
-    return not hasattr(backend(), "memory")
+    return not hasattr(get_backend(), "memory")
 
 
-def rows() -> TaskQuerySet:
+def task_queryset() -> TaskQuerySet:
     from django_dhara.models import Task
 
-    return Task.objects.get_queryset().using(backend().settings.database)
+    return Task.objects.get_queryset().using(get_backend().settings.database)
 
 
-def memory() -> Any:
-    in_memory: Any = backend()
+def memory_store() -> Any:
+    in_memory: Any = get_backend()
     return in_memory.memory
 
 
-def key_of(task_id: object) -> str:
+def make_idempotency_key(task_id: object) -> str:
     """The idempotency key that stores a task id chosen by the caller."""
     return f"celery:{payload.plain(task_id)}"
 
 
 def find(task_id: object) -> TaskResult | None:
     with suppress(TaskResultDoesNotExist):
-        return backend().get_result(str(task_id))
+        return get_backend().get_result(str(task_id))
     with suppress(TaskResultDoesNotExist):
-        for holder in _holders(task_id):
-            return backend().get_result(str(holder.id))
+        for holder in _find_key_holders(task_id):
+            return get_backend().get_result(str(holder.id))
     return None
 
 
-def free(task_id: object) -> None:
+def release_task_id(task_id: object) -> None:
     """Let a caller-chosen id be used again, as Celery does, unless its task is still queued."""
-    if has_rows():
-        _holders(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
+    if uses_database():
+        _find_key_holders(task_id).exclude(state__in=QUEUED).update(idempotency_key=None)
         return
-    for entry in _holders(task_id):
+    for entry in _find_key_holders(task_id):
         if entry.state not in QUEUED:
             entry.claim.idempotency_key = None
 
 
 def cancel(ids: Collection[Any]) -> None:
-    if has_rows():
-        tasks.cancel(ids, backend=backend().alias)
+    if uses_database():
+        tasks.cancel(ids, backend=get_backend().alias)
         return
-    for entry in map(memory().find, ids):
+    for entry in map(memory_store().find, ids):
         if entry.state in QUEUED:
             entry.state, entry.finished_at = State.CANCELED, timezone.now()
 
 
-def _holders(task_id: object) -> Any:
-    if not has_rows():
-        return [entry for entry in memory().entries if entry.claim.idempotency_key == key_of(task_id)]
+def _find_key_holders(task_id: object) -> Any:
+    if not uses_database():
+        return [
+            entry for entry in memory_store().entries if entry.claim.idempotency_key == make_idempotency_key(task_id)
+        ]
     functions = list(registry.paths())  # the index on idempotency keys starts with the function
-    return rows().filter(function__in=functions, idempotency_key=key_of(task_id)).only("id")
+    return task_queryset().filter(function__in=functions, idempotency_key=make_idempotency_key(task_id)).only("id")
 
 
-def successors(result: TaskResult) -> Iterator[TaskResult]:
+def iter_successors(result: TaskResult) -> Iterator[TaskResult]:
     """Yield the task itself or, if it was replaced, the tasks that replaced it."""
     open_ = [result]
     for each in open_:  # the list grows during the loop
-        if each.state == State.COMPLETED and not each.reason and _values.kind_of(each.return_value) == _values.REPLACED:
-            for_each(each.return_value[_values.VALUE], lambda id_: open_.append(backend().get_result(id_)))
+        if (
+            each.state == State.COMPLETED
+            and not each.reason
+            and _values.get_kind(each.return_value) == _values.REPLACED
+        ):
+            map_nested(each.return_value[_values.VALUE], lambda id_: open_.append(get_backend().get_result(id_)))
         else:
             yield each
 
 
 def decode(stored: Any) -> Any:
     """Decode a stored value, substituting the results of replacement tasks for those of the tasks they replaced."""
-    return _values.decode(stored, lambda ids: for_each(ids, _value_of))
+    return _values.decode(stored, lambda ids: map_nested(ids, _load_result_value))
 
 
-def _value_of(id_: str) -> Any:
-    stored = stored_value(backend().get_result(id_))
-    while _values.kind_of(stored) == _values.REPLACED and isinstance(stored[_values.VALUE], str):
-        stored = stored_value(backend().get_result(stored[_values.VALUE]))
+def _load_result_value(id_: str) -> Any:
+    stored = stored_value(get_backend().get_result(id_))
+    while _values.get_kind(stored) == _values.REPLACED and isinstance(stored[_values.VALUE], str):
+        stored = stored_value(get_backend().get_result(stored[_values.VALUE]))
     return decode(stored)
 
 
 def stored_value(result: TaskResult) -> Any:
     """The encoded result of a task, with dict keys in the order in which its function returned them."""
-    return _order.restored(result.return_value, _notes.of(result).get("order"))
+    return _order.apply_note(result.return_value, _notes.get_note(result).get("order"))
 
 
-def expiry_of(task: UUID) -> datetime | None:
+def get_expiry(task: UUID) -> datetime | None:
     """The task's expiry time. A revived or copied task has none, even if the original call set one."""
-    found: datetime | None = (rows().only("expires_at").get(id=task) if has_rows() else memory().find(task)).expires_at
+    found: datetime | None = (
+        task_queryset().only("expires_at").get(id=task) if uses_database() else memory_store().find(task)
+    ).expires_at
     return found
 
 
-def for_each(nested: Any, convert: Callable[[Any], Any]) -> Any:
-    return [for_each(each, convert) for each in nested] if isinstance(nested, list) else convert(nested)
+def map_nested(nested: Any, convert: Callable[[Any], Any]) -> Any:
+    return [map_nested(each, convert) for each in nested] if isinstance(nested, list) else convert(nested)

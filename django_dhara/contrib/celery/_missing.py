@@ -38,12 +38,12 @@ _LINK = "Give the call a link, or use a chain or a chord."
 _SUBCLASS = "Write a subclass of Task, and pass it as base= or task_cls=."
 
 
-def _by_name(groups: dict[str, str]) -> dict[str, str]:
+def _index_by_name(groups: dict[str, str]) -> dict[str, str]:
     return {name: remedy for names, remedy in groups.items() for name in names.split()}
 
 
 #: Modules, by their path below `celery`. An import stops at the first package that is missing.
-MODULES = _by_name(
+MODULES = _index_by_name(
     {
         "app.amqp contrib.migrate messaging utils.quorum_queues": _BROKER,
         "app.backends backends.arangodb backends.asynchronous backends.azureblockblob backends.cache "
@@ -231,10 +231,10 @@ _NAMES = {
     "crontab": {"remaining_delta": "Use remaining_estimate(last_run_at)."},
     "BaseSchedule": {"to_local utc_enabled": "Use moment.astimezone(schedule.tz)."},
 }
-NAMES = {owner: _by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
+NAMES = {owner: _index_by_name(groups) for owners, groups in _NAMES.items() for owner in owners.split()}
 
 #: Advice for reading an unset setting, by the first word of its name. Celery's other unset settings read as None.
-SETTINGS = _by_name(
+SETTINGS = _index_by_name(
     {
         "arangodb azureblockblob cache cassandra cosmosdbsql couchbase database elasticsearch gcs mongodb redis s3": (
             _BACKEND

@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 _creation_lock = RLock()
 
 
-def task_of(task: Task) -> tasks.Task:
+def get_native_task(task: Task) -> tasks.Task:
     """Create and register the native task, or reuse the existing one if its options have not changed.
 
     Raises:
         InvalidTask: (Django's) an option is not valid.
     """
-    options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.of_task(task)}
+    options = {"schedule": _state.declared.schedules.get(task.name, []), **_options.task_options(task)}
     with _creation_lock:
         if vars(task).get("_native_options") != options:
-            made = tasks.task(takes_context=True, **options)(_function(task))
-            vars(task).update(_native=made, _native_options=options)
+            created = tasks.task(takes_context=True, **options)(_build_worker_function(task))
+            vars(task).update(_native=created, _native_options=options)
         native: tasks.Task = vars(task)["_native"]
     return native
 
@@ -39,21 +39,23 @@ def using(task: Task, **options: Any) -> DjangoTask:
     from django_dhara import results
 
     if not task.is_foreign:
-        return task_of(task).using(**options)
+        return get_native_task(task).using(**options)
     options = _options.without_none(options)
     if known := registry.known(task.name):
         return known.using(**options)
     # `using()` would register the name, and this project's workers would then claim tasks that they cannot run.
     if isinstance(options.get("run_after"), timedelta):
         options["delay"] = options.pop("run_after")
-    return results.changed(results.missing_task(task.name), stored_name=task.name, **_options.of_task(task) | options)
+    return results.copy_task(
+        results.missing_task(task.name), stored_name=task.name, **_options.task_options(task) | options
+    )
 
 
-def _function(task: Task) -> Callable[..., Any]:
+def _build_worker_function(task: Task) -> Callable[..., Any]:
     def function(context: Context, /, *args: Any, **kwargs: Any) -> Any:
         return task.run_in_worker(context, args, kwargs)
 
     function.__module__, function.__doc__ = task.__module__, task.__doc__
     function.__name__ = function.__qualname__ = task.__name__
-    vars(function)["__signature__"] = _arguments.with_context(task)
+    vars(function)["__signature__"] = _arguments.worker_signature(task)
     return function

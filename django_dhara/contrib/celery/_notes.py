@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 _KEY = "celery"
 
 
-def run_of(context: Context) -> Run:
+def get_run(context: Context) -> Run:
     return context._run  # noqa: SLF001 - a request needs claim fields that the public context does not expose
 
 
-def leave(context: Context, **note: Any) -> None:
+def save_note(context: Context, **note: Any) -> None:
     """Add a note to the run's progress. A note that cannot be stored is dropped, so that it cannot fail the run."""
-    progress = json.loads(run_of(context).last_progress or "{}")
+    progress = json.loads(get_run(context).last_progress or "{}")
     if isinstance(progress, dict):
         with suppress(PayloadError, SoftTimeout):
             context.progress(progress | {_KEY: {"attempt": context.attempt, **note}})
 
 
-def of(result: TaskResult) -> dict[str, Any]:
+def get_note(result: TaskResult) -> dict[str, Any]:
     """The note of the task's last run."""
     note = result.progress.get(_KEY) if isinstance(result.progress, dict) else None
     return note if isinstance(note, dict) and note.get("attempt") == result.attempts else {}

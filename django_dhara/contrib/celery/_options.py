@@ -27,47 +27,49 @@ _PAST = datetime(2000, 1, 1, tzinfo=UTC)
 _RATE_UNITS = {"s": 1, "m": 60, "h": 3600}
 
 
-def of_task(task: Task) -> dict[str, Any]:
+def task_options(task: Task) -> dict[str, Any]:
     """The options for `@task`."""
-    conf, backend = task.app.conf, _lookup.backend()
+    conf, backend = task.app.conf, _lookup.get_backend()
     defaults = {"queue": conf.task_default_queue, "priority": conf.task_default_priority}
     return {
         "name": task.name,
         "aliases": [alias for alias, name in _state.declared.aliases.items() if name == task.name],
         "backend": backend.alias,
         **_retry_options(task, backend.settings.max_lost),
-        **_placement(task, defaults | _route(task, None) | _own(task)),
+        **_routing_options(task, defaults | _find_route(task, None) | _own_routing_options(task)),
         **_time_limits(task, {}),
         **(task.dhara or {}),
-        **_limits(task),
+        **_limit_options(task),
     }
 
 
-def of_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+def call_options(
+    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]
+) -> dict[str, Any]:
     """The queue, priority and time limits for `using()`, if the call overrides those of the task."""
-    routed = _route(task, (args, kwargs, given))
-    routed = {} if routed == _route(task, None) else routed | _own(task)
+    routed = _find_route(task, (args, kwargs, given))
+    routed = {} if routed == _find_route(task, None) else routed | _own_routing_options(task)
     has_limits = given.get("time_limit") or given.get("soft_time_limit")
-    return _placement(task, routed | without_none(given)) | (_time_limits(task, given) if has_limits else {})
+    return _routing_options(task, routed | without_none(given)) | (_time_limits(task, given) if has_limits else {})
 
 
-def times(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
+def timing_options(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
     """`run_after` and `expires` for `using()`. As in Celery, a call that expires before it is due is dropped."""
     countdown, eta, expires = given.get("countdown"), given.get("eta"), given.get("expires", task.expires)
-    delay = max(length(countdown or 0, "countdown"), timedelta())
+    delay = max(to_timedelta(countdown or 0, "countdown"), timedelta())
     if expires is not None and not isinstance(expires, (datetime, str)):
-        expires = length(expires, "expires")
+        expires = to_timedelta(expires, "expires")
         expires = expires if expires > delay else _PAST
-    return {"run_after": delay or moment(eta), "expires": moment(expires)}
+    return {"run_after": delay or to_datetime(eta), "expires": to_datetime(expires)}
 
 
-def length(given: object, option: str) -> timedelta:
+def to_timedelta(given: object, option: str) -> timedelta:
     if not isinstance(given, (int, float, timedelta)):
         raise TypeError(f"{option} must be a number of seconds, not {given!r}.")
     return given if isinstance(given, timedelta) else timedelta(seconds=given)
 
 
-def moment(given: Any) -> Any:
+def to_datetime(given: Any) -> Any:
     """Make a time aware or naive according to USE_TZ. A naive input is taken to be UTC, as in Celery."""
     when = datetime.fromisoformat(given) if isinstance(given, str) else given
     if not isinstance(when, datetime):
@@ -76,12 +78,12 @@ def moment(given: Any) -> Any:
     return zoned if settings.USE_TZ else timezone.make_naive(zoned, timezone.get_default_timezone())
 
 
-def aware(when: datetime) -> datetime:
-    """The reverse of `moment`: make a time from Django aware."""
+def ensure_aware(when: datetime) -> datetime:
+    """The reverse of `to_datetime`: make a time from Django aware."""
     return when if when.tzinfo else timezone.make_aware(when, timezone.get_default_timezone())
 
 
-def setting(task: Task, name: str) -> Any:
+def get_option(task: Task, name: str) -> Any:
     """The task's option, or else the app's setting. All apps are checked, as Celery's worker may have used any."""
     own = getattr(task, name)
     configured = (app.conf[f"task_{name}"] for app in (task.app, *_state.apps()))
@@ -92,22 +94,22 @@ def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
+def without_keys(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in names}
 
 
-def listed(given: Any) -> list[Any]:
+def as_list(given: Any) -> list[Any]:
     """Normalize an option such as `link`, which may be None, one value or several, to a list."""
     return [] if given is None else list(given) if isinstance(given, (list, tuple)) else [given]
 
 
-def rate_limit(task: Task) -> Any:
+def get_rate_limit(task: Task) -> Any:
     return task.app.conf.task_default_rate_limit if task.rate_limit is None else task.rate_limit
 
 
 @cache
-def rate_of(limit: str) -> Rate | None:
-    """Translate a `rate_limit` such as "10/m". Zero is no limit.
+def parse_rate_limit(limit: str) -> Rate | None:
+    """Translate a `get_rate_limit` such as "10/m". Zero is no limit.
 
     Raises:
         ValueError: the value is not in Celery's format.
@@ -124,11 +126,12 @@ def rate_of(limit: str) -> Rate | None:
         raise ValueError(f"rate_limit must be like '10/s', '10/m' or '10/h', not {limit!r}.") from None
 
 
-def _limits(task: Task) -> dict[str, Any]:
-    """Add `rate_limit` to the limits, unless the `dhara` option has a rate. A system check reports invalid values."""
+def _limit_options(task: Task) -> dict[str, Any]:
+    """Add `get_rate_limit` to the limits, unless the `dhara` option has a rate. A system check reports invalid
+    values."""
     rate = None
     with suppress(ValueError):
-        rate = rate_of(str(rate_limit(task) or 0))
+        rate = parse_rate_limit(str(get_rate_limit(task) or 0))
     return {"limits": [*_own_limits(task), rate]} if rate and not has_own_rate(task) else {}
 
 
@@ -137,7 +140,7 @@ def has_own_rate(task: Task) -> bool:
 
 
 def _own_limits(task: Task) -> list[Any]:
-    return listed((task.dhara or {}).get("limits"))
+    return as_list((task.dhara or {}).get("limits"))
 
 
 def priority_sign(task: Task) -> int:
@@ -150,17 +153,17 @@ def priority_sign(task: Task) -> int:
 
 
 def _retry_options(task: Task, max_lost: int) -> dict[str, Any]:
-    attempts, is_late = _retries.max_attempts(task), setting(task, "acks_late")
-    if is_late and setting(task, "reject_on_worker_lost"):  # a child process that dies uses up an attempt
+    attempts, is_late = _retries.max_attempts(task), get_option(task, "acks_late")
+    if is_late and get_option(task, "reject_on_worker_lost"):  # a child process that dies uses up an attempt
         return {"backoff": _retries.backoff_or_death, "max_attempts": max(attempts, max_lost), "max_lost": max_lost}
     return {"backoff": _retries.backoff, "max_attempts": attempts, "max_lost": max_lost if is_late else 1}
 
 
-def _own(task: Task) -> dict[str, Any]:
+def _own_routing_options(task: Task) -> dict[str, Any]:
     return without_none({"queue": task.queue, "priority": task.priority})
 
 
-def _placement(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
+def _routing_options(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     if queue := given.get("queue"):
         name = str.__str__(queue) if isinstance(queue, str) else getattr(queue, "name", queue)  # an enum, kombu's Queue
@@ -171,32 +174,32 @@ def _placement(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _time_limits(task: Task, given: Mapping[str, Any]) -> dict[str, Any]:
-    hard, soft = (given.get(name) or setting(task, name) for name in ("time_limit", "soft_time_limit"))
+    hard, soft = (given.get(name) or get_option(task, name) for name in ("time_limit", "soft_time_limit"))
     hard, soft = float(hard) if hard else None, float(soft) if soft else None
     if soft and not hard:
-        hard = max(soft + GRACE_SECONDS, _lookup.backend().settings.timeout_seconds)
+        hard = max(soft + GRACE_SECONDS, _lookup.get_backend().settings.timeout_seconds)
     return {"timeout": hard, "soft_timeout": soft and min(soft, hard)}
 
 
-def _route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
+def _find_route(task: Task, call: tuple[Any, ...] | None) -> dict[str, Any]:
     """The first matching route in `task_routes`. Router functions are only used for a call: (args, kwargs, options)."""
     routers = task.app.conf.task_routes or ()
     for router in routers if isinstance(routers, (list, tuple)) else [routers]:
         if isinstance(router, (Mapping, list, tuple)):
-            route = _listed_route(task.name, dict(router))
+            route = _match_route(task.name, dict(router))
         else:
-            route = call and _computed_route(task, router, *call)
+            route = call and _call_router(task, router, *call)
         if route:
             return {"queue": route} if isinstance(route, str) else dict(route)
     return {}
 
 
-def _listed_route(name: str, routes: Mapping[Any, Any]) -> Any:
-    fitting = (key for key in routes if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key)))
-    return routes.get(name) or routes.get(next(fitting, None))
+def _match_route(name: str, routes: Mapping[Any, Any]) -> Any:
+    matching = (key for key in routes if (key.match(name) if isinstance(key, re.Pattern) else fnmatchcase(name, key)))
+    return routes.get(name) or routes.get(next(matching, None))
 
 
-def _computed_route(task: Task, router: Any, args: Any, kwargs: Any, options: Any) -> Any:
+def _call_router(task: Task, router: Any, args: Any, kwargs: Any, options: Any) -> Any:
     router = resolve_name(router) if isinstance(router, str) else router
     router = router() if isinstance(router, type) else router
     if hasattr(router, "route_for_task"):

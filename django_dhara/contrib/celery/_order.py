@@ -12,67 +12,67 @@ from contextlib import suppress
 from typing import Any
 
 #: From this size on, a float comes back from `jsonb` as an integer.
-_LARGE = 1e16
+_LARGE_NUMBER = 1e16
 
 
-def note_of(value: Any) -> list[Any]:
+def build_note(value: Any) -> list[Any]:
     """The note for a JSON value. It is empty if `jsonb` returns the value unchanged."""
-    entries = list(_entries(value))
+    entries = list(_iter_note_entries(value))
     while entries and not entries[-1]:
         entries.pop()
     return entries
 
 
-def can_differ(stored: Any) -> bool:
+def may_need_note(stored: Any) -> bool:
     """Whether a note could change this value."""
-    return next(_entries(stored), None) is not None
+    return next(_iter_note_entries(stored), None) is not None
 
 
-def _entries(value: Any) -> Iterator[Any]:
+def _iter_note_entries(value: Any) -> Iterator[Any]:
     if isinstance(value, dict):
-        keys = _stored_order(value)
+        keys = _jsonb_key_order(value)
         if len(keys) > 1:
             positions = {key: index for index, key in enumerate(keys)}
             yield 0 if keys == list(value) else [positions[key] for key in value]
         value = [value[key] for key in keys]
     if isinstance(value, list):
         for each in value:
-            yield from _entries(each)
+            yield from _iter_note_entries(each)
     elif _is_large(value):
         yield int(isinstance(value, float))
 
 
-def restored(stored: Any, note: Any) -> Any:
-    """Restore the value that was passed to `note_of`. Mismatched entries are skipped: the value may have changed."""
-    return _restored(stored, iter(note)) if note and isinstance(note, list) else stored
+def apply_note(stored: Any, note: Any) -> Any:
+    """Restore the value that was passed to `build_note`. Mismatched entries are skipped: the value may have changed."""
+    return _apply_entries(stored, iter(note)) if note and isinstance(note, list) else stored
 
 
-def _restored(value: Any, entries: Iterator[Any]) -> Any:
+def _apply_entries(value: Any, entries: Iterator[Any]) -> Any:
     if isinstance(value, dict):
-        keys = _stored_order(value)
+        keys = _jsonb_key_order(value)
         positions: Any = next(entries, 0) if len(keys) > 1 else 0
-        items = {key: _restored(value[key], entries) for key in keys}
+        items = {key: _apply_entries(value[key], entries) for key in keys}
         with suppress(TypeError):
             if positions and sorted(positions) == list(range(len(keys))):
                 return {keys[index]: items[keys[index]] for index in positions}
         return {key: items[key] for key in value}
     if isinstance(value, list):
-        return [_restored(each, entries) for each in value]
+        return [_apply_entries(each, entries) for each in value]
     if _is_large(value) and next(entries, 0) == 1:
         with suppress(OverflowError):
             return float(value)
     return value
 
 
-def as_stored(value: dict[str, Any]) -> dict[str, Any]:
+def in_jsonb_order(value: dict[str, Any]) -> dict[str, Any]:
     """A copy of a dict with its keys in the order that `jsonb` uses."""
-    return {key: value[key] for key in _stored_order(value)}
+    return {key: value[key] for key in _jsonb_key_order(value)}
 
 
-def _stored_order(value: dict[str, Any]) -> list[str]:
+def _jsonb_key_order(value: dict[str, Any]) -> list[str]:
     """`jsonb` puts short keys first, and compares the others as bytes."""
     return sorted(value, key=lambda key: (len(key.encode(errors="replace")), key))
 
 
 def _is_large(value: object) -> bool:
-    return isinstance(value, (int, float)) and abs(value) >= _LARGE
+    return isinstance(value, (int, float)) and abs(value) >= _LARGE_NUMBER

@@ -5,7 +5,7 @@ from __future__ import annotations
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Never
 
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute
+from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute
 from django_dhara.contrib.celery._warnings import warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 
@@ -69,12 +69,12 @@ class Context:
     def update(self, *values: Any, **named: Any) -> None:
         vars(self).update(*values, **named)
 
-    @keywords(key="name")
+    @map_keywords(key="name")
     def get(self, name: str, default: Any = None) -> Any:
         return getattr(self, name, default)
 
 
-class Follower(dict[str, Any]):
+class FollowerPlaceholder(dict[str, Any]):
     """An empty placeholder in `request.chain`, `callbacks` or `errbacks`. The real task is already enqueued."""
 
     def __init__(self, attribute: str) -> None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 MAX_ATTEMPTS = 10_000
 #: The delay before a rejected task runs again.
 REQUEUE_SECONDS = 1.0
-_DELAY = "_dhara_retry_delay"
+_DELAY_ATTRIBUTE = "_dhara_retry_delay"
 
 
 def max_attempts(task: Task) -> int:
@@ -31,7 +31,7 @@ def max_attempts(task: Task) -> int:
     return MAX_ATTEMPTS if retries is None else int(min(max(retries, 0) + 1, MAX_ATTEMPTS))
 
 
-def retrying(task: Task) -> Callable[..., Any]:
+def wrap_with_autoretry(task: Task) -> Callable[..., Any]:
     """Wrap the task's function so that it retries on the exceptions in `autoretry_for`."""
     function = task.run
 
@@ -42,7 +42,7 @@ def retrying(task: Task) -> Callable[..., Any]:
         except tuple(task.autoretry_for) as error:
             if isinstance(error, (Retry, Ignore, Cancel, Discard, Snooze, *task.dont_autoretry_for)):
                 raise
-            options = {**(task.retry_kwargs or {}), **_countdown(task)}
+            options = {**(task.retry_kwargs or {}), **_backoff_countdown(task)}
             if task.request.own_max_retries is not None:
                 options["max_retries"] = task.request.own_max_retries
             raise task.retry(exc=error, **options) from error
@@ -50,7 +50,7 @@ def retrying(task: Task) -> Callable[..., Any]:
     return run
 
 
-def _countdown(task: Task) -> dict[str, int]:
+def _backoff_countdown(task: Task) -> dict[str, int]:
     if not task.retry_backoff:
         return {}
     first, longest = max(int(task.retry_backoff), 1), int(task.retry_backoff_max)
@@ -71,20 +71,20 @@ def check_allowed(task: Task, error: BaseException | None, max_retries: int | No
         raise error or task.MaxRetriesExceededError(message, task_args=request.args, task_kwargs=request.kwargs)
 
 
-def arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
+def merge_arguments(task: Task, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> tuple[Any, Any]:
     """The arguments of a retry. A new value replaces the old one, whether that was passed by position or by name."""
     old_args, old_kwargs = task.request.args or (), task.request.kwargs or {}
     if args is not None and kwargs is None:
-        replaced = _names(task)[: len(args)]
+        replaced = _positional_names(task)[: len(args)]
         return args, {name: value for name, value in old_kwargs.items() if name not in replaced}
     if args is None and kwargs is not None:
         named = dict(kwargs)
-        merged = [named.pop(name, old) for name, old in zip(_names(task), old_args, strict=False)]
+        merged = [named.pop(name, old) for name, old in zip(_positional_names(task), old_args, strict=False)]
         return [*merged, *old_args[len(merged) :]], named
     return (old_args, old_kwargs) if args is None else (args, kwargs)
 
 
-def _names(task: Task) -> list[Any]:
+def _positional_names(task: Task) -> list[Any]:
     """The name of each positional parameter, or None if it cannot be passed by name."""
     try:
         parameters = signature(task.run).parameters.values()
@@ -94,7 +94,7 @@ def _names(task: Task) -> list[Any]:
     return [each.name if each.kind == by_name else None for each in parameters if each.kind <= by_name]
 
 
-def record(request: Context, retry: Retry) -> None:
+def record_retry(request: Context, retry: Retry) -> None:
     """Remember a retry until the run ends.
 
     If a function catches its own `Retry` with `except Exception` and calls `retry()` again, that counts as one retry.
@@ -102,23 +102,23 @@ def record(request: Context, retry: Retry) -> None:
     request.next_try, known = retry, request.next_tries
     if known is None:
         return
-    if known and known[-1].__traceback__ and _call_of(known[-1]) == _call_of(retry):
+    if known and known[-1].__traceback__ and _retry_arguments(known[-1]) == _retry_arguments(retry):
         known.pop()
     known.append(retry)
 
 
-def _call_of(retry: Retry) -> tuple[Any, Any]:
+def _retry_arguments(retry: Retry) -> tuple[Any, Any]:
     return retry.sig.args, retry.sig.kwargs
 
 
-def delayed(error: BaseException, seconds: float) -> BaseException:
-    vars(error)[_DELAY] = seconds
+def set_retry_delay(error: BaseException, seconds: float) -> BaseException:
+    vars(error)[_DELAY_ATTRIBUTE] = seconds
     return error
 
 
 def backoff(exception: BaseException, task_result: object) -> float | None:
-    """The default backoff policy: retry only exceptions that `delayed` has marked."""
-    seconds: float | None = vars(exception).pop(_DELAY, None)
+    """The default backoff policy: retry only exceptions that `set_retry_delay` has marked."""
+    seconds: float | None = vars(exception).pop(_DELAY_ATTRIBUTE, None)
     return seconds
 
 

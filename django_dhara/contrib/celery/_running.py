@@ -28,13 +28,13 @@ from django_dhara.contrib.celery import (
     signals,
     states,
 )
-from django_dhara.contrib.celery._facts import request_of
-from django_dhara.contrib.celery._request import Context, ExceptionInfo, Follower
-from django_dhara.contrib.celery._status import IGNORED
+from django_dhara.contrib.celery._facts import build_request
+from django_dhara.contrib.celery._request import Context, ExceptionInfo, FollowerPlaceholder
+from django_dhara.contrib.celery._status import IGNORED_REASON
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery.canvas import Signature, enqueue_whole
 from django_dhara.contrib.celery.exceptions import Ignore, Reject, Retry
-from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.encoding import payload
 from django_dhara.errors import Cancel, PayloadError, Snooze
@@ -53,29 +53,29 @@ if TYPE_CHECKING:
 def in_worker(task: Task, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a claimed task, and return or raise so that the worker records the same outcome as Celery would."""
     metadata = context.metadata
-    request = _request_in_worker(task, context, metadata)
+    request = _build_worker_request(task, context, metadata)
     _keep_times(request, context, metadata)
     args, kwargs = _with_ordered_inputs(context, args, kwargs)
     request.args, request.kwargs = _arguments.decode(args, kwargs, metadata)
 
     def finish(state: str, value: Any) -> Any:
-        _drop_followers(request, context, _facts.part(metadata, _facts.FLOW))
+        _cancel_dropped_followers(request, context, _facts.get_section(metadata, _facts.FLOW))
         try:
             return _outcome(task, request, state, value, lambda: _arguments.decode(args, kwargs, metadata))
         except Exception as error:
-            if not isinstance(error, (Cancel, Snooze)) and (note := _status.note_on(error)):
-                _notes.leave(context, **note)
+            if not isinstance(error, (Cancel, Snooze)) and (note := _status.build_error_note(error)):
+                _notes.save_note(context, **note)
             raise
 
-    return _run(task, request, finish)
+    return _run_with_signals(task, request, finish)
 
 
-def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
-    request, claim = request_of(context.task_result, metadata), _notes.run_of(context).claim
+def _build_worker_request(task: Task, context: RunContext, metadata: Mapping[str, Any]) -> Context:
+    request, claim = build_request(context.task_result, metadata), _notes.get_run(context).claim
     request.update(dhara=context, retries=request.retries + context.failures, next_tries=[])
-    request.ignore_result = request.ignore_result or _sending.is_ignored(task, {})
+    request.ignore_result = request.ignore_result or _sending.ignores_result(task, {})
     if context.failures:
-        request.eta = _options.aware(claim.run_at).astimezone(UTC).isoformat()
+        request.eta = _options.ensure_aware(claim.run_at).astimezone(UTC).isoformat()
     pauses = int(request.get("pause") is not None and context.checkpoint is not None)
     request.delivery_info["redelivered"] = bool(claim.lost or claim.interrupted or claim.snoozed > pauses)
     request.delivery_info["priority"] *= _options.priority_sign(task)
@@ -85,16 +85,16 @@ def _request_in_worker(task: Task, context: RunContext, metadata: Mapping[str, A
 
 def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, Any]) -> None:
     """Enforce timing that no column covers: a later step's countdown, and the expiry of a beat task or a retry."""
-    facts, result = _facts.part(metadata, _facts.REQUEST), context.task_result
+    facts, result = _facts.get_section(metadata, _facts.REQUEST), context.task_result
     if "pause" in facts and context.checkpoint is None:
         context.save_checkpoint("paused")
         raise Snooze(facts["pause"])
-    is_retry = context.failures and _facts.part(metadata, _facts.FLOW).get("retries_expire")
+    is_retry = context.failures and _facts.get_section(metadata, _facts.FLOW).get("retries_expire")
     due, started = result.enqueued_at, result.last_attempted_at if is_retry else result.started_at
     if "lasts" in facts and due and started and started - due > timedelta(seconds=facts["lasts"]):
         raise Cancel(EXPIRED)
     if request.expires and context.lease > 1:  # claiming checks the expiry only on the first run
-        expiry = _lookup.expiry_of(UUID(result.id))
+        expiry = _lookup.get_expiry(UUID(result.id))
         if expiry is None:
             request.expires = None
         elif result.last_attempted_at and result.last_attempted_at >= expiry:
@@ -103,46 +103,46 @@ def _keep_times(request: Context, context: RunContext, metadata: Mapping[str, An
 
 def _with_ordered_inputs(context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """The stored arguments. Results of earlier steps are read again if their key order or floats may need restoring."""
-    run = _notes.run_of(context)
-    if run.inputs != "values" or not (args and _order.can_differ(args[0])):
+    run = _notes.get_run(context)
+    if run.inputs != "values" or not (args and _order.may_need_note(args[0])):
         return args, kwargs
-    read = _lookup.backend().read_inputs(run.claim.id)
+    read = _lookup.get_backend().read_inputs(run.claim.id)
     values = {id_: each and SimpleNamespace(return_value=_lookup.stored_value(each)) for id_, each in read.items()}
     return inputs.filled(payload.decode(run.claim.payload), values, run.inputs)
 
 
-def _drop_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
+def _cancel_dropped_followers(request: Context, context: RunContext, flow: Mapping[str, Any]) -> None:
     """Cancel the tasks that the function has removed from its request, as in `self.request.chain = None`."""
     for name in _facts.FOLLOWERS:
         now = request.get(name) or ()
-        if now and not (len(now) == flow.get(name) and all(isinstance(each, Follower) for each in now)):
-            Follower(name).refuse()
+        if now and not (len(now) == flow.get(name) and all(isinstance(each, FollowerPlaceholder) for each in now)):
+            FollowerPlaceholder(name).refuse()
     # A unique task can have more followers than its metadata counts, because duplicate calls add theirs to it.
     if dropped := [name for name in _facts.FOLLOWERS if name in vars(request) and not request.get(name)]:
-        _lookup.cancel(list(_graph.followers(context.task_result.id, request.id, dropped)))
+        _lookup.cancel(list(_graph.find_followers(context.task_result.id, request.id, dropped)))
 
 
 def _outcome(task: Task, request: Context, state: str, value: Any, received: Callable[[], tuple[Any, Any]]) -> Any:
     if request.replaced_by is not None:
-        return hand_over(request, request.replaced_by)
+        return enqueue_replacement(request, request.replaced_by)
     if request.next_tries or state == states.RETRY:
         return _retry(task, request, request.next_tries or [value], received())
     if state == states.SUCCESS:
-        return _storable(request, value)
+        return _encode_result(request, value)
     if isinstance(value, Ignore):
-        raise Cancel(IGNORED)
-    if isinstance(value, Reject) and value.requeue and _options.setting(task, "acks_late"):
+        raise Cancel(IGNORED_REASON)
+    if isinstance(value, Reject) and value.requeue and _options.get_option(task, "acks_late"):
         raise Snooze(_retries.REQUEUE_SECONDS)
     raise value
 
 
-def _storable(request: Context, value: Any) -> Any:
+def _encode_result(request: Context, value: Any) -> Any:
     try:
         stored = _values.encode(value.as_tuple() if isinstance(value, (AsyncResult, GroupResult)) else value, "result")
     except PayloadError:
         return value  # the worker stores what it can, with a warning
-    if request.dhara is not None and (order := _order.note_of(stored)):
-        _notes.leave(request.dhara, order=order)
+    if request.dhara is not None and (order := _order.build_note(stored)):
+        _notes.save_note(request.dhara, order=order)
     return stored
 
 
@@ -150,32 +150,32 @@ def _retry(task: Task, request: Context, retries: list[Retry], received: tuple[A
     """Retry in the same row if possible. Otherwise (e.g. changed arguments or no attempts left) enqueue new rows."""
     context, last = request.dhara, retries[-1]
     assert context is not None
-    calls = [(each.sig or task.signature(*received), _seconds(each)) for each in retries]
+    calls = [(each.sig or task.signature(*received), _retry_delay_seconds(each)) for each in retries]
     call, seconds = calls[-1]
     is_same = (list(call.args), call.kwargs) == received and call.options.keys().isdisjoint(_sending.OPTIONS)
     if len(calls) == 1 and is_same and seconds <= MAX_DELAY and not context.is_last_attempt:
-        raise _retries.delayed(last.exc if isinstance(last.exc, Exception) else last, seconds)
+        raise _retries.set_retry_delay(last.exc if isinstance(last.exc, Exception) else last, seconds)
     delivery = request.delivery_info
     options = {"queue": delivery["routing_key"], "priority": delivery["priority"]}
     options |= {name: request.get(name) for name in ("headers", "time_limit", "soft_time_limit", "expires")}
     options |= {name: value for name, value in request.properties.items() if name != "priority"}
     place = _successor_position(request)
-    with _lookup.backend().atomic():
+    with _lookup.get_backend().atomic():
         for call, seconds in calls:
             own = call.options | {"countdown": seconds, "retries": request.retries + 1, "dhara_place": place}
             added = _links.send(task, call.args, call.kwargs, options | own)
-    return _pointer(added)
+    return _replacement_marker(added)
 
 
-def _seconds(retry: Retry) -> float:
-    when = _options.moment(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
-    return max(_options.length(when or 0, "countdown").total_seconds(), 0)
+def _retry_delay_seconds(retry: Retry) -> float:
+    when = _options.to_datetime(retry.when) - timezone.now() if isinstance(retry.when, datetime) else retry.when
+    return max(_options.to_timedelta(when or 0, "countdown").total_seconds(), 0)
 
 
-def hand_over(request: Context, replacement: Signature) -> dict[str, Any]:
+def enqueue_replacement(request: Context, replacement: Signature) -> dict[str, Any]:
     """Enqueue a replacement as part of this run. Returns this run's result, which points to the new tasks."""
     facts = {"parent_id": request.id, "replaced_task_nesting": request.replaced_task_nesting + 1}
-    return _pointer(enqueue_whole(replacement, _successor_position(request, **facts)))
+    return _replacement_marker(enqueue_whole(replacement, _successor_position(request, **facts)))
 
 
 def _successor_position(request: Context, **facts: Any) -> _sending.FlowPosition:
@@ -189,33 +189,33 @@ def _successor_position(request: Context, **facts: Any) -> _sending.FlowPosition
     )
 
 
-def _pointer(result: object) -> dict[str, Any]:
-    return _values.mark(_values.REPLACED, _lookup.for_each(enqueued_by(result), lambda each: each.id))
+def _replacement_marker(result: object) -> dict[str, Any]:
+    return _values.tag_value(_values.REPLACED, _lookup.map_nested(native_result_of(result), lambda each: each.id))
 
 
 # ------------------------------------------------------------------------------------------------------------- eagerly
 
 
-def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> EagerResult:
+def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> EagerResult:
     """Run a task and its retries now, without a row."""
     id_, retries, throw = options.get("task_id") or uuid(), options.get("retries") or 0, options.get("throw")
     delivery = {"is_eager": True, **{name: options.get(name) for name in ("exchange", "routing_key", "priority")}}
-    facts = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestors()}
+    facts = {"id": id_, "root_id": id_, "task": task.name, "is_eager": True, **_sending.ancestor_ids()}
     facts |= {name: options[name] for name in ("parent_id", "root_id") if options.get(name)}
     while True:
         request = Context(facts, args=args, kwargs=kwargs, retries=retries)
         request.update(headers=options.get("headers"), delivery_info=delivery)
-        request.callbacks, request.errbacks = (_options.listed(options.get(x)) or None for x in ("link", "link_error"))
+        request.callbacks, request.errbacks = (_options.as_list(options.get(x)) or None for x in ("link", "link_error"))
         propagates = task.app.conf.task_eager_propagates if throw is None else throw
-        state, value = _run(task, request, lambda *outcome: outcome, propagates=propagates)
+        state, value = _run_with_signals(task, request, lambda *outcome: outcome, propagates=propagates)
         if not (isinstance(value, Retry) and value.sig):
             break
         args, kwargs, retries = value.sig.args, value.sig.kwargs, retries + 1
     if state == states.SUCCESS:
-        _links.after_eager_success(request, value)
+        _links.run_eager_callbacks(request, value)
     if state != states.FAILURE:
         return EagerResult(id_, value, state, name=task.name)
-    _links.after_eager_failure(request, value)
+    _links.run_eager_errbacks(request, value)
     log_lines.CELERY_EAGER_FAILED.log(function=task.name, task_id=id_, exc_info=value)
     return EagerResult(id_, value, state, ExceptionInfo(value).traceback, task.name)
 
@@ -223,14 +223,16 @@ def eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options:
 # ---------------------------------------------------------------------------------------------------------------- both
 
 
-def _run(task: Task, request: Context, finish: Callable[[str, Any], Any], *, propagates: bool = False) -> Any:
+def _run_with_signals(
+    task: Task, request: Context, finish: Callable[[str, Any], Any], *, propagates: bool = False
+) -> Any:
     """Run the function with its hooks and signals, and return what `finish` returns.
 
     Args:
         finish: called with Celery's state and the function's return value or exception. It runs before `task_postrun`,
             because the tasks that it enqueues need what receivers have set up for the run, such as a tenant.
     """
-    limits = {name: request.get(name) or _options.setting(task, name) for name in ("time_limit", "soft_time_limit")}
+    limits = {name: request.get(name) or _options.get_option(task, name) for name in ("time_limit", "soft_time_limit")}
     request.update(limits, called_directly=False, hostname=gethostname(), timelimit=list(limits.values()))
     named = {"task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
     token = _state.calls.set((*_state.calls.get(), (task, request)))
@@ -255,22 +257,22 @@ def _call(task: Task, request: Context, propagates: bool) -> tuple[str, Any]:
     except Reject as error:
         return states.REJECTED, error
     except Exception as error:
-        _explain(task, error)
+        _add_pydantic_hint(task, error)
         if propagates:
             raise
-        return _report(task, request, error), error
+        return _report_error(task, request, error), error
     _hook(request, task.on_success, value, request.id, request.args, request.kwargs)
     signals.task_success.send(task, result=value)
     return states.SUCCESS, value
 
 
-def _explain(task: Task, error: Exception) -> None:
+def _add_pydantic_hint(task: Task, error: Exception) -> None:
     """Add a hint to the AttributeError of a function that expected a pydantic model but received a dict."""
     if isinstance(error, AttributeError) and isinstance(error.obj, dict) and getattr(task, "pydantic", False):
         error.args = (f"{error}. Celery's option pydantic=True is not supported. {REMEDIES['pydantic']}",)
 
 
-def _report(task: Task, request: Context, error: Exception) -> str:
+def _report_error(task: Task, request: Context, error: Exception) -> str:
     einfo = ExceptionInfo(error)
     if isinstance(error, Retry):
         _hook(request, task.on_retry, error.exc, request.id, request.args, request.kwargs, einfo)

@@ -13,12 +13,12 @@ from django_dhara.contrib.celery import _arguments, _facts, _lookup, _native, _o
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import REMEDIES
 from django_dhara.contrib.celery._warnings import warn
-from django_dhara.contrib.celery.result import AsyncResult, GroupResult, enqueued_by
+from django_dhara.contrib.celery.result import AsyncResult, GroupResult, native_result_of
 from django_dhara.contrib.celery.utils import uuid
 from django_dhara.errors import ArgumentsError
 from django_dhara.tasks import Call
 from django_dhara.tasks import Task as NativeTask
-from django_dhara.tasks.after import After, When, after_of
+from django_dhara.tasks.after import After, When, to_after
 
 if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
@@ -29,9 +29,28 @@ OPTIONS = ("countdown", "eta", "expires", "queue", "priority", "task_id", "heade
 #: Options that can be ignored: they concern the broker, or data that is always stored.
 IGNORED_OPTIONS = {"add_to_parent", "compression", "connection", "ignore_result", "retry", "retry_policy", "serializer"}
 #: Options that only appear in the request. Celery sets most of them itself, including in serialized signatures.
-_FACTS = ("headers", "retries", "time_limit", "soft_time_limit", "parent_id", "root_id", "group_index", "shadow")
+_REQUEST_OPTIONS = (
+    "headers",
+    "retries",
+    "time_limit",
+    "soft_time_limit",
+    "parent_id",
+    "root_id",
+    "group_index",
+    "shadow",
+)
 _PROPERTIES = ("app_id", "correlation_id", "reply_to", "user_id")
-_KNOWN = {*OPTIONS, *IGNORED_OPTIONS, *_FACTS, *_PROPERTIES, "chord", "group_id", "link", "link_error", "route_name"}
+_KNOWN_OPTIONS = {
+    *OPTIONS,
+    *IGNORED_OPTIONS,
+    *_REQUEST_OPTIONS,
+    *_PROPERTIES,
+    "chord",
+    "group_id",
+    "link",
+    "link_error",
+    "route_name",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,34 +81,34 @@ class FlowPosition:
 
     def following(self, result: Any, role: str) -> FlowPosition:
         """The position of the next step. `result` is what enqueuing the step at this position returned."""
-        before = enqueued_by(result)
-        after, parent, facts = after_of(before) if before else self.after, before, dict(self.facts)
+        before = native_result_of(result)
+        after, parent, facts = to_after(before) if before else self.after, before, dict(self.facts)
         while parent and isinstance(parent, list):
             parent = parent[-1]
         if parent:
-            root_id = _facts.part(_facts.metadata_of(parent), _facts.REQUEST).get("root_id")
-            facts |= {"parent_id": _facts.id_of(parent), "root_id": root_id or _facts.id_of(parent)}
+            root_id = _facts.get_section(_facts.get_metadata(parent), _facts.REQUEST).get("root_id")
+            facts |= {"parent_id": _facts.get_celery_id(parent), "root_id": root_id or _facts.get_celery_id(parent)}
         header, role = (result.header, "body") if isinstance(result, GroupResult) else ((), role)
         return replace(
             self, after=after, inputs=(before,), role=role if parent else self.role, facts=facts, header=header
         )
 
 
-_offer: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dhara_celery_offer", default=None)
+_pending_position: ContextVar[tuple[str, FlowPosition] | None] = ContextVar("dhara_celery_offer", default=None)
 
 
 @contextmanager
-def offered(name: str, place: FlowPosition) -> Iterator[None]:
+def use_position(name: str, place: FlowPosition) -> Iterator[None]:
     """Pass a non-binding position through a context variable, since a custom `apply_async` may reject extra options."""
-    token = _offer.set((name, place))
+    token = _pending_position.set((name, place))
     try:
         yield
     finally:
-        _offer.reset(token)
+        _pending_position.reset(token)
 
 
-def place_of(task: Task, options: Mapping[str, Any]) -> FlowPosition:
-    name, place = _offer.get() or ("", FlowPosition())
+def get_position(task: Task, options: Mapping[str, Any]) -> FlowPosition:
+    name, place = _pending_position.get() or ("", FlowPosition())
     found: FlowPosition = options.get("dhara_place") or (place if name == task.name else FlowPosition())
     return found
 
@@ -97,41 +116,41 @@ def place_of(task: Task, options: Mapping[str, Any]) -> FlowPosition:
 @blocking
 def send(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], given: Mapping[str, Any]) -> AsyncResult:
     """Enqueue a call with Celery's options. Its links are only counted here; see `_links`."""
-    place, options = place_of(task, given), _options.without_none(_options.without(given, "dhara_place"))
-    _check(task, options, place)
-    message = _announce(task, args, kwargs, options, place)
-    call = _call(task, args, kwargs, options, place)
+    place, options = get_position(task, given), _options.without_none(_options.without_keys(given, "dhara_place"))
+    _warn_about_options(task, options, place)
+    message = _send_before_publish(task, args, kwargs, options, place)
+    call = _build_call(task, args, kwargs, options, place)
     if "task_id" in options:
-        _lookup.free(options["task_id"])
-    [enqueued] = _lookup.backend().enqueue_many([call]) if place.part_of is None else place.part_of.add(call)
+        _lookup.release_task_id(options["task_id"])
+    [enqueued] = _lookup.get_backend().enqueue_many([call]) if place.part_of is None else place.part_of.add(call)
     result = AsyncResult(str(options.get("task_id", enqueued.id)))
     result.enqueued, result.is_placed = enqueued, "dhara_place" in given
-    result.ignored = not result.is_placed and is_ignored(task, options)
+    result.ignored = not result.is_placed and ignores_result(task, options)
     message["headers"]["id"] = result.id
     signals.after_task_publish.send(task.name, **message)
     return result
 
 
-def is_ignored(task: Task, options: Mapping[str, Any]) -> bool:
+def ignores_result(task: Task, options: Mapping[str, Any]) -> bool:
     return bool(options.get("ignore_result", task.ignore_result or task.app.conf.task_ignore_result))
 
 
-def as_received(
+def prepare_eager_arguments(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Check an eager call, and return its arguments as a worker would get them."""
     try:
-        _arguments.accepted(task).bind(*args, **kwargs)
+        _arguments.accepted_signature(task).bind(*args, **kwargs)
     except TypeError as error:
-        raise ArgumentsError(f"{task.name}{_arguments.accepted(task)}: {error}.") from None
-    if (options.get("serializer") or _options.setting(task, "serializer")) != "json":
+        raise ArgumentsError(f"{task.name}{_arguments.accepted_signature(task)}: {error}.") from None
+    if (options.get("serializer") or _options.get_option(task, "serializer")) != "json":
         return args, kwargs
     return _arguments.decode(*_arguments.encode(task, tuple(args), kwargs))
 
 
-def _check(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
+def _warn_about_options(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
     """Warn about options that behave differently here. Unknown ones must not raise, because Celery accepts them."""
-    for name in sorted(options.keys() - _KNOWN):
+    for name in sorted(options.keys() - _KNOWN_OPTIONS):
         remedy = REMEDIES.get(name, f"The options are {', '.join(OPTIONS)}, link and link_error.")
         warn(f"The option {name!r} of a call of {task.name} has no effect. {remedy}")
     if place.after and isinstance(options.get("expires", task.expires), (int, float, timedelta)):
@@ -141,7 +160,9 @@ def _check(task: Task, options: Mapping[str, Any], place: FlowPosition) -> None:
         )
 
 
-def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> dict[str, Any]:
+def _send_before_publish(
+    task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition
+) -> dict[str, Any]:
     """Send `before_task_publish`, whose receivers read the id and add headers. Returns the signal's arguments."""
     headers = {**options.get("headers", {}), "task": task.name}
     queue = options.get("queue") or task.queue or task.app.conf.task_default_queue
@@ -154,27 +175,29 @@ def _announce(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place
     return message
 
 
-def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> Call:
+def _build_call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: FlowPosition) -> Call:
     stored, named = _arguments.encode(task, args, kwargs)
     # The countdown of a later step begins when the steps before it have ended.
-    pause = _options.length(options.pop("countdown", 0), "countdown").total_seconds() if place.after else 0
-    chosen, times = str(options["task_id"]) if "task_id" in options else None, _options.times(task, options)
+    pause = _options.to_timedelta(options.pop("countdown", 0), "countdown").total_seconds() if place.after else 0
+    chosen, times = str(options["task_id"]) if "task_id" in options else None, _options.timing_options(task, options)
     facts = {
-        **ancestors(),
+        **ancestor_ids(),
         **place.facts,
-        **_facts_of(options),
+        **_request_attributes(options),
         "id": chosen or place.continues,
         "pause": max(pause, 0),
     }
-    facts |= {"eta": _as_text(times["run_after"]), "expires": _as_text(times["expires"])}
+    facts |= {"eta": _to_iso_time(times["run_after"]), "expires": _to_iso_time(times["expires"])}
     native = _native.using(
         task,
-        **_options.of_call(task, args, kwargs, options),
+        **_options.call_options(task, args, kwargs, options),
         **times,
         after=place.after,
         when=place.when,
-        idempotency_key=chosen and _lookup.key_of(chosen),
-        metadata=_facts.metadata(facts, _flow(options, place), _arguments.order_of(task, stored, named)),
+        idempotency_key=chosen and _lookup.make_idempotency_key(chosen),
+        metadata=_facts.build_metadata(
+            facts, _flow_metadata(options, place), _arguments.build_order_note(task, stored, named)
+        ),
     )
     if place.continues and options.get("retries") and isinstance(native, NativeTask):
         native = replace(native, unique=None)  # it would be a duplicate of the run that it retries
@@ -183,30 +206,32 @@ def _call(task: Task, args: Any, kwargs: Any, options: dict[str, Any], place: Fl
 
 def beat_metadata(options: Mapping[str, Any], order: list[Any], *, lasts: Any, pause: float = 0) -> Any:
     """The metadata for the tasks of a beat entry. They expire `lasts` seconds after their scheduled time."""
-    facts = _facts_of(options) | {"lasts": lasts, "pause": pause}
-    return _facts.metadata(facts, {"retries_expire": bool(lasts)}, order)
+    facts = _request_attributes(options) | {"lasts": lasts, "pause": pause}
+    return _facts.build_metadata(facts, {"retries_expire": bool(lasts)}, order)
 
 
-def _facts_of(options: Mapping[str, Any]) -> dict[str, Any]:
+def _request_attributes(options: Mapping[str, Any]) -> dict[str, Any]:
     """The options that become attributes of the request."""
-    facts = {name: options.get(name) for name in (*_FACTS, "ignore_result")} | {"group": options.get("group_id")}
+    facts = {name: options.get(name) for name in (*_REQUEST_OPTIONS, "ignore_result")} | {
+        "group": options.get("group_id")
+    }
     properties = {name: options[name] for name in _PROPERTIES if name in options}
     return _options.without_none(facts) | {"properties": properties}
 
 
-def _flow(options: Mapping[str, Any], place: FlowPosition) -> dict[str, Any]:
+def _flow_metadata(options: Mapping[str, Any], place: FlowPosition) -> dict[str, Any]:
     flow = {"role": place.role, **place.followers}
     for name, option in (("callbacks", "link"), ("errbacks", "link_error")):
-        flow[name] = place.followers.get(name, 0) + len(_options.listed(options.get(option)))
+        flow[name] = place.followers.get(name, 0) + len(_options.as_list(options.get(option)))
     return flow
 
 
-def _as_text(time: object) -> str | None:
+def _to_iso_time(time: object) -> str | None:
     time = datetime.now(UTC) + time if isinstance(time, timedelta) else time
-    return _options.aware(time).astimezone(UTC).isoformat() if isinstance(time, datetime) else None
+    return _options.ensure_aware(time).astimezone(UTC).isoformat() if isinstance(time, datetime) else None
 
 
-def ancestors() -> dict[str, Any]:
+def ancestor_ids() -> dict[str, Any]:
     """The `parent_id` and `root_id` for a call made by the current task, or {} outside a task."""
     caller = _state.get_current_task()
     return (

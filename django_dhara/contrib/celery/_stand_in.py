@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_dhara.contrib.celery.app import shared_task
 
 #: Modules that patch Celery's internals, with advice on how to replace each.
-_INSTRUMENTS = {
+_BLOCKED_MODULES = {
     "opentelemetry.instrumentation.celery": (
         "Remove CeleryInstrumentor and its import, and add 'django_dhara.contrib.otel' to INSTALLED_APPS."
     ),
@@ -37,8 +37,8 @@ def stand_in_for_celery() -> None:
         )
     for module in walk_packages(package.__path__, f"{__package__}."):
         sys.modules["celery" + module.name.removeprefix(__package__)] = import_module(module.name)
-    if _refusals not in sys.meta_path:
-        sys.meta_path.insert(0, _refusals)
+    if _import_blocker not in sys.meta_path:
+        sys.meta_path.insert(0, _import_blocker)
 
 
 def adopt_shared_tasks() -> None:
@@ -54,18 +54,18 @@ def adopt_shared_tasks() -> None:
         vars(import_module(name))["shared_task"] = shared_task
 
 
-class _Refusals(MetaPathFinder, Loader):
-    """Blocks imports of the modules in `_INSTRUMENTS`, whose own errors would not tell the user what to do."""
+class _ImportBlocker(MetaPathFinder, Loader):
+    """Blocks imports of the modules in `_BLOCKED_MODULES`, whose own errors would not tell the user what to do."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        is_refused = name in _INSTRUMENTS and PathFinder.find_spec(name, path) is not None
+        is_refused = name in _BLOCKED_MODULES and PathFinder.find_spec(name, path) is not None
         return ModuleSpec(name, self) if is_refused else None
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
         # `sentry_sdk.init()` also attempts this import, and only tolerates its own `DidNotEnable` error.
         error = getattr(sys.modules[name.rpartition(".")[0]], "DidNotEnable", ImportError)
-        raise error(f"{name} does not work after stand_in_for_celery(). {_INSTRUMENTS[name]}")
+        raise error(f"{name} does not work after stand_in_for_celery(). {_BLOCKED_MODULES[name]}")
 
 
-_refusals = _Refusals()
+_import_blocker = _ImportBlocker()

@@ -35,7 +35,7 @@ class Tasks(dict[str, "Task"]):
 
 
 @dataclass(slots=True)
-class Declared:
+class Declarations:
     """The project's apps and tasks. All apps share one set of tasks, since a row stores only the task's name."""
 
     apps: list[Celery] = field(default_factory=list)
@@ -54,7 +54,7 @@ class Declared:
     loaded: int = 0
 
 
-declared = Declared()
+declared = Declarations()
 #: The `Celery` class. The package sets it, because importing it here would be circular.
 app_class: Any = None
 #: The tasks that are being called in this thread, the innermost last.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 #: The `reason` stored on a task that was canceled because its function raised `Ignore`.
-IGNORED = "The function raised Ignore."
+IGNORED_REASON = "The function raised Ignore."
 
 
 class Status(NamedTuple):
@@ -27,77 +27,77 @@ class Status(NamedTuple):
     source: TaskResult | None = None
 
 
-class Missing(NamedTuple):
+class MissingValue(NamedTuple):
     """Marks a successful task whose result could not be stored. Reading `result` raises; `state` still works."""
 
     error: ResultMissing
 
 
-def status_of(result: TaskResult) -> Status:
-    successors = list(_lookup.successors(result))
+def get_status(result: TaskResult) -> Status:
+    successors = list(_lookup.iter_successors(result))
     source = next((each for each in successors if each.state != State.COMPLETED), None)
     if source is None:
-        return Status(states.SUCCESS, _value_of(result), source=[result, *successors][-1])
+        return Status(states.SUCCESS, _decode_result(result), source=[result, *successors][-1])
     if source.state == State.HELD:
-        source = _graph.dead_upstream(source.id) or source
+        source = _graph.find_dead_upstream(source.id) or source
     if source.state == State.CANCELED:
-        return (source.reason == IGNORED and _reported(source)) or revoked(source)
+        return (source.reason == IGNORED_REASON and _reported_status(source)) or revoked_status(source)
     if source.state == State.RUNNING:
-        return _reported(source, states.STARTED) or Status(states.STARTED, source=source)
+        return _reported_status(source, states.STARTED) or Status(states.STARTED, source=source)
     if source.errors:
         state = states.FAILURE if source.state == State.DEAD else states.RETRY
-        return Status(state, exception_of(source), source.errors[-1].traceback, source)
+        return Status(state, rebuild_exception(source), source.errors[-1].traceback, source)
     return Status(states.PENDING, source=source)
 
 
-def revoked(source: TaskResult) -> Status:
+def revoked_status(source: TaskResult) -> Status:
     return Status(states.REVOKED, TaskRevokedError(source.reason or "revoked"), source=source)
 
 
-def _reported(source: TaskResult, default: str | None = None) -> Status | None:
+def _reported_status(source: TaskResult, default: str | None = None) -> Status | None:
     """The status that the function last reported with `update_state`."""
     progress = source.progress if isinstance(source.progress, dict) else {}
     state = progress.get("state") or default
-    meta = _order.restored(progress.get("meta"), progress.get("order"))
+    meta = _order.apply_note(progress.get("meta"), progress.get("order"))
     return Status(state, _lookup.decode(meta), source=source) if state else None
 
 
-def _value_of(result: TaskResult) -> Any:
+def _decode_result(result: TaskResult) -> Any:
     try:
         return _lookup.decode(_lookup.stored_value(result))
     except ResultMissing as error:
-        return Missing(error)
+        return MissingValue(error)
 
 
-def note_on(error: BaseException) -> dict[str, Any] | None:
-    """The note that `exception_of` needs to rebuild an exception, or None if the message is its only argument."""
+def build_error_note(error: BaseException) -> dict[str, Any] | None:
+    """The note that `rebuild_exception` needs to rebuild an exception, or None if the message is its only argument."""
     if is_redacting():  # `args` can reveal more of the task's arguments than the message does
         return None
     with suppress(Exception):  # `str()` and `repr()` are the project's code; the message is stored anyway
         text = str(error)
         is_plain = text == text.strip() and not hasattr(error, "__notes__") and all(type(x) is str for x in error.args)
         if not (is_plain and error.args == ((text,) if text else ())):
-            args = [*map(_storable, error.args)]
-            return {"error": type(error).__qualname__, "args": args, "order": _order.note_of(args)}
+            args = [*map(_encode_or_repr, error.args)]
+            return {"error": type(error).__qualname__, "args": args, "order": _order.build_note(args)}
     return None
 
 
-def _storable(value: object) -> Any:
+def _encode_or_repr(value: object) -> Any:
     try:
         return _values.encode(value, "args")
     except PayloadError:
         return repr(value)
 
 
-def exception_of(result: TaskResult) -> Exception:
+def rebuild_exception(result: TaskResult) -> Exception:
     """Rebuild a task's last exception from its class and arguments. Stored class paths are never imported."""
-    error, note = result.errors[-1], _notes.of(result)
+    error, note = result.errors[-1], _notes.get_note(result)
     shown = error.exception_class_path.removeprefix("builtins.")
     message = f"\n{error.traceback}".rpartition(f"\n{shown}")[2].removeprefix(": ").strip()
     choices = [[message] if message else []]
     if error.exception_class_path.endswith(f".{note.get('error')}") and isinstance(note.get("args"), list):
-        choices.insert(0, _values.decode(_order.restored(note["args"], note.get("order"))))
-    kind = _loaded(error.exception_class_path)
+        choices.insert(0, _values.decode(_order.apply_note(note["args"], note.get("order"))))
+    kind = _find_imported_object(error.exception_class_path)
     for args in choices if isinstance(kind, type) and issubclass(kind, Exception) else ():
         with suppress(Exception):  # the constructor may need different arguments
             built: Exception = kind(*args)
@@ -105,7 +105,7 @@ def exception_of(result: TaskResult) -> Exception:
     return TaskError(f"{shown}: {message}")
 
 
-def _loaded(path: str) -> Any:
+def _find_imported_object(path: str) -> Any:
     parts, found = path.split("."), None
     for count, name in enumerate(parts, 1):
         found = sys.modules.get(".".join(parts[:count])) or getattr(found, name, None)

@@ -43,7 +43,7 @@ REMEDIES = {name: remedy for names, remedy in _REMEDIES.items() for name in name
 UNSUPPORTED = "This part of Celery is not supported."
 
 
-def refuse(name: str) -> Never:
+def raise_unsupported(name: str) -> Never:
     raise NotSupported(f"Celery's {name} is not supported. {REMEDIES[name]}")
 
 
@@ -51,12 +51,12 @@ def unsupported_stub(name: str) -> Callable[..., Never]:
     """A stub for an unsupported Celery function. It can be imported and patched, but raises when called."""
 
     def function(*args: Any, **kwargs: Any) -> Never:
-        refuse(name)
+        raise_unsupported(name)
 
     return function
 
 
-def keywords(**ours: str | None) -> Callable[[F], F]:
+def map_keywords(**ours: str | None) -> Callable[[F], F]:
     """Map Celery's keyword arguments to the decorated function's own names. A keyword mapped to None is rejected."""
 
     def decorate(function: F) -> F:
@@ -78,7 +78,7 @@ def missing_attribute(thing: object, name: str) -> Any:
     """A `__getattr__` for classes, which adds advice to the AttributeError."""
     owners = [cls.__name__ for cls in type(thing).__mro__]
     message = f"{owners[0]!r} object has no attribute {name!r}."
-    raise AttributeError(message + advice(name, remedy_for(name, owners), dir(thing)), name=name)
+    raise AttributeError(message + format_advice(name, remedy_for(name, owners), dir(thing)), name=name)
 
 
 def remedy_for(name: str, owners: Iterable[str]) -> str | None:
@@ -86,7 +86,7 @@ def remedy_for(name: str, owners: Iterable[str]) -> str | None:
     return next((NAMES[owner][name] for owner in owners if name in NAMES.get(owner, ())), REMEDIES.get(name))
 
 
-def advice(name: str, remedy: str | None, known: Iterable[str]) -> str:
+def format_advice(name: str, remedy: str | None, known: Iterable[str]) -> str:
     """The end of the error message for a missing name: the remedy, or else a "Did you mean" suggestion."""
     if remedy:
         return f" {UNSUPPORTED} {remedy}"

@@ -30,11 +30,11 @@ _KINDS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], Any]]] = {
 }
 
 
-def mark(kind: str, value: Any) -> dict[str, Any]:
+def tag_value(kind: str, value: Any) -> dict[str, Any]:
     return {KIND: kind, VALUE: value}
 
 
-def kind_of(stored: Any) -> str | None:
+def get_kind(stored: Any) -> str | None:
     return str(stored[KIND]) if isinstance(stored, dict) and stored.keys() == {KIND, VALUE} else None
 
 
@@ -45,36 +45,36 @@ def encode(value: Any, place: str) -> Any:
         PayloadError: the value cannot be encoded. The message gives the path to the invalid part, starting at `place`.
     """
     try:
-        return json.loads(json.dumps(_marked(value, place)))
+        return json.loads(json.dumps(_encode_value(value, place)))
     except RecursionError:
         raise PayloadError(f"{place} contains itself, or is nested too deeply.") from None
 
 
-def _marked(value: Any, place: str) -> Any:
+def _encode_value(value: Any, place: str) -> Any:
     if value is None or issubclass(type(value), (str, int, float)):
         return value
     if isinstance(value, (list, tuple)):
-        return [_marked(each, f"{place}[{index}]") for index, each in enumerate(value)]
+        return [_encode_value(each, f"{place}[{index}]") for index, each in enumerate(value)]
     if isinstance(value, dict):
-        items = {_key(key, place): _marked(each, f"{place}[{key!r}]") for key, each in value.items()}
-        return items if kind_of(items) is None else mark("dict", [items[KIND], items[VALUE]])
-    return _marked_object(value, place)
+        items = {_validate_key(key, place): _encode_value(each, f"{place}[{key!r}]") for key, each in value.items()}
+        return items if get_kind(items) is None else tag_value("dict", [items[KIND], items[VALUE]])
+    return _encode_object(value, place)
 
 
-def _key(key: object, place: str) -> object:
+def _validate_key(key: object, place: str) -> object:
     if key is None or isinstance(key, (str, int, float)):
         return key
     raise PayloadTypeError(f"{place} has the key {key!r}, which JSON cannot hold. Use str(key).")
 
 
-def _marked_object(value: Any, place: str) -> Any:
+def _encode_object(value: Any, place: str) -> Any:
     if isinstance(value, Promise):
         return str(value)
     if hasattr(value, "__json__"):
-        return _marked(value.__json__(), place)
+        return _encode_value(value.__json__(), place)
     for kind, (cls, write, _) in _KINDS.items():
         if isinstance(value, cls):
-            return mark(kind, write(value))
+            return tag_value(kind, write(value))
     raise PayloadTypeError(f"{place} is a {type(value).__name__}, which JSON cannot hold. {REMEDIES['serializer']}")
 
 
@@ -84,13 +84,13 @@ def decode(stored: Any, replaced: Callable[[Any], Any] = lambda ids: ids) -> Any
     Args:
         replaced: called with the ids of replacement tasks; returns their results.
     """
-    kind = kind_of(stored)
+    kind = get_kind(stored)
     if kind in _KINDS:
         return _KINDS[kind][2](stored[VALUE])
     if kind == REPLACED:
         return replaced(stored[VALUE])
     if kind == "dict":
-        return mark(*decode(stored[VALUE], replaced))
+        return tag_value(*decode(stored[VALUE], replaced))
     if isinstance(stored, dict):
         return {key: decode(each, replaced) for key, each in stored.items()}
     return [decode(each, replaced) for each in stored] if isinstance(stored, list) else stored

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.contrib.celery import _arguments, _facts, _graph, _lookup, _state, states
 from django_dhara.contrib.celery._blocking import blocking
-from django_dhara.contrib.celery._status import Missing, Status, revoked, status_of
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, unsupported_stub
+from django_dhara.contrib.celery._status import MissingValue, Status, get_status, revoked_status
+from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery._warnings import is_called_by_project, warn
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.errors import ResultMissing, TaskFailed, WaitTimeout
 from django_dhara.operate import tasks as operations
 from django_dhara.states import QUEUED, State
-from django_dhara.tasks.backends import our_backend
-from django_dhara.tasks.calls import id_of
+from django_dhara.tasks.backends import get_dhara_backend
+from django_dhara.tasks.calls import to_task_id
 from django_dhara.telemetry import log_lines
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class AsyncResult:
 
     __getattr__ = missing_attribute
 
-    @keywords(task_id="id", task_name=None)
+    @map_keywords(task_id="id", task_name=None)
     def __init__(self, id: str, backend: Any = None, app: Any = None, parent: Any = None) -> None:
         self.id, self.parent = id, parent
 
@@ -90,7 +90,7 @@ class AsyncResult:
     def result(self) -> Any:
         """What the function has returned or raised, or its progress."""
         value = self._get_task_meta()["result"]
-        if isinstance(value, Missing):
+        if isinstance(value, MissingValue):
             raise value.error
         return value
 
@@ -110,15 +110,15 @@ class AsyncResult:
 
     @property
     def args(self) -> list[Any] | None:
-        return _arguments.of_result(found)[0] if (found := self.native) else None
+        return _arguments.decode_from_result(found)[0] if (found := self.native) else None
 
     @property
     def kwargs(self) -> dict[str, Any] | None:
-        return _arguments.of_result(found)[1] if (found := self.native) else None
+        return _arguments.decode_from_result(found)[1] if (found := self.native) else None
 
     def as_list(self) -> list[str]:
         """Its id, and those of the steps before it."""
-        return _ids_in(self)
+        return _collect_ids(self)
 
     def as_tuple(self) -> tuple[Any, Any]:
         """Its id and those of the steps before it, in a form that JSON can hold. See `result_from_tuple`."""
@@ -131,10 +131,12 @@ class AsyncResult:
         found = self.native
         if found is None or not found.is_finished:
             return None
-        started = _graph.started_by(found.id, str(self.id))
+        started = _graph.find_children(found.id, str(self.id))
         if found.state == State.COMPLETED:
-            started |= _graph.followers(found.id, str(self.id), ("chain", "body", "callbacks"))
-        return _grouped({str(id_): _facts.part(each, _facts.REQUEST) for id_, each in started.items()}, str(self.id))
+            started |= _graph.find_followers(found.id, str(self.id), ("chain", "body", "callbacks"))
+        return _build_child_results(
+            {str(id_): _facts.get_section(each, _facts.REQUEST) for id_, each in started.items()}, str(self.id)
+        )
 
     def collect(self, intermediate: bool = False, **options: Any) -> Iterator[tuple[Any, Any]]:
         """This result and those of all its descendants, each with its value. It waits for each of them."""
@@ -152,7 +154,7 @@ class AsyncResult:
     def failed(self) -> bool:
         return self.state == states.FAILURE
 
-    @keywords(EXCEPTION_STATES=None, PROPAGATE_STATES=None)
+    @map_keywords(EXCEPTION_STATES=None, PROPAGATE_STATES=None)
     def get(  # noqa: PLR0917 - Celery's order
         self,
         timeout: float | None = None,
@@ -179,9 +181,9 @@ class AsyncResult:
         """
         if self.ignored:
             warn("get() waits for the result here, but returns None at once in Celery. Remove ignore_result or get().")
-        observe = self._observer(on_message, on_interval) if on_message or on_interval else None
+        observe = self._make_observer(on_message, on_interval) if on_message or on_interval else None
         status = self._final_status(inf if timeout is None else timeout, interval, observe)
-        if isinstance(status.value, Missing):
+        if isinstance(status.value, MissingValue):
             raise status.value.error
         if propagate and status.state in states.PROPAGATE_STATES:
             raise status.value
@@ -204,7 +206,7 @@ class AsyncResult:
             delivery: Celery's options for reaching its workers, such as `signal`. They are ignored.
         """
         found = self.native
-        chosen = [each for each in _lookup.successors(found) if terminate or each.state in QUEUED] if found else []
+        chosen = [each for each in _lookup.iter_successors(found) if terminate or each.state in QUEUED] if found else []
         if chosen:
             _lookup.cancel([each.id for each in chosen])
 
@@ -212,21 +214,21 @@ class AsyncResult:
     def forget(self) -> None:
         """Delete the task if it has ended."""
         if (found := self.native) and found.is_finished:
-            database = our_backend(found.backend).settings.database
-            operations.change("delete", [id_of(found)], database=database)
+            database = get_dhara_backend(found.backend).settings.database
+            operations.change("delete", [to_task_id(found)], database=database)
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Private in Celery too, but projects patch it in their tests."""
-        return self._meta(self._status())
+        return self._build_meta(self._status())
 
-    def _meta(self, status: Status) -> dict[str, Any]:
+    def _build_meta(self, status: Status) -> dict[str, Any]:
         return {"task_id": self.id, "status": status.state, "result": status.value, "traceback": status.traceback}
 
     @blocking
     def _status(self) -> Status:
         with suppress(TaskResultDoesNotExist):  # a successor was pruned
             if found := self.native:
-                return status_of(found)
+                return get_status(found)
         return Status(states.PENDING)
 
     @blocking
@@ -239,13 +241,13 @@ class AsyncResult:
             if status.state in states.READY_STATES:
                 return status
             if status.source and status.source.is_canceled:  # canceled with a custom state, which will never change
-                return revoked(status.source)
+                return revoked_status(status.source)
             if (left := began + timeout - monotonic()) <= 0:
                 found = status.state if status.source else "unknown"
                 raise WaitTimeout(f"Task {self.id} has not ended within {timeout:g} s: it is {found}.")
-            _wait(status.source, min(left, interval) if observe else left, interval)
+            _wait_for_change(status.source, min(left, interval) if observe else left, interval)
 
-    def _observer(
+    def _make_observer(
         self, on_message: Callable[..., object] | None, on_interval: Callable[..., object] | None
     ) -> Observer:
         seen = repr((states.PENDING, None))
@@ -254,17 +256,17 @@ class AsyncResult:
             nonlocal seen
             before, seen = seen, repr((status.state, status.value))  # exceptions are never equal
             if on_message and seen != before:
-                on_message(self._meta(status))
+                on_message(self._build_meta(status))
             if on_interval and status.state not in states.READY_STATES:
                 on_interval()
 
         return observe
 
 
-def _wait(source: TaskResult | None, seconds: float, interval: float) -> None:
+def _wait_for_change(source: TaskResult | None, seconds: float, interval: float) -> None:
     if source is None:
         sleep(min(seconds, interval))
-    elif not _lookup.has_rows():
+    elif not _lookup.uses_database():
         source.wait()  # raises, because no worker runs in-memory tasks
     else:
         with suppress(ResultMissing, TaskFailed, WaitTimeout):
@@ -303,7 +305,7 @@ class ResultSet:
 
     __getattr__ = missing_attribute
 
-    @keywords(ready_barrier=None)
+    @map_keywords(ready_barrier=None)
     def __init__(self, results: Iterable[Any], app: Any = None) -> None:
         self.results = self.children = list(results)
 
@@ -358,7 +360,7 @@ class GroupResult(ResultSet):
     #: The tasks whose failure also fails the step after the group.
     header: tuple[After, ...] = ()
 
-    @keywords(ready_barrier=None)
+    @map_keywords(ready_barrier=None)
     def __init__(self, id: str | None = None, results: Iterable[Any] = (), parent: Any = None, app: Any = None) -> None:
         super().__init__(results)
         self.id, self.parent = id, parent
@@ -371,7 +373,7 @@ class GroupResult(ResultSet):
 
     def as_list(self) -> list[str]:
         """The ids of its members, and of the steps before it."""
-        return _ids_in(self)
+        return _collect_ids(self)
 
     def as_tuple(self) -> tuple[Any, Any]:
         """See `AsyncResult.as_tuple`."""
@@ -397,14 +399,14 @@ def with_parents(result: object) -> Iterator[Any]:
         result = result.parent
 
 
-def _ids_in(result: AsyncResult | GroupResult) -> list[str]:
+def _collect_ids(result: AsyncResult | GroupResult) -> list[str]:
     ids = []
     for each in with_parents(result):
         ids += [id_ for member in each for id_ in member.as_list()] if isinstance(each, GroupResult) else [each.id]
     return ids
 
 
-def _grouped(requests: dict[str, dict[str, Any]], without: str) -> list[Any]:
+def _build_child_results(requests: dict[str, dict[str, Any]], without: str) -> list[Any]:
     """Build results from the request metadata of rows: one for each group, and one for each task outside a group."""
     found: dict[str, Any] = {}
     for row_id, facts in requests.items():
@@ -421,10 +423,10 @@ def _tracks_starts() -> bool:
     return any(app.conf.task_track_started for app in _state.apps()) or any(each.track_started for each in tasks)
 
 
-def enqueued_by(result: object) -> Any:
+def native_result_of(result: object) -> Any:
     """Extract the native result from the return value of `apply_async`; for a group, a list of them."""
     if isinstance(result, ResultSet):
-        return [enqueued_by(each) for each in result]
+        return [native_result_of(each) for each in result]
     if isinstance(result, AsyncResult) and (found := result.enqueued or result.native):
         return found
     raise NotSupported(

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any, NamedTuple, Self, Unpack
 
 from django_dhara.contrib.celery import _state
-from django_dhara.contrib.celery._unmapped import REMEDIES, keywords, missing_attribute, unsupported_stub
+from django_dhara.contrib.celery._unmapped import REMEDIES, map_keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.utils.time import humanize_seconds, maybe_make_aware, maybe_timedelta
 from django_dhara.errors import ScheduleError
 from django_dhara.schedules.options import Options, Recurrence, cron, every
@@ -96,7 +96,7 @@ class BaseSchedule:
     def maybe_make_aware(self, dt: datetime, naive_as_utc: bool = True) -> datetime:
         return maybe_make_aware(dt, self.tz, naive_as_utc)
 
-    @keywords(ffwd=None)
+    @map_keywords(ffwd=None)
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         """The time left until the first run after `last_run_at`. It is negative if that run is overdue."""
         then, now = self._after(self.maybe_make_aware(last_run_at)), self.maybe_make_aware(self.now())
@@ -141,10 +141,10 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     ) -> None:
         self.nowfun, self._app = nowfun, app
         for name, given in zip(_FIELDS, (minute, hour, day_of_month, month_of_year, day_of_week), strict=True):
-            setattr(self, name, _read(name, given))
+            setattr(self, name, _parse_field(name, given))
 
     @classmethod
-    @keywords(crontab="line")
+    @map_keywords(crontab="line")
     def from_string(cls, line: str) -> Self:
         if len(line.split()) != len(_FIELDS):
             raise ScheduleError(f"crontab: {line!r} must have five fields: {', '.join(_FIELDS)}.")
@@ -209,11 +209,11 @@ def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
     return schedule(s, relative, app=app) if isinstance(maybe_timedelta(s), timedelta) else s
 
 
-def _read(name: str, given: Field) -> frozenset[int]:
+def _parse_field(name: str, given: Field) -> frozenset[int]:
     allowed = _FIELDS[name]
     try:
         if isinstance(given, str):
-            values = frozenset(value for part in given.split(",") for value in _read_part(name, part.strip()))
+            values = frozenset(value for part in given.split(",") for value in _parse_field_part(name, part.strip()))
         else:
             values = frozenset([given] if isinstance(given, int) else given)
     except (ValueError, TypeError):
@@ -225,19 +225,19 @@ def _read(name: str, given: Field) -> frozenset[int]:
     return values
 
 
-def _read_part(name: str, part: str) -> list[int]:
+def _parse_field_part(name: str, part: str) -> list[int]:
     found, values = _PART.fullmatch(part), list(_FIELDS[name])
     if found is None:
         raise ValueError(part)
     if found["single"]:
-        return [_number(name, found["single"])]
+        return [_parse_number(name, found["single"])]
     if found["first"]:
-        first, last = (values.index(_number(name, found[end])) for end in ("first", "last"))
+        first, last = (values.index(_parse_number(name, found[end])) for end in ("first", "last"))
         values = (values * 2)[first : first + (last - first) % len(values) + 1]  # "22-2" passes midnight
     return values[:: int(found["step"] or 1)]
 
 
-def _number(name: str, word: str) -> int:
+def _parse_number(name: str, word: str) -> int:
     return int(word) if word.isdecimal() else _NAMES.get(name, ()).index(word[:3].lower())
 
 
@@ -254,10 +254,10 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
     """
     options.setdefault("overlap", "allow")
     kind = type(schedule)
-    if _overrides(schedule, "is_due"):
+    if _overrides_method(schedule, "is_due"):
         raise ScheduleError(f"{kind.__name__} has its own is_due(): use an interval, and let the task decide.")
     if all(hasattr(schedule, name) for name in _FIELDS):
-        return cron(_line(schedule), tz=_zone_of(schedule) or timezone, **options)
+        return cron(_to_cron_line(schedule), tz=_nowfun_timezone(schedule) or timezone, **options)
     interval = getattr(schedule, "run_every", schedule)
     if isinstance(interval, timedelta):
         return every(interval, **options)
@@ -267,34 +267,34 @@ def recurrence_of(schedule: Any, *, timezone: str | tzinfo | None = None, **opti
     raise ScheduleError(f"{schedule!r} is not a crontab, timedelta or number. {remedy}".strip())
 
 
-def differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
+def find_timing_differences(schedule: Any, app: Any) -> Iterator[tuple[str, str]]:
     """Yield (problem, remedy) for each reason why a beat entry runs at different times than in Celery.
 
     Celery uses the time zone of `nowfun` up to 5.6, and the `tz` attribute since 5.7. Workers follow 5.6.
     """
-    if _overrides(schedule, "remaining_estimate"):
+    if _overrides_method(schedule, "remaining_estimate"):
         problem = f"ignores the method remaining_estimate() of {type(schedule).__name__}"
         yield problem, "Use an interval, and let the task decide."
     if isinstance(schedule, crontab):
         bound = copy(schedule)
         vars(bound)["_app"] = app  # beat gives each schedule its app
-        if (used := str(_zone_of(schedule) or app.timezone)) != str(bound.tz):
+        if (used := str(_nowfun_timezone(schedule) or app.timezone)) != str(bound.tz):
             yield (
                 f"runs in the time zone {used}, as in Celery 5.6. Celery 5.7 runs it in {bound.tz}",
                 "Give the crontab a nowfun and an attribute tz with the same zone, or neither of them.",
             )
 
 
-def _overrides(schedule: object, method: str) -> bool:
+def _overrides_method(schedule: object, method: str) -> bool:
     module = getattr(getattr(type(schedule), method, None), "__module__", __name__)
     return module != __name__ and module.split(".")[0] not in ("celery", "django_celery_beat")
 
 
-def _zone_of(times: Any) -> tzinfo | None:
+def _nowfun_timezone(times: Any) -> tzinfo | None:
     return getattr(times.nowfun(), "tzinfo", None) if getattr(times, "nowfun", None) else None
 
 
-def _line(times: Any) -> str:
+def _to_cron_line(times: Any) -> str:
     minute, hour, day, month, weekday = (_format_field(name, getattr(times, name)) for name in _FIELDS)
     if "*" not in (day, weekday):
         day, weekday = "*", _numbered_weekdays(times)

@@ -52,14 +52,14 @@ class Signal:
 
     def send(self, sender: Any, **named: Any) -> list[tuple[Receiver, Any]]:
         """Call the receivers. Returns pairs of a receiver and its return value or exception."""
-        return [(receiver, self._answer(receiver, sender, named)) for receiver in self._receivers_for(sender)]
+        return [(receiver, self._call_receiver(receiver, sender, named)) for receiver in self._receivers_for(sender)]
 
     send_robust = send
 
     def _receivers_for(self, sender: Any) -> list[Receiver]:
         return [receiver for (_, wanted), receiver in list(self.receivers.items()) if wanted in (None, sender)]
 
-    def _answer(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
+    def _call_receiver(self, receiver: Receiver, sender: Any, named: dict[str, Any]) -> Any:
         try:
             return receiver(signal=self, sender=sender, **named)
         except Exception as error:  # noqa: BLE001 - project code can raise anything

@@ -19,4 +19,4 @@ class OtelConfig(AppConfig):
             raise ImproperlyConfigured(f"{self.name} needs opentelemetry-api: run `pip install opentelemetry-api`.")
         from django_dhara.contrib.otel.tracer import OtelTracer
 
-        tracing.use(OtelTracer(runs_are_children=project.usable().trace_runs_as_children))
+        tracing.use(OtelTracer(runs_are_children=project.read_with_fallbacks().trace_runs_as_children))

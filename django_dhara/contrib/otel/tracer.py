@@ -25,7 +25,7 @@ from django_dhara.telemetry import tracing
 from django_dhara.telemetry.tracing import Carrier, Enqueuing
 
 SYSTEM = "django_dhara"
-_OWN = f"messaging.{SYSTEM}"
+_ATTRIBUTE_PREFIX = f"messaging.{SYSTEM}"
 
 
 class OtelTracer:
@@ -44,11 +44,11 @@ class OtelTracer:
     def enqueuing(self, backend: str, rows: Sequence[Enqueuing]) -> Iterator[Carrier]:
         """Trace one enqueue. A bulk enqueue has a single span, whose context is stored in each of its tasks."""
         queues, functions = {row.queue for row in rows}, {row.function for row in rows}
-        attributes = _attributes("enqueue", "send", backend)
+        attributes = _base_attributes("enqueue", "send", backend)
         if len(queues) == 1:
             attributes["messaging.destination.name"] = rows[0].queue
         if len(functions) == 1:
-            attributes[f"{_OWN}.function"] = rows[0].function
+            attributes[f"{_ATTRIBUTE_PREFIX}.function"] = rows[0].function
         if len(rows) == 1:
             attributes["messaging.message.id"] = rows[0].id
         else:
@@ -56,23 +56,23 @@ class OtelTracer:
         name = f"enqueue {rows[0].queue}" if len(queues) == 1 else "enqueue"
         with self._tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=attributes) as span:
             try:
-                yield _injected()
+                yield _make_carrier()
             except Exception as error:
-                span.set_attribute("error.type", _type_of(error))
+                span.set_attribute("error.type", _error_class_path(error))
                 raise  # the span records the exception when it ends
 
     @contextmanager
     def running(self, run: Run) -> Iterator[Callable[[Outcome], None]]:
         """Trace one run. The span is current while the function runs."""
         claim = run.claim
-        created = propagate.extract(tracing.carried(claim.metadata), context=Context())
+        created = propagate.extract(tracing.read_carrier(claim.metadata), context=Context())
         source = trace.get_current_span(created).get_span_context()
-        attributes: dict[str, AttributeValue] = _attributes("run", "process", run.alias) | {
+        attributes: dict[str, AttributeValue] = _base_attributes("run", "process", run.alias) | {
             "messaging.destination.name": claim.queue,
             "messaging.message.id": str(claim.id),
             "messaging.client.id": str(run.worker),
-            f"{_OWN}.function": claim.function,
-            f"{_OWN}.attempt": claim.attempt,
+            f"{_ATTRIBUTE_PREFIX}.function": claim.function,
+            f"{_ATTRIBUTE_PREFIX}.attempt": claim.attempt,
         }
         with self._tracer.start_as_current_span(
             f"run {claim.queue}",
@@ -84,23 +84,23 @@ class OtelTracer:
             yield lambda outcome: _set_outcome(span, run, outcome)
 
 
-def _attributes(operation: str, kind: str, backend: str) -> dict[str, AttributeValue]:
+def _base_attributes(operation: str, kind: str, backend: str) -> dict[str, AttributeValue]:
     return {
         "messaging.system": SYSTEM,
         "messaging.operation.name": operation,
         "messaging.operation.type": kind,
-        f"{_OWN}.backend": backend,
+        f"{_ATTRIBUTE_PREFIX}.backend": backend,
     }
 
 
-def _injected() -> Carrier:
+def _make_carrier() -> Carrier:
     carrier: dict[str, str] = {}
     propagate.inject(carrier)
     return carrier
 
 
 def _set_outcome(span: Span, run: Run, outcome: Outcome) -> None:
-    span.set_attribute(f"{_OWN}.outcome", outcome.verb)
+    span.set_attribute(f"{_ATTRIBUTE_PREFIX}.outcome", outcome.verb)
     if isinstance(outcome, Completed):
         return
     match outcome:
@@ -112,20 +112,20 @@ def _set_outcome(span: Span, run: Run, outcome: Outcome) -> None:
 
 def _set_error(span: Span, run: Run, class_path: str, fingerprint: str) -> None:
     span.set_attribute("error.type", class_path)
-    span.set_attribute(f"{_OWN}.error.fingerprint", fingerprint)
+    span.set_attribute(f"{_ATTRIBUTE_PREFIX}.error.fingerprint", fingerprint)
     span.set_status(Status(StatusCode.ERROR, class_path))
     if run.exception is not None:
-        _record(span, run.exception)
+        _record_exception(span, run.exception)
 
 
-def _record(span: Span, error: BaseException) -> None:
+def _record_exception(span: Span, error: BaseException) -> None:
     """Record a user's exception. Its `str()` may raise."""
     try:
         span.record_exception(error)
     except Exception:  # noqa: BLE001
-        span.add_event("exception", {"exception.type": _type_of(error)})
+        span.add_event("exception", {"exception.type": _error_class_path(error)})
 
 
-def _type_of(error: Any) -> str:
+def _error_class_path(error: Any) -> str:
     kind = type(error)
     return f"{kind.__module__}.{kind.__qualname__}"

@@ -14,12 +14,12 @@ from sentry_sdk.types import Event, Hint
 from django_dhara.conf import project
 
 #: Every SQL statement on our tables contains this prefix.
-_TABLES = "dhara_"
+_TABLE_PREFIX = "dhara_"
 
 
 def may_send_arguments(options: Mapping[str, Any]) -> bool:
     """Whether the project allows sending arguments; `options` are those of Sentry's client."""
-    if project.usable().sentry_arguments:
+    if project.read_with_fallbacks().sentry_arguments:
         return True
     categories = options.get("data_collection")
     refused = isinstance(categories, Mapping) and not categories.get("queues", True)
@@ -28,37 +28,37 @@ def may_send_arguments(options: Mapping[str, Any]) -> bool:
 
 def without_arguments(event: Event, hint: Hint) -> Event:
     """Remove local variables and query parameters from a task's event, because they may contain its arguments."""
-    for frame in _frames(event):
+    for frame in _iter_frames(event):
         frame.pop("vars", None)
     for crumb in _breadcrumbs(event):
-        _drop_values(crumb)
+        _drop_query_params(crumb)
     return event
 
 
 def without_payloads(event: Event) -> Event:
     """Remove the parameters of queries on our tables from any event, since an enqueue puts task arguments there."""
     for crumb in _breadcrumbs(event):
-        if _TABLES in str(crumb.get("message")):
-            _drop_values(crumb)
+        if _TABLE_PREFIX in str(crumb.get("message")):
+            _drop_query_params(crumb)
     return event
 
 
-def _frames(event: Any) -> Iterator[dict[str, Any]]:
+def _iter_frames(event: Any) -> Iterator[dict[str, Any]]:
     for part in ("exception", "threads"):
-        for value in _values(event, part):
+        for value in _get_event_items(event, part):
             yield from (value.get("stacktrace") or {}).get("frames") or []
 
 
 def _breadcrumbs(event: Any) -> list[dict[str, Any]]:
-    return _values(event, "breadcrumbs")
+    return _get_event_items(event, "breadcrumbs")
 
 
-def _values(event: Any, part: str) -> list[dict[str, Any]]:
+def _get_event_items(event: Any, part: str) -> list[dict[str, Any]]:
     """The items of a part of an event. The SDK stores them as a list, or as a dict with `values`."""
     found = event.get(part) or []
     return list((found.get("values") or []) if isinstance(found, Mapping) else found)
 
 
-def _drop_values(crumb: dict[str, Any]) -> None:
+def _drop_query_params(crumb: dict[str, Any]) -> None:
     if isinstance(data := crumb.get("data"), dict):
         data.pop("db.params", None)

@@ -25,17 +25,17 @@ _UID = "django_dhara.contrib.sentry"
 def install() -> None:
     """Start to send events. The project sets up Sentry's client, before or after this call."""
     signals.task_dead.connect(report_dead, dispatch_uid=_UID)
-    if project.usable().sentry_attempts:
+    if project.read_with_fallbacks().sentry_attempts:
         signals.attempt_failed.connect(report_failed, dispatch_uid=_UID)
-    if _process not in _installed:
-        _installed.append(_process)
-        add_global_event_processor(_process)
+    if _filter_event not in _installed_processors:
+        _installed_processors.append(_filter_event)
+        add_global_event_processor(_filter_event)
 
 
-_installed: list[Any] = []
+_installed_processors: list[Any] = []
 
 
-def _process(event: Event, hint: Hint) -> Event | None:
+def _filter_event(event: Event, hint: Hint) -> Event | None:
     """Filter every event of this process before it is sent. None drops the event."""
     if _is_dead_task_log_record(hint):
         return None
@@ -51,30 +51,30 @@ def _is_dead_task_log_record(hint: Hint) -> bool:
 
 def report_dead(sender: type, *, task_result: Any, **kwargs: Any) -> None:
     """Receiver of `task_dead`."""
-    _send(task_result, "error")
+    _send_event(task_result, "error")
 
 
 def report_failed(sender: type, *, task_result: Any, delay: float | None, **kwargs: Any) -> None:
     """Receiver of `attempt_failed`. The last attempt is skipped, because `report_dead` reports it."""
     if delay is not None:
-        _send(task_result, "warning")
+        _send_event(task_result, "warning")
 
 
-def _send(result: Any, level: str) -> None:
+def _send_event(result: Any, level: str) -> None:
     client = sentry_sdk.get_client()
     if not client.is_active():
         return
-    facts, function = signals.facts.get(), result.task.module_path
+    facts, function = signals.current_log_fields.get(), result.task.module_path
     last = result.errors[-1] if result.errors else None
     class_path = last.exception_class_path if last else "unknown"
     with sentry_sdk.new_scope() as scope:
         scope.set_level(level)  # type: ignore[arg-type]
         scope.set_transaction_name(function, source="task")
         scope.fingerprint = ["django_dhara", function, str(facts.get("fingerprint", class_path))]
-        for name, value in _tags(result, facts, class_path).items():
+        for name, value in _build_tags(result, facts, class_path).items():
             scope.set_tag(f"dhara.{name}", value)
         shows_arguments = arguments.may_send_arguments(client.options)
-        scope.set_context("dhara", _context(result, facts, shows_arguments=shows_arguments))
+        scope.set_context("dhara", _build_context(result, facts, shows_arguments=shows_arguments))
         if not shows_arguments:
             scope.add_event_processor(arguments.without_arguments)
         error = sys.exc_info()[1]
@@ -84,7 +84,7 @@ def _send(result: Any, level: str) -> None:
             scope.capture_message(f"{function}: {class_path}")
 
 
-def _tags(result: Any, facts: Any, class_path: str) -> dict[str, str]:
+def _build_tags(result: Any, facts: Any, class_path: str) -> dict[str, str]:
     return {
         "function": result.task.module_path,
         "queue": result.task.queue_name,
@@ -94,7 +94,7 @@ def _tags(result: Any, facts: Any, class_path: str) -> dict[str, str]:
     }
 
 
-def _context(result: Any, facts: Any, *, shows_arguments: bool) -> dict[str, Any]:
+def _build_context(result: Any, facts: Any, *, shows_arguments: bool) -> dict[str, Any]:
     context = {
         "task id": result.id,
         "attempt": result.attempts,

@@ -28,7 +28,7 @@ class Command(flags.Command):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--backend", "DHARA_BACKEND", "Examine only this alias in TASKS. Default: all.",
             default="", metavar="ALIAS",
@@ -49,10 +49,10 @@ class Command(flags.Command):
     def handle(self, *args: Any, **given: Any) -> None:
         if os.environ.get("NO_COLOR"):
             self.style = no_style()
-        backends = _backends(given["backend"], given["database"])
+        backends = _select_backends(given["backend"], given["database"])
         findings = doctor.examine(backends)
         if given["format"] == "json":
-            self.stdout.write(json.dumps(_document(backends, findings), indent=2, default=str))
+            self.stdout.write(json.dumps(_json_report(backends, findings), indent=2, default=str))
         else:
             self._print(backends, findings)
         if code := _exit_code(findings, given["fail_on"]):
@@ -85,17 +85,17 @@ class Command(flags.Command):
         return f"{styles[finding.severity](finding.severity.name)} {finding.id} in {where}"
 
 
-def _backends(alias: str, database: str) -> list[DharaBackend]:
+def _select_backends(alias: str, database: str) -> list[DharaBackend]:
     """The backends to examine.
 
     Raises:
         CommandError: no backend matches.
     """
     if alias:
-        found = [flags.backend(alias)]
+        found = [flags.get_backend(alias)]
     else:
         ours = [name for name in task_backends if isinstance(task_backends[name], DharaBackend)]
-        found = [flags.backend(name) for name in ours]
+        found = [flags.get_backend(name) for name in ours]
     found = [backend for backend in found if database in ("", backend.settings.database)]
     if not found:
         where = f" in DATABASES[{database!r}]" if database else ""
@@ -108,21 +108,21 @@ def _exit_code(findings: list[Finding], fail_on: str) -> int:
     return 0 if worst == Severity.INFO or (worst == Severity.WARNING and fail_on == "error") else int(worst)
 
 
-def _counts(findings: list[Finding]) -> dict[str, int]:
+def _count_by_severity(findings: list[Finding]) -> dict[str, int]:
     counts = Counter(finding.severity for finding in findings)
     return {severity.name.lower(): counts[severity] for severity in sorted(Severity, reverse=True)}
 
 
-def _document(backends: list[DharaBackend], findings: list[Finding]) -> dict[str, Any]:
+def _json_report(backends: list[DharaBackend], findings: list[Finding]) -> dict[str, Any]:
     return {
         "backends": {backend.alias: backend.settings.database for backend in backends},
-        "counts": _counts(findings),
+        "counts": _count_by_severity(findings),
         "findings": [finding.as_json() for finding in findings],
     }
 
 
 def _summary(backends: list[DharaBackend], findings: list[Finding]) -> str:
-    counts = _counts(findings)
+    counts = _count_by_severity(findings)
     words = [f"{counts[one]} {one}{'' if counts[one] == 1 or one == 'info' else 's'}" for one in counts]
     aliases = ", ".join(backend.alias for backend in backends)
     return f"Examined {aliases}: {', '.join(words)}." if findings else f"Examined {aliases}: all is well."

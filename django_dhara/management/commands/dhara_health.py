@@ -14,7 +14,7 @@ from django_dhara.database.session import Session
 from django_dhara.database.sql import Execute
 from django_dhara.management import flags
 from django_dhara.worker import health
-from django_dhara.worker.health import Finding, Wanted
+from django_dhara.worker.health import CheckResult, WorkerFilter
 
 
 class Command(flags.Command):
@@ -25,18 +25,18 @@ class Command(flags.Command):
     requires_system_checks = ()  # a probe must be fast; the deploy runs the checks
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--backend", "DHARA_BACKEND", "Check only this alias in TASKS. Default: all.",
             default="", metavar="ALIAS",
         )  # fmt: skip
         parser.add_argument(
-            "--worker", nargs="?", const="", type=flags.name, metavar="WHO",
+            "--worker", nargs="?", const="", type=flags.parse_name, metavar="WHO",
             help="Require a running worker: any, or the one with this name, id or HOST:PID.",
         )  # fmt: skip
-        parser.add_argument("--queue", type=flags.name, help="Require a running worker that serves this queue.")
+        parser.add_argument("--queue", type=flags.parse_name, help="Require a running worker that serves this queue.")
         parser.add_argument(
-            "--max-age", type=flags.span("seconds", 86_400), metavar="SECONDS",
+            "--max-age", type=flags.duration_parser("seconds", 86_400), metavar="SECONDS",
             help="The oldest heartbeat to accept. Default: the worker's lease, or 30 with --heartbeat-file.",
         )  # fmt: skip
         parser.add_argument(
@@ -44,7 +44,7 @@ class Command(flags.Command):
             help="Check only this file, which a worker with --heartbeat-file touches.",
         )  # fmt: skip
         parser.add_argument(
-            "--timeout", type=flags.span("seconds", 600), default=5.0, metavar="SECONDS",
+            "--timeout", type=flags.duration_parser("seconds", 600), default=5.0, metavar="SECONDS",
             help="Time limit to connect and for each statement. Default: 5.",
         )  # fmt: skip
         parser.add_argument("--format", choices=("text", "json"), default="text", help="Output format. Default: text.")
@@ -56,12 +56,18 @@ class Command(flags.Command):
         self.stdout.flush()
         sys.exit(0 if is_good else 1)
 
-    def _examine(self, given: dict[str, Any]) -> list[Finding]:
+    def _examine(self, given: dict[str, Any]) -> list[CheckResult]:
         if given["heartbeat_file"]:
-            return [_of_file(Path(given["heartbeat_file"]), 30.0 if given["max_age"] is None else given["max_age"])]
-        chosen: list[DharaBackend] = [flags.backend(given["backend"])] if given["backend"] else health.backends()
-        asks = given["worker"] is not None or given["queue"] or given["max_age"] is not None
-        wanted = Wanted(given["worker"] or "", given["queue"] or "", given["max_age"]) if asks else None
+            return [
+                _check_heartbeat_file(
+                    Path(given["heartbeat_file"]), 30.0 if given["max_age"] is None else given["max_age"]
+                )
+            ]
+        chosen: list[DharaBackend] = (
+            [flags.get_backend(given["backend"])] if given["backend"] else health.get_valid_backends()
+        )
+        needs_worker = given["worker"] is not None or given["queue"] or given["max_age"] is not None
+        wanted = WorkerFilter(given["worker"] or "", given["queue"] or "", given["max_age"]) if needs_worker else None
         sessions: list[Session] = []
 
         def connect(alias: str) -> Execute:
@@ -71,29 +77,29 @@ class Command(flags.Command):
             return session.execute
 
         try:
-            return health.examine(connect, chosen, wanted)
+            return health.run_health_checks(connect, chosen, wanted)
         finally:
             for session in sessions:
                 session.close()
 
 
-def _of_file(path: Path, max_age: float) -> Finding:
+def _check_heartbeat_file(path: Path, max_age: float) -> CheckResult:
     try:
         age = time.time() - path.stat().st_mtime
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        return Finding("heartbeat", False, f"there is no heartbeat file: {reason}: {flags.one_line(str(path))}")
+        return CheckResult("heartbeat", False, f"there is no heartbeat file: {reason}: {flags.to_one_line(str(path))}")
     is_good = age <= max_age
-    return Finding("heartbeat", is_good, f"the control loop last ran {max(age, 0):.0f} s ago (limit {max_age:g} s)")
+    return CheckResult("heartbeat", is_good, f"the control loop last ran {max(age, 0):.0f} s ago (limit {max_age:g} s)")
 
 
-def _as_text(findings: list[Finding]) -> str:
+def _as_text(findings: list[CheckResult]) -> str:
     bad = [finding.reason for finding in findings if not finding.is_good]
     if bad:
         return f"failed: {'; '.join(bad)}"
     return f"ok: {'; '.join(finding.reason for finding in findings)}"
 
 
-def _as_json(findings: list[Finding]) -> str:
+def _as_json(findings: list[CheckResult]) -> str:
     status = "ok" if all(finding.is_good for finding in findings) else "failed"
     return json.dumps({"status": status, "checks": [finding.as_dict() for finding in findings]})

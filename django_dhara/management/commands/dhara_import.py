@@ -8,8 +8,8 @@ from django.db import transaction
 from django_dhara.database import sql
 from django_dhara.management import flags
 from django_dhara.management.importers import SOURCES
-from django_dhara.management.importers.move import Move
-from django_dhara.management.importers.report import MOVED, Report, counted
+from django_dhara.management.importers.move import Importer
+from django_dhara.management.importers.report import MOVED, Report, format_count
 from django_dhara.management.importers.tables import Table
 from django_dhara.management.importers.undo import Undo
 from django_dhara.tasks import registry
@@ -23,7 +23,7 @@ class Command(flags.Command):
     help = "Move the waiting tasks and the schedules of another queue to Dhara. Without --apply it only shows them."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         parser.add_argument("source", type=flags.one_of(*SOURCES), help=f"One of {', '.join(SOURCES)}.")
         flags.add_backend(parser)
         parser.add_argument("--apply", action="store_true", help="Perform the move, in one transaction.")
@@ -44,21 +44,21 @@ class Command(flags.Command):
                 "A running beat takes no locks and records its runs late, so a slot could run twice. Stop it, then "
                 "add --beat-stopped. Celery's workers can keep running."
             )
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         database = backend.settings.database
         registry.discover_all()
         report = Report(self.stdout.write, names_all=given["verbosity"] > 1)
-        action = Undo(backend, report, apply) if undo else Move(backend, report, apply, given["owner"].upper())
+        action = Undo(backend, report, apply) if undo else Importer(backend, report, apply, given["owner"].upper())
         with transaction.atomic(using=database):
             sql.on(database)(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'", {})
-            for table in _tables(source, database):
+            for table in _existing_tables(source, database):
                 self.stdout.write(self.style.MIGRATE_HEADING(table.name))
                 action.table(table)
                 report.flush()
         self.stdout.write(f"\n{_summary(report, f'back to {source}' if undo else 'to Dhara', applied=apply)}")
 
 
-def _tables(source: str, database: str) -> list[Table]:
+def _existing_tables(source: str, database: str) -> list[Table]:
     tables = [table for table in SOURCES[source] if table.exists(database)]
     if not tables:
         raise CommandError(
@@ -69,8 +69,8 @@ def _tables(source: str, database: str) -> list[Table]:
 
 
 def _summary(report: Report, whither: str, *, applied: bool) -> str:
-    moved = " and ".join(counted(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
-    rest = f"; {counted(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
+    moved = " and ".join(format_count(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
+    rest = f"; {format_count(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
     if not moved:
         return f"Nothing to move{rest}."
     return f"Moved {moved} {whither}{rest}." if applied else f"With --apply this moves {moved} {whither}{rest}."

@@ -10,8 +10,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import exceptions
 
 from django_dhara.management import flags
-from django_dhara.management.migrate_lock import Lock, direct, hold_lock
-from django_dhara.management.migration_history import History, Name, unapplied
+from django_dhara.management.migrate_lock import Lock, connect_directly, hold_lock
+from django_dhara.management.migration_history import History, MigrationName, unapplied_migrations
 
 #: Django's exceptions for inconsistent migration files. Each message is one sentence.
 _MIGRATION_ERRORS = (
@@ -34,14 +34,14 @@ class Command(flags.Command):
     tells_outages = False
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         parser.add_argument("app_label", nargs="?", help="Migrate only this app and what it depends on.")
         parser.add_argument(
             "migration_name", nargs="?", help="Migrate to this migration, forwards or backwards; `zero` unapplies all."
         )
         flags.add(
             parser, "--database", "DHARA_MIGRATE_DATABASE", "Alias in DATABASES.",
-            read=_alias, default="default", metavar="ALIAS",
+            read=_parse_database_alias, default="default", metavar="ALIAS",
         )  # fmt: skip
         flags.add(
             parser, "--dsn", "DHARA_MIGRATE_DSN",
@@ -50,14 +50,14 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add(
             parser, "--wait", "DHARA_MIGRATE_WAIT", "How long to wait for another process. Default: 300.",
-            read=flags.span("seconds", 86_400), default=300.0, metavar="SECONDS",
+            read=flags.duration_parser("seconds", 86_400), default=300.0, metavar="SECONDS",
         )  # fmt: skip
         flags.add_switch(
             parser, "--check", "DHARA_MIGRATE_CHECK",
             "Change nothing. Exit code: 0 if all migrations are applied and none was renamed, deleted or changed.",
         )  # fmt: skip
         parser.add_argument(
-            "--accept", action="append", type=_migration, default=[], metavar="APP.NAME",
+            "--accept", action="append", type=_parse_migration_name, default=[], metavar="APP.NAME",
             help="Accept that this migration was changed or deleted. Can be repeated.",
         )  # fmt: skip
         flags.add_switch(
@@ -68,10 +68,10 @@ class Command(flags.Command):
         _add_django_options(parser)
 
     def handle(self, *args: Any, **given: Any) -> None:
-        connection = _connection(given["database"])
-        _check_combination(given)
+        connection = _get_connection(given["database"])
+        _check_option_conflicts(given)
         try:
-            with direct(connection, given["dsn"]):
+            with connect_directly(connection, given["dsn"]):
                 self._act(connection, given)
         except _MIGRATION_ERRORS as error:
             raise CommandError(" ".join(str(error).split())) from error
@@ -81,7 +81,7 @@ class Command(flags.Command):
             self._check(connection, given)
         elif given["plan"]:
             history = History(connection)
-            _raise_for(history.troubles(self._tolerated(connection, history, given)), _ADVICE)
+            _raise_if_problems(history.troubles(self._allowed_differences(connection, history, given)), _ADVICE)
             _migrate(given)
         else:
             with hold_lock(connection, given["wait"], self._print) as lock:
@@ -89,16 +89,16 @@ class Command(flags.Command):
 
     def _check(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:
         history = History(connection)
-        troubles = history.troubles(self._tolerated(connection, history, given))
+        problems = history.troubles(self._allowed_differences(connection, history, given))
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
-        news = [] if history.missing else unapplied(connection, given["app_label"])
-        _raise_for([f"{name} is not applied" for name in news] + troubles)
+        pending = [] if history.missing else unapplied_migrations(connection, given["app_label"])
+        _raise_if_problems([f"{name} is not applied" for name in pending] + problems)
         self.stdout.write("All migrations are applied and unchanged.")
 
     def _run(self, connection: BaseDatabaseWrapper, lock: Lock, given: dict[str, Any]) -> None:
         history = History(connection)
         self._check_accepted(history, given["accept"])
-        _raise_for(history.troubles(self._tolerated(connection, history, given)), _ADVICE)
+        _raise_if_problems(history.troubles(self._allowed_differences(connection, history, given)), _ADVICE)
         history.keep(given["accept"])
         try:
             _migrate(given, lock)
@@ -115,15 +115,17 @@ class Command(flags.Command):
         if not history.has_table:
             self.stderr.write(_NO_TABLE.format(alias=connection.alias))
 
-    def _tolerated(self, connection: BaseDatabaseWrapper, history: History, given: dict[str, Any]) -> list[Name]:
+    def _allowed_differences(
+        self, connection: BaseDatabaseWrapper, history: History, given: dict[str, Any]
+    ) -> list[MigrationName]:
         """Migrations that may differ: those that the user accepts, and those that newer code has applied."""
         newer = history.newer if given["allow_newer"] else []
-        if newer and not unapplied(connection):
+        if newer and not unapplied_migrations(connection):
             self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer))}.")
             return [*given["accept"], *newer]
         return list(given["accept"])
 
-    def _check_accepted(self, history: History, accepted: list[Name]) -> None:
+    def _check_accepted(self, history: History, accepted: list[MigrationName]) -> None:
         for name in accepted:
             if name not in history.applied:
                 raise CommandError(f"--accept {name}: no such migration is applied.")
@@ -153,17 +155,17 @@ def _migrate(given: dict[str, Any], lock: Lock | None = None) -> None:
     found = get_commands()["migrate"]
     migrate = found if isinstance(found, BaseCommand) else load_command_class(found, "migrate")
     if lock is not None:
-        _guard(migrate, lock)
-    handed_on = (
+        _install_lock_check(migrate, lock)
+    forwarded = (
         "database", "plan", "fake", "fake_initial", "run_syncdb", "interactive", "verbosity", "no_color", "force_color",
     )  # fmt: skip
     labels = [given[name] for name in ("app_label", "migration_name") if given[name]]
     # Callers in Python may pass streams; the command line does not.
-    options = {name: given[name] for name in handed_on} | {name: given.get(name) for name in ("stdout", "stderr")}
+    options = {name: given[name] for name in forwarded} | {name: given.get(name) for name in ("stdout", "stderr")}
     call_command(migrate, *labels, skip_checks=False, **options)
 
 
-def _guard(migrate: Any, lock: Lock) -> None:
+def _install_lock_check(migrate: Any, lock: Lock) -> None:
     """Make the command check the lock before each migration."""
     progress: Any = getattr(migrate, "migration_progress_callback", None)
 
@@ -176,7 +178,7 @@ def _guard(migrate: Any, lock: Lock) -> None:
         migrate.migration_progress_callback = guarded
 
 
-def _connection(alias: str) -> BaseDatabaseWrapper:
+def _get_connection(alias: str) -> BaseDatabaseWrapper:
     connection = connections[alias]
     if connection.vendor != "postgresql":
         raise CommandError(f"DATABASES[{alias!r}] is not PostgreSQL: use `migrate --database {alias}`.")
@@ -185,7 +187,7 @@ def _connection(alias: str) -> BaseDatabaseWrapper:
     return connection
 
 
-def _check_combination(given: dict[str, Any]) -> None:
+def _check_option_conflicts(given: dict[str, Any]) -> None:
     if given["check"]:
         # --check may come from the environment, for a probe. Fail rather than silently ignore the user's other options.
         others = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if given[name]]
@@ -200,20 +202,20 @@ _NO_TABLE = (
 _ADVICE = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
 
 
-def _raise_for(troubles: list[str], advice: str = "") -> None:
+def _raise_if_problems(troubles: list[str], advice: str = "") -> None:
     if troubles:
         raise CommandError(f"{'; '.join(troubles)}.{advice}")
 
 
-def _alias(raw: str) -> str:
+def _parse_database_alias(raw: str) -> str:
     if raw not in connections:
         known = ", ".join(map(repr, connections))
         raise argparse.ArgumentTypeError(f"{raw!r} is not in DATABASES, which has {known}")
     return raw
 
 
-def _migration(raw: str) -> Name:
+def _parse_migration_name(raw: str) -> MigrationName:
     app, dot, name = raw.partition(".")
     if not (app and dot and name):
         raise argparse.ArgumentTypeError(f"must be APP.NAME, such as shop.0001_initial, not {raw!r}")
-    return Name(app, name)
+    return MigrationName(app, name)

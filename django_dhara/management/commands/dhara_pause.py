@@ -12,9 +12,9 @@ from django.utils import timezone
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
 from django_dhara.errors import UnknownFunction
-from django_dhara.humanize import visible
+from django_dhara.humanize import escape_invisible
 from django_dhara.limits import overrides
-from django_dhara.limits.keys import value_of
+from django_dhara.limits.keys import format_key_value
 from django_dhara.limits.overrides import Subject
 from django_dhara.management import flags
 from django_dhara.models import Override
@@ -44,24 +44,26 @@ class Command(flags.Command):
             "--reason", metavar="TEXT", help="Shown with each waiting task. Cannot be used with queues."
         )
         about = "When the pause ends automatically, such as 30m, 2h or 2030-01-31T08:00. Cannot be used with queues."
-        parser.add_argument("--until", type=_end, metavar="END", help=about)
+        parser.add_argument("--until", type=_parse_end, metavar="END", help=about)
 
     def add_subjects(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
-        parser.add_argument("queues", nargs="*", default=[], type=flags.name, metavar="QUEUE", help="Name of a queue.")
-        parser.add_argument("--function", type=flags.name, metavar="PATH", help="Dotted path of a function.")
+        flags.use_one_line_errors(parser)
+        parser.add_argument(
+            "queues", nargs="*", default=[], type=flags.parse_name, metavar="QUEUE", help="Name of a queue."
+        )
+        parser.add_argument("--function", type=flags.parse_name, metavar="PATH", help="Dotted path of a function.")
         parser.add_argument("--limit", metavar="NAME", help="Name of a limit or a rate.")
         parser.add_argument("--key", metavar="VALUE", help="Only this key of --limit.")
         flags.add_backend(parser)
 
     def handle(self, *args: Any, **given: Any) -> None:
         _check_options(given)
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         try:
             if given["queues"]:
                 self._change_queues(backend, given["queues"])
             else:
-                self._change_subject(*_subject(backend, given), given)
+                self._change_subject(*_resolve_subject(backend, given), given)
         except ValueError as error:
             raise CommandError(str(error)) from None
 
@@ -72,10 +74,10 @@ class Command(flags.Command):
         return "is already paused. Its reason and end time were updated."
 
     def _change_subject(self, name: str, subject: Subject, given: dict[str, Any]) -> None:
-        self.stdout.write(f"{visible(name)} {self.override(subject, given)}")
+        self.stdout.write(f"{escape_invisible(name)} {self.override(subject, given)}")
         if subject.is_function and (task := registry.known(subject.name)) and task.backend != subject.backend:
-            told = f"Warning: this applies to backend {subject.backend}. Did you mean --backend {task.backend}?"
-            self.stderr.write(told, self.style.WARNING)
+            warning = f"Warning: this applies to backend {subject.backend}. Did you mean --backend {task.backend}?"
+            self.stderr.write(warning, self.style.WARNING)
 
     def _change_queues(self, backend: DharaBackend, queues: list[str]) -> None:
         with transaction.atomic(using=backend.settings.database):  # if one name is wrong, none is paused
@@ -86,12 +88,12 @@ class Command(flags.Command):
                 self.stderr.write(self.style.WARNING(self.unknown.format(queue)), self.style.WARNING)
 
 
-def _end(raw: str) -> datetime | timedelta:
+def _parse_end(raw: str) -> datetime | timedelta:
     try:
-        return times.end(raw, timezone.now())
+        return times.parse_pause_end(raw, timezone.now())
     except ValueError:
-        told = f"must be a duration such as 2h, or a time in the next hundred years, not {raw!r}"
-        raise argparse.ArgumentTypeError(told) from None
+        error_text = f"must be a duration such as 2h, or a time in the next hundred years, not {raw!r}"
+        raise argparse.ArgumentTypeError(error_text) from None
 
 
 def _check_options(given: dict[str, Any]) -> None:
@@ -104,10 +106,10 @@ def _check_options(given: dict[str, Any]) -> None:
         raise CommandError("--reason and --until cannot be used when pausing a queue: leave them out.", returncode=2)
 
 
-def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
+def _resolve_subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
     """Return what the options refer to, as a label for messages and as a `Subject` for `overrides`."""
     database, path, name, key = backend.settings.database, given["function"], given["limit"], given["key"]
-    known = limits.known(sql.on(database), backend.alias)
+    known = limits.declared_limits(sql.on(database), backend.alias)
     if path is not None:
         if not any(path in each.functions for each in known.values()):
             _check_function(backend, path)
@@ -120,7 +122,7 @@ def _subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject
         return f"Limit {name}", Subject(database, backend.alias, name)
     if not known[name].rule.per:
         raise CommandError(f"--key {key}: the limit {name} has no per=..., so it has no keys. Leave --key out.")
-    return f"Key {value_of(key)} of limit {name}", Subject(database, backend.alias, name, value_of(key))
+    return f"Key {format_key_value(key)} of limit {name}", Subject(database, backend.alias, name, format_key_value(key))
 
 
 def _check_function(backend: DharaBackend, path: str) -> None:

@@ -23,31 +23,31 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         for what in _RETENTION:
             whose = "tasks with an idempotency key, at least" if what == "keyed" else f"{what.upper()} tasks"
             flags.add(
                 parser, f"--{what}-days", f"DHARA_{what.upper()}_DAYS",
                 f"Keep {whose} for this many days. Default: RETAIN_{what.upper()}_SECONDS.",
-                read=flags.span("days", 36_500), metavar="DAYS",
+                read=flags.duration_parser("days", 36_500), metavar="DAYS",
             )  # fmt: skip
         flags.add_switch(parser, "--dry-run", "DHARA_DRY_RUN", "Count the tasks without deleting anything.")
 
     def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         options = _with_retention(backend.settings, given)
         execute = sql.on(options.database)
         if given["dry_run"]:
-            for state, seconds in maintenance.retention(options):
+            for state, seconds in maintenance.get_retention_periods(options):
                 self.stdout.write(
-                    f"{state}: {_count(execute, options, backend.alias, state, seconds)} would be deleted"
+                    f"{state}: {_count_expired(execute, options, backend.alias, state, seconds)} would be deleted"
                 )
             return
-        for state, count in _delete(execute, options, backend.alias).items():
+        for state, count in _delete_expired(execute, options, backend.alias).items():
             self.stdout.write(f"{state}: {count} deleted")
-        for tidy in maintenance.record_jobs(options):
-            while tidy(execute):
+        for prune_job in maintenance.get_record_pruning_jobs(options):
+            while prune_job(execute):
                 pass
 
 
@@ -57,18 +57,18 @@ def _with_retention(options: Options, given: dict[str, Any]) -> Options:
     return dataclasses.replace(options, **seconds)
 
 
-def _count(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
+def _count_expired(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
     keyed = options.retain_keyed_seconds
     return lifecycle.count_expired(
         execute, options.database, backend, state, older_than=seconds, keyed_older_than=keyed
     )
 
 
-def _delete(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
+def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
     """Prune all states until nothing more is deleted. Deleting a task can make a task that it needed deletable."""
     jobs = {
-        state: maintenance.TaskPruning(options.database, backend, options, state, seconds)
-        for state, seconds in maintenance.retention(options)
+        state: maintenance.TaskPruningJob(options.database, backend, options, state, seconds)
+        for state, seconds in maintenance.get_retention_periods(options)
     }
     before = None
     while (done := sum(job.deleted + job.discarded for job in jobs.values())) != before:

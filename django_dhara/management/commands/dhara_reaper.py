@@ -9,10 +9,10 @@ from django.core.management.base import CommandParser
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
-from django_dhara.lifecycle import Rescued
+from django_dhara.lifecycle import RescuedTask
 from django_dhara.management import flags
 from django_dhara.run import announcements
-from django_dhara.worker.maintenance import Reaper, serve
+from django_dhara.worker.maintenance import Reaper, run_services
 
 
 class Command(flags.Command):
@@ -22,14 +22,14 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         flags.add_switch(
             parser, "--once", "DHARA_ONCE", "Rescue once and exit. After an outage this waits for one lease period."
         )
 
     def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         reaper = Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))
         if given["once"]:
             execute = sql.on(backend.settings.database)
@@ -39,13 +39,13 @@ class Command(flags.Command):
                 reaper.tick(execute)
             self.stdout.write(f"{self._rescued} rescued")
             return
-        sys.exit(serve([reaper], backend.settings, "dhara reaper"))
+        sys.exit(run_services([reaper], backend.settings, "dhara reaper"))
 
     _rescued = 0
 
-    def _report(self, backend: DharaBackend, rescued: list[Rescued]) -> None:
+    def _report(self, backend: DharaBackend, rescued: list[RescuedTask]) -> None:
         self._rescued += len(rescued)
         for task in rescued:
             self.stdout.write(f"Rescued {task.id} {task.function}: {task.state}")
-        for announce in announcements.of_rescued(type(backend), backend.settings.database, rescued):
+        for announce in announcements.rescued_task_signals(type(backend), backend.settings.database, rescued):
             announce()

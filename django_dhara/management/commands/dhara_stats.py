@@ -18,7 +18,7 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         overview_command.add_range(parser, default="1h")
         flags.add(
@@ -27,11 +27,13 @@ class Command(flags.Command):
         )  # fmt: skip
 
     def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         overview = stats.overview(backend.settings.database, backend.alias, given["range"])
         if given["format"] == "json":
             self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
             return
         width, _ = shutil.get_terminal_size((100, 24))
-        for line in overview_text.lines(overview, overview_command.title(backend.alias, overview), width=width):
+        for line in overview_text.format_overview(
+            overview, overview_command.format_title(backend.alias, overview), width=width
+        ):
             self.stdout.write(line.text)

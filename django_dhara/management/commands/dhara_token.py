@@ -20,36 +20,36 @@ class Command(flags.Command):
     help = "Create, list and revoke bearer tokens for the HTTP API. A new token is shown only once; its hash is stored."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         verbs = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
         create = verbs.add_parser("create", help="Create a token and print it.")
-        flags.one_line_errors(create)
-        create.add_argument("name", type=flags.name, help="Its owner or purpose.")
+        flags.use_one_line_errors(create)
+        create.add_argument("name", type=flags.parse_name, help="Its owner or purpose.")
         create.add_argument(
             "--scopes",
-            type=_scopes,
+            type=_parse_scopes,
             default=("read",),
             metavar="NAMES",
             help="Comma-separated: read, enqueue, operate. Default: read.",
         )
         create.add_argument(
             "--queues",
-            type=flags.names,
+            type=flags.parse_names,
             default=(),
             metavar="NAMES",
             help="Comma-separated queues to which it is limited. Default: all.",
         )
         create.add_argument(
             "--days",
-            type=_days,
+            type=_parse_days,
             metavar="DAYS",
             help="How long it is valid. Default: forever.",
         )
         listing = verbs.add_parser("list", help="List all tokens, without their secrets.")
-        flags.one_line_errors(listing)
+        flags.use_one_line_errors(listing)
         revoke = verbs.add_parser("revoke", help="Revoke a token immediately.")
-        flags.one_line_errors(revoke)
-        revoke.add_argument("id", type=flags.count, help="Its id, from `list`.")
+        flags.use_one_line_errors(revoke)
+        revoke.add_argument("id", type=flags.parse_count, help="Its id, from `list`.")
 
     def handle(self, *args: Any, verb: str, **given: Any) -> None:
         {"create": self._create, "list": self._list, "revoke": self._revoke}[verb](given)
@@ -71,7 +71,7 @@ class Command(flags.Command):
         for row in rows:
             queues = ",".join(row.queues) or "all queues"
             used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"
-            words = [str(row.pk), f"{row.hint}...", _standing(row), ",".join(row.scopes), queues, f"used {used}"]
+            words = [str(row.pk), f"{row.hint}...", _token_status(row), ",".join(row.scopes), queues, f"used {used}"]
             self.stdout.write("  ".join([*words, plain(row.name)]))
 
     def _revoke(self, given: dict[str, Any]) -> None:
@@ -80,21 +80,21 @@ class Command(flags.Command):
         self.stdout.write(f"Token {given['id']} is revoked.")
 
 
-def _standing(row: Any) -> str:
+def _token_status(row: Any) -> str:
     if row.revoked_at:
         return "revoked"
     return "expired" if row.expires_at and row.expires_at <= row.now else "valid"
 
 
-def _days(raw: str) -> float:
-    days = flags.span("days", 36_500)(raw)
+def _parse_days(raw: str) -> float:
+    days = flags.duration_parser("days", 36_500)(raw)
     if not days:
         raise argparse.ArgumentTypeError("must be more than 0 days")
     return days
 
 
-def _scopes(raw: str) -> tuple[str, ...]:
-    found = flags.names(raw)
+def _parse_scopes(raw: str) -> tuple[str, ...]:
+    found = flags.parse_names(raw)
     if not set(found) <= set(tokens.SCOPES):
         raise argparse.ArgumentTypeError(f"must be one or more of {', '.join(tokens.SCOPES)}, not {raw!r}")
     return found

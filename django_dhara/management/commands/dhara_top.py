@@ -15,19 +15,19 @@ from django_dhara.management.terminal import Terminal
 from django_dhara.stats import Overview
 
 #: The time between two updates.
-PAUSE_SECONDS = 2.0
+REFRESH_SECONDS = 2.0
 
 
 class Command(flags.Command):
     help = "Watch the queue in a terminal. It updates every 2 seconds. q or Ctrl-C quits, r changes the period."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add_backend(parser)
         overview_command.add_range(parser, default="5m")
 
     def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.backend(given["backend"])
+        backend = flags.get_backend(given["backend"])
         if not (sys.stdin.isatty() and sys.stdout.isatty()):
             raise CommandError("dhara_top needs a terminal. Use dhara_stats instead.", returncode=2)
         view = _View(backend.alias, backend.settings.database, given["range"])
@@ -50,7 +50,7 @@ class _View:
         while True:
             if monotonic() >= due_at:
                 self._update()
-                due_at = monotonic() + PAUSE_SECONDS
+                due_at = monotonic() + REFRESH_SECONDS
             terminal.draw(self._lines(*terminal.size()))
             match terminal.key(max(due_at - monotonic(), 0)):
                 case "q" | "Q" | "\x04":
@@ -62,7 +62,7 @@ class _View:
 
     def _update(self) -> None:
         try:
-            with database_errors.in_one_line():
+            with database_errors.as_command_errors():
                 self._overview = stats.overview(self._database, self._backend, self._range)
             self._trouble = ""
         except CommandError as error:
@@ -70,16 +70,18 @@ class _View:
             connections[self._database].close()
 
     def _lines(self, width: int, height: int) -> list[Line]:
-        trouble = [Line(overview_text.fit(self._trouble, width), "harm")] if self._trouble else []
+        error_lines = [Line(overview_text.truncate(self._trouble, width), "harm")] if self._trouble else []
         if self._overview is None:
-            return trouble
-        title = overview_text.fit(
-            f"{overview_command.title(self._backend, self._overview)}  {overview_command.KEYS}", width
+            return error_lines
+        title = overview_text.truncate(
+            f"{overview_command.format_title(self._backend, self._overview)}  {overview_command.KEY_HELP}", width
         )
-        first, *rest = overview_text.lines(self._overview, title, width=width, height=height - len(trouble))
-        kind = "old" if trouble else ""
+        first, *rest = overview_text.format_overview(
+            self._overview, title, width=width, height=height - len(error_lines)
+        )
+        kind = "old" if error_lines else ""
         return [
             Line(first.text.ljust(width), "title"),
-            *trouble,
+            *error_lines,
             *(Line(line.text, kind or line.kind) for line in rest),
         ]

@@ -16,7 +16,7 @@ from django.db import connections
 
 from django_dhara.conf import Options
 from django_dhara.formatters import FORMATTERS
-from django_dhara.lifecycle import Wanted
+from django_dhara.lifecycle import QueueSelection
 from django_dhara.management import console, flags
 from django_dhara.management.reload import Reloader
 from django_dhara.tasks import registry
@@ -36,14 +36,14 @@ class Command(flags.Command):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        flags.one_line_errors(parser)
+        flags.use_one_line_errors(parser)
         flags.add(
             parser, "--queues", "DHARA_QUEUES", "Serve only these queues, comma-separated. Default: all.",
-            read=flags.names, default=(), metavar="NAMES",
+            read=flags.parse_names, default=(), metavar="NAMES",
         )  # fmt: skip
         flags.add(
             parser, "--exclude-queues", "DHARA_EXCLUDE_QUEUES", "Serve all queues except these, comma-separated.",
-            read=flags.names, default=(), metavar="NAMES",
+            read=flags.parse_names, default=(), metavar="NAMES",
         )  # fmt: skip
         flags.add_backend(parser)
         flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for plain functions.")
@@ -63,10 +63,10 @@ class Command(flags.Command):
         )
         flags.add_switch(parser, "--burst", "DHARA_BURST", "Stop when no task is ready.")
         flags.add(
-            parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.count, metavar="N"
+            parser, "--max-tasks", "DHARA_MAX_TASKS", "Stop after this many tasks.", read=flags.parse_count, metavar="N"
         )  # fmt: skip
         flags.add(
-            parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.name, default=""
+            parser, "--name", "DHARA_NAME", "Name to display. Default: host and pid.", read=flags.parse_name, default=""
         )
         flags.add(
             parser, "--heartbeat-file", "DHARA_HEARTBEAT_FILE", "Touch this file while the control loop is running.",
@@ -74,14 +74,14 @@ class Command(flags.Command):
         )  # fmt: skip
         flags.add(
             parser, "--metrics-port", "DHARA_METRICS_PORT", "Serve /metrics and /livez on this port; 0: any free port.",
-            read=flags.port, default=None, metavar="PORT",
+            read=flags.parse_port, default=None, metavar="PORT",
         )  # fmt: skip
         flags.add(
             parser, "--metrics-host", "DHARA_METRICS_HOST", "Address for --metrics-port. Default: 127.0.0.1.",
-            read=flags.name, default="127.0.0.1", metavar="ADDRESS",
+            read=flags.parse_name, default="127.0.0.1", metavar="ADDRESS",
         )  # fmt: skip
         flags.add(
-            parser, "--log-format", console.VARIABLE, "Format of log records in the terminal: text or json.",
+            parser, "--log-format", console.LOG_FORMAT_ENV_VAR, "Format of log records in the terminal: text or json.",
             read=flags.one_of(*FORMATTERS), default=None, metavar="FORMAT",
         )  # fmt: skip
         self._add_switches(parser)
@@ -97,7 +97,7 @@ class Command(flags.Command):
         )  # fmt: skip
 
     def execute(self, *args: Any, **given: Any) -> str | None:
-        console.log_here(given.get("log_format"))
+        console.setup_logging(given.get("log_format"))
         return super().execute(*args, **given)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
@@ -110,7 +110,7 @@ class Command(flags.Command):
             log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(message.msg), hint=str(message.hint or ""))
 
     def handle(self, *args: Any, **given: Any) -> None:
-        worker = self._worker(given)
+        worker = self._build_worker(given)
         if self._called_from_command_line:  # type: ignore[attr-defined]
             # The handlers stay until the process ends. Otherwise an early signal would be missed, and a late one would
             # kill the process with another exit code.
@@ -119,8 +119,8 @@ class Command(flags.Command):
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
-        reloader = Reloader(worker.stop) if _reloads(given) else None
-        self._report(log_lines.WORKER_STARTED, introduction=_description(worker), worker=worker.presence.name)
+        reloader = Reloader(worker.stop) if _should_reload(given) else None
+        self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.presence.name)
         if given["metrics_port"] is not None:
             self._serve_metrics(worker, given["metrics_host"], given["metrics_port"])
         code = self._run(worker)
@@ -133,7 +133,7 @@ class Command(flags.Command):
 
     def _report(self, event: Event, **fields: Any) -> None:
         """Print an event, and also log it unless the log goes to the same terminal."""
-        if console.is_json() or not console.is_here():
+        if console.is_json() or not console.has_own_handler():
             event.tell(**fields)
         if not console.is_json():
             self.stdout.write(self.style.SUCCESS(event.text % fields))
@@ -161,20 +161,20 @@ class Command(flags.Command):
             log_lines.WORKER_DIED.log(worker=worker.presence.name, exc_info=True)
             return 1
 
-    def _worker(self, given: dict[str, Any]) -> Worker:
-        backend = flags.backend(given["backend"])
+    def _build_worker(self, given: dict[str, Any]) -> Worker:
+        backend = flags.get_backend(given["backend"])
         named = {name: given[name] for name in _OPTIONS if given[name] is not None}
         options: Options = dataclasses.replace(backend.settings, **named)
         if connections[options.database].in_atomic_block:
             raise CommandError(_IN_TRANSACTION)
-        wanted = _wanted(backend.alias, set(backend.queues), given)
+        wanted = _select_queues(backend.alias, set(backend.queues), given)
         try:
             worker = Worker(
                 backend, options, wanted, name=given["name"], burst=given["burst"], max_tasks=given["max_tasks"]
             )
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
-        worker.pulse = self._heartbeat_file(given["heartbeat_file"])
+        worker.pulse = self._open_heartbeat_file(given["heartbeat_file"])
         if given["reap"]:
             worker.services.append(Reaper(options.database, backend.alias, options, worker.rescued))
         if given["prune"]:
@@ -183,13 +183,13 @@ class Command(flags.Command):
             worker.services.append(Scheduler(backend, options, worker.run_aside))
         return worker
 
-    def _heartbeat_file(self, path: str) -> HeartbeatFile:
-        pulse = HeartbeatFile(path)
+    def _open_heartbeat_file(self, path: str) -> HeartbeatFile:
+        heartbeat_file = HeartbeatFile(path)
         try:
-            pulse.begin()
+            heartbeat_file.begin()
         except (OSError, ValueError) as error:
             raise CommandError(f"--heartbeat-file {path}: {error}") from None
-        return pulse
+        return heartbeat_file
 
 
 _IN_TRANSACTION = (
@@ -201,7 +201,7 @@ _OPTIONS = (
 )  # fmt: skip
 
 
-def _wanted(alias: str, known: set[str], given: dict[str, Any]) -> Wanted:
+def _select_queues(alias: str, known: set[str], given: dict[str, Any]) -> QueueSelection:
     queues, exclude = given["queues"], given["exclude_queues"]
     if queues and exclude:
         raise CommandError("--queues and --exclude-queues cannot be combined.")
@@ -211,7 +211,7 @@ def _wanted(alias: str, known: set[str], given: dict[str, Any]) -> Wanted:
             f"no queue {', '.join(map(repr, unknown))} in QUEUES of TASKS[{alias!r}], which has: "
             f"{', '.join(sorted(known))}."
         )
-    return Wanted(alias, tuple(queues), tuple(exclude))
+    return QueueSelection(alias, tuple(queues), tuple(exclude))
 
 
 def _end_process(code: int) -> NoReturn:
@@ -226,11 +226,11 @@ def _end_process(code: int) -> NoReturn:
     os._exit(code)
 
 
-def _reloads(given: dict[str, Any]) -> bool:
+def _should_reload(given: dict[str, Any]) -> bool:
     return bool(settings.DEBUG and not given["burst"]) if given["reload"] is None else bool(given["reload"])
 
 
-def _description(worker: Worker) -> str:
+def _describe_worker(worker: Worker) -> str:
     wanted, options = worker.wanted, worker.options
     if wanted.queues:
         queues = "queues " + ", ".join(wanted.queues)

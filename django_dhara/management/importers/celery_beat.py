@@ -16,39 +16,41 @@ from django.utils import timezone
 from django_dhara.contrib.celery import _arguments, _options, _sending, _state, _values
 from django_dhara.contrib.celery.schedules import crontab, recurrence_of, running_entries
 from django_dhara.database import sql
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Needless, Repeat, Stays, Translation, find
+from django_dhara.management.importers.translation import Needless, ScheduleSpec, Stays, Translation, find_task
 from django_dhara.schedules.options import Recurrence
 
 _IN_CODE = "Workers run this entry of beat_schedule automatically."
 _OPTIONS = ("queue", "priority", "exchange", "routing_key", "expire_seconds")
 #: The options that a task of `contrib.celery` keeps. Any other task keeps only its queue.
-_KEPT = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
+_SUPPORTED_OPTIONS = {"queue", "priority", "headers", "expires", "expire_seconds", "time_limit", "soft_time_limit"}
 
 
-def _row(row: Any) -> Translation:
-    _correct_times(row)
+def _translate_row(row: Any) -> Translation:
+    _fix_naive_times(row)
     _check_is_needed(row)
-    options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _loaded(row.headers or "{}")}
+    options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _decode_json(row.headers or "{}")}
     if row.one_off:
         options["expire_seconds"] = None  # it would count from the enqueue, which happens now
-    found = _call(row.task, _loaded(row.args or "[]"), _loaded(row.kwargs or "{}"), options)
+    found = _translate_call(row.task, _decode_json(row.args or "[]"), _decode_json(row.kwargs or "{}"), options)
     if row.clocked_time:
-        return _once(row, found, utc(max(row.clocked_time, row.start_time or row.clocked_time)))
-    when, first = _times(row, found.notes)
-    if first is None or (row.expires and utc(row.expires) <= first):
+        return _as_one_off_task(row, found, to_utc(max(row.clocked_time, row.start_time or row.clocked_time)))
+    when, first = _recurrence_and_first_slot(row, found.notes)
+    if first is None or (row.expires and to_utc(row.expires) <= first):
         raise Needless("It expires before its next run.")
     if row.one_off:
-        return _once(row, found, first)
-    return replace(found, repeat=Repeat(row.name, replace(when, end=row.expires), first, is_paused=not row.enabled))
+        return _as_one_off_task(row, found, first)
+    return replace(
+        found, repeat=ScheduleSpec(row.name, replace(when, end=row.expires), first, is_paused=not row.enabled)
+    )
 
 
 def _is_tz_aware() -> bool:
     return bool(getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True))
 
 
-def _correct_times(row: Any) -> None:
+def _fix_naive_times(row: Any) -> None:
     """Correct the row's naive times, which beat meant as UTC but Django stored as times in TIME_ZONE."""
     names = [] if _is_tz_aware() else ["last_run_at"]
     if not settings.USE_TZ:
@@ -56,11 +58,11 @@ def _correct_times(row: Any) -> None:
     default = timezone.get_default_timezone()
     for name in names:
         if stored := getattr(row, name):
-            meant = utc(stored).astimezone(default).replace(tzinfo=UTC)
+            meant = to_utc(stored).astimezone(default).replace(tzinfo=UTC)
             setattr(row, name, meant if settings.USE_TZ else timezone.make_naive(meant, default))
 
 
-def _zone_of(row: Any) -> str | tzinfo:
+def _crontab_timezone(row: Any) -> str | tzinfo:
     """Without DJANGO_CELERY_BEAT_TZ_AWARE, beat ignores the zone of a crontab and uses that of the app."""
     if _is_tz_aware():
         return str(row.timezone)
@@ -79,11 +81,11 @@ def _check_is_needed(row: Any) -> None:
         raise Stays("It is a solar schedule. Let a daily task compute the time and enqueue it with run_after.")
 
 
-def _loaded(text: str) -> Any:
-    return _values.decode(json.loads(text, object_hook=_from_kombu))
+def _decode_json(text: str) -> Any:
+    return _values.decode(json.loads(text, object_hook=_decode_kombu_value))
 
 
-def _from_kombu(stored: dict[str, Any]) -> Any:
+def _decode_kombu_value(stored: dict[str, Any]) -> Any:
     """Decode UUIDs and bytes, the two types that Celery serializes differently from `contrib.celery`."""
     match stored:
         case {"__type__": "uuid", "__value__": {"hex": digits}}:
@@ -93,31 +95,31 @@ def _from_kombu(stored: dict[str, Any]) -> Any:
     return stored
 
 
-def _call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Translation:
-    found = Translation(find(name), args, kwargs)
+def _translate_call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Translation:
+    found = Translation(find_task(name), args, kwargs)
     options = {option: value for option, value in given.items() if value not in (None, "", {})}
     task = _state.declared.tasks.get(found.task.module_path)
-    for option in sorted(options.keys() - ({"queue"} if task is None else _KEPT)):
+    for option in sorted(options.keys() - ({"queue"} if task is None else _SUPPORTED_OPTIONS)):
         found.notes.append(f"Its option {option} is dropped.")
     if task is None:
         queue = options.get("queue")
         return replace(found, task=found.task.using(queue_name="default" if queue == "celery" else queue))
     encoded, lasts = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.beat_metadata(options, _arguments.order_of(task, *encoded), lasts=lasts)
-    native = found.task.using(**_options.of_call(task, args, kwargs, options), metadata=metadata)
+    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lasts=lasts)
+    native = found.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
     return Translation(native, *encoded, found.notes)
 
 
-def _once(row: Any, found: Translation, when: datetime) -> Translation:
+def _as_one_off_task(row: Any, found: Translation, when: datetime) -> Translation:
     expires = row.expires
     if row.expire_seconds:
-        expires = max(when, utc(timezone.now())) + timedelta(seconds=row.expire_seconds)
+        expires = max(when, to_utc(timezone.now())) + timedelta(seconds=row.expire_seconds)
     return replace(found, task=found.task.using(run_after=when, expires=expires))
 
 
-def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
+def _recurrence_and_first_slot(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
     """Return a row's recurrence, and the first slot that beat has not sent yet."""
-    last, start = utc(row.last_run_at or row.date_changed), row.start_time and utc(row.start_time)
+    last, start = to_utc(row.last_run_at or row.date_changed), row.start_time and to_utc(row.start_time)
     is_new = start is not None and (row.last_run_at is None or last < start)
     if row.interval_id:
         interval = timedelta(**{row.period: row.every})
@@ -125,7 +127,7 @@ def _times(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
         return recurrence_of(interval, start=first), first
     times = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
     notes.extend(_crontab_warnings(times))
-    when = recurrence_of(times, timezone=_zone_of(row), start=start)
+    when = recurrence_of(times, timezone=_crontab_timezone(row), start=start)
     return when, when.after(start - timedelta(seconds=1) if is_new else last)
 
 
@@ -138,20 +140,22 @@ def _crontab_warnings(times: Any) -> Iterator[str]:
         yield "Day of month and day of week must both match, as in Celery: 1#2 is the second Monday."
 
 
-def _entry(entry: Any) -> Translation:
+def _translate_entry(entry: Any) -> Translation:
     if entry.id in running_entries():
         raise Needless(_IN_CODE)
     given = entry.given
-    found = _call(given["task"], given.get("args") or (), given.get("kwargs") or {}, given.get("options") or {})
+    found = _translate_call(
+        given["task"], given.get("args") or (), given.get("kwargs") or {}, given.get("options") or {}
+    )
     when = recurrence_of(given["schedule"], timezone=entry.timezone)
     found.notes += [
         *_crontab_warnings(given["schedule"]),
         "Delete the entry after the import: changes to it have no effect.",
     ]
-    return replace(found, repeat=Repeat(entry.id, when))
+    return replace(found, repeat=ScheduleSpec(entry.id, when))
 
 
-class _Entries(Table):
+class _BeatScheduleTable(Table):
     """`beat_schedule`, read like a table. Entries that beat has copied into its own table are handled as rows of it."""
 
     def exists(self, database: str) -> bool:
@@ -169,12 +173,14 @@ class _Entries(Table):
         yield [*entries.values()]
 
 
-ENTRIES = _Entries(name="CELERY_BEAT_SCHEDULE", translate=_entry, waiting="", take="", taken="", give_back="")
+ENTRIES = _BeatScheduleTable(
+    name="CELERY_BEAT_SCHEDULE", translate=_translate_entry, waiting="", take="", taken="", give_back=""
+)
 
 _MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"
 _UNMARKED = f"regexp_replace(description, {_MARK}, '')"
 #: A time as beat writes it. Without USE_TZ, the time zone of Django's session is TIME_ZONE.
-_FOR_BEAT = "CASE WHEN %(is_naive_utc)s THEN ({0} AT TIME ZONE 'UTC')::timestamptz ELSE {0} END"
+_BEAT_TIME_SQL = "CASE WHEN %(is_naive_utc)s THEN ({0} AT TIME ZONE 'UTC')::timestamptz ELSE {0} END"
 
 ROWS = Table(
     name="django_celery_beat_periodictask",
@@ -183,17 +189,17 @@ ROWS = Table(
     joins="""LEFT JOIN django_celery_beat_intervalschedule AS intervals ON intervals.id = interval_id
              LEFT JOIN django_celery_beat_crontabschedule AS crontabs ON crontabs.id = crontab_id
              LEFT JOIN django_celery_beat_clockedschedule AS clocks ON clocks.id = clocked_id""",
-    translate=_row,
+    translate=_translate_row,
     take=f"enabled = false, description = concat('[Moved to Dhara', ' ' || schedule, '] ', {_UNMARKED})",
     taken=f"NOT enabled AND description ~ {_MARK}",
     give_back=f"enabled = true, description = {_UNMARKED}",
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
-               last_run_at = coalesce({_FOR_BEAT.format("%(last_slot)s::timestamptz")}, last_run_at)""",
+               last_run_at = coalesce({_BEAT_TIME_SQL.format("%(last_slot)s::timestamptz")}, last_run_at)""",
     # The rows for `beat_schedule` entries were never moved. Update their last run, or beat would treat their slots
     # since the switch as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
-                   SET last_run_at = greatest(last_run_at, {_FOR_BEAT.format("last_slot")})
+                   SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",
     undo_parameters=lambda: {"is_naive_utc": not settings.USE_TZ and not _is_tz_aware()},
 )

@@ -18,23 +18,23 @@ NOT_COMPARED = "Its times could not be compared with those of django-q2. Install
 SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
 
 
-def translated(line: str, notes: list[str]) -> str:
+def translate_cron_line(line: str, notes: list[str]) -> str:
     """Return a cron line that has the same slots in Dhara as `line` has in django-q2.
 
     Raises:
         Stays: there is no equivalent line.
         ScheduleError: the line is not valid.
     """
-    ours = cron(_rewritten(line)).line
+    ours = cron(_rewrite_line(line)).line
     try:
         croniter = import_module("croniter").croniter
     except ImportError:
         notes.append(NOT_COMPARED)
         return ours
-    return _compared(croniter, line, ours)
+    return _find_equivalent_line(croniter, line, ours)
 
 
-def _rewritten(line: str) -> str:
+def _rewrite_line(line: str) -> str:
     """Rewrite the line to account for the two known differences.
 
     In croniter, an open range of weekdays, such as `1/2`, ends on Saturday; in cron it ends on Sunday. If both day
@@ -50,7 +50,7 @@ def _rewritten(line: str) -> str:
 
 
 @lru_cache(maxsize=1000)
-def _compared(croniter: Any, theirs: str, ours: str) -> str:
+def _find_equivalent_line(croniter: Any, theirs: str, ours: str) -> str:
     if _has_same_slots(croniter, theirs, ours):
         return ours
     listed = " ".join(",".join(map(str, values)) for values in croniter.expand(theirs)[0])
@@ -61,23 +61,23 @@ def _compared(croniter: Any, theirs: str, ours: str) -> str:
 
 def _has_same_slots(croniter: Any, theirs: str, ours: str) -> bool:
     """Compare the slots in UTC, because croniter and Dhara differ anyway when the clocks change."""
-    pairs = zip(_parts(theirs), _parts(ours), strict=False) if len(theirs.split()) == 5 else [(theirs, ours)]
+    pairs = zip(_split_line(theirs), _split_line(ours), strict=False) if len(theirs.split()) == 5 else [(theirs, ours)]
     return all(
         their_slot == our_slot
         for their_part, our_part in pairs
-        for their_slot, our_slot in zip_longest(_their_slots(croniter, their_part), _our_slots(our_part))
+        for their_slot, our_slot in zip_longest(_croniter_slots(croniter, their_part), _dhara_slots(our_part))
     )
 
 
-def _parts(line: str) -> list[str]:
+def _split_line(line: str) -> list[str]:
     """Minutes, hours and days as separate lines. Otherwise the slots of one day could fill the whole comparison."""
     minute, hour, *days = line.split()
     return [f"{minute} * * * *", f"0 {hour} * * *", f"0 0 {' '.join(days)}"]
 
 
-def _their_slots(croniter: Any, line: str) -> Iterator[datetime]:
+def _croniter_slots(croniter: Any, line: str) -> Iterator[datetime]:
     return islice(croniter(line, START).all_next(datetime), SLOTS)
 
 
-def _our_slots(line: str) -> Iterator[datetime]:
+def _dhara_slots(line: str) -> Iterator[datetime]:
     return islice(cron(line, tz="UTC").upcoming(START), SLOTS)

@@ -20,11 +20,11 @@ from django.core import signing
 from django.utils import timezone
 
 from django_dhara.compat import DjangoTask
-from django_dhara.database.times import utc
-from django_dhara.management.importers.croniter_lines import translated
+from django_dhara.database.times import to_utc
+from django_dhara.management.importers.croniter_lines import translate_cron_line
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Repeat, Stays, Translation, find
-from django_dhara.schedules.options import Recurrence, cron, every, zone
+from django_dhara.management.importers.translation import ScheduleSpec, Stays, Translation, find_task
+from django_dhara.schedules.options import Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import registry
 
 #: Keyword arguments that `async_task` keeps for itself.
@@ -33,7 +33,7 @@ _OPTIONS = (
     "task_name", "timeout",
 )  # fmt: skip
 #: Options that prevent an import, because dropping them would leave work undone.
-_REFUSED = {
+_UNSUPPORTED_OPTIONS = {
     "hook": "has a hook. Let the cluster run it, or remove the hook and follow the function with @on.",
     "chain": "is part of a chain. Let the cluster finish it.",
     "iter_count": "is part of an async_iter. Let the cluster finish it.",
@@ -45,17 +45,19 @@ MAX_REPEATS = 100_000
 _NEVER = "'9000-01-01T00:00Z'"
 
 
-def _task(row: Any) -> Translation:
+def _translate_task(row: Any) -> Translation:
     if row.is_claimed:
         raise Stays("A cluster runs it, or will retry it. Import again when its lock has ended.")
-    package = _verified(row.payload)
-    return _call(_name_of(package["func"]), package["args"], package["kwargs"], {**package, "cluster": row.key})
+    package = _load_signed_payload(row.payload)
+    return _translate_call(
+        _function_path(package["func"]), package["args"], package["kwargs"], {**package, "cluster": row.key}
+    )
 
 
-def _verified(payload: str) -> Any:
+def _load_signed_payload(payload: str) -> Any:
     """Unpickle a task, but only if it has the project's signature, because loading a pickle can run any code."""
     try:
-        return signing.loads(payload, salt=_setting("name", "default"), serializer=_Pickles)  # type: ignore[arg-type]
+        return signing.loads(payload, salt=_cluster_setting("name", "default"), serializer=_PickleSerializer)  # type: ignore[arg-type]
     except signing.BadSignature:
         raise Stays(
             "Its signature is wrong. Use the SECRET_KEY and Q_CLUSTER['name'] that it was signed with."
@@ -64,7 +66,7 @@ def _verified(payload: str) -> Any:
         raise Stays(f"It cannot be unpickled ({type(error).__name__}: {error}). Let the cluster run it.") from error
 
 
-class _Pickles:
+class _PickleSerializer:
     def loads(self, data: bytes) -> Any:
         return _Unpickler(BytesIO(data)).load()
 
@@ -75,46 +77,46 @@ class _Unpickler(pickle.Unpickler):
         return registry.known(f"{module}.{name}") or super().find_class(module, name)
 
 
-def _name_of(function: Any) -> str:
+def _function_path(function: Any) -> str:
     if isinstance(function, DjangoTask):  # type: ignore[misc]  # a plain class at run time
         return function.module_path
     return function if isinstance(function, str) else f"{function.__module__}.{function.__qualname__}"
 
 
-def _call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Translation:
-    for option, reason in _REFUSED.items():
+def _translate_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Translation:
+    for option, reason in _UNSUPPORTED_OPTIONS.items():
         if options.get(option):
             raise Stays(f"This call of {name} {reason}")
     cluster, timeout = options.get("cluster"), options.get("timeout") or 0
-    task = find(name).using(
-        queue_name=cluster if cluster and cluster != _setting("name", "default") else None,
+    task = find_task(name).using(
+        queue_name=cluster if cluster and cluster != _cluster_setting("name", "default") else None,
         timeout=timeout if timeout > 0 else None,
     )
     notes = ["Its result will be missing from its group."] if options.get("group") else []
     return Translation(task, args, kwargs, notes)
 
 
-def _setting(name: str, default: Any) -> Any:
+def _cluster_setting(name: str, default: Any) -> Any:
     return getattr(settings, "Q_CLUSTER", {}).get(name, default)
 
 
-def _schedule(row: Any) -> Translation:
+def _translate_schedule(row: Any) -> Translation:
     if row.next_run is None:
         raise Stays("It has no next run, so it is switched off. Give it one to import it.")
-    args, kwargs = _arguments(row)
+    args, kwargs = _parse_arguments(row)
     options = {name: kwargs.pop(name) for name in _OPTIONS if name in kwargs} | kwargs.pop("q_options", {})
     options["hook"] = row.hook or options.get("hook")
     options["cluster"] = row.cluster or options.get("cluster") or options.get("broker_name")
-    found = _call(row.func, args, kwargs, options)
+    found = _translate_call(row.func, args, kwargs, options)
     if row.schedule_type == "O":
         intended = {row.intended_date_kwarg: row.next_run.isoformat()} if row.intended_date_kwarg else {}
         return replace(found, task=found.task.using(run_after=row.next_run), kwargs=kwargs | intended)
     if row.intended_date_kwarg:
         raise Stays(f"It has an intended_date_kwarg. Remove that, and read context.slot in {row.func}.")
-    return replace(found, repeat=_repeat(row, found.notes))
+    return replace(found, repeat=_build_schedule_spec(row, found.notes))
 
 
-def _arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _parse_arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Parse a schedule's arguments, which are Python literals: `1, 'a'` for args, `{'x': 1}` or `x=1` for kwargs."""
     try:
         args = ast.literal_eval(row.args or "()")
@@ -125,12 +127,12 @@ def _arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
         raise Stays("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
 
 
-def _repeat(row: Any, notes: list[str]) -> Repeat:
-    first = utc(row.next_run)
-    when = replace(_times(row, first, notes), overlaps=True)
+def _build_schedule_spec(row: Any, notes: list[str]) -> ScheduleSpec:
+    first = to_utc(row.next_run)
+    when = replace(_build_recurrence(row, first, notes), overlaps=True)
     if when.line:
         first = first.replace(second=0, microsecond=0)
-    if (second := when.after(first)) and second < utc(timezone.now()):
+    if (second := when.after(first)) and second < to_utc(timezone.now()):
         notes.append("It has missed several runs. Only the most recent one will run.")
     if row.repeats > MAX_REPEATS:
         raise Stays(f"It has {row.repeats} repeats. Set them to -1, or to at most {MAX_REPEATS}.")
@@ -138,23 +140,23 @@ def _repeat(row: Any, notes: list[str]) -> Repeat:
         when = replace(when, end=max(islice(when.upcoming(first), row.repeats - 1), default=first))
         notes.append(f"Its {row.repeats} repeats become an end time: {when.end:%Y-%m-%d %H:%M} UTC.")
     name = row.name if row.name and not row.has_namesake else f"{row.name or row.func} {row.id}"
-    return Repeat(name, when, first)
+    return ScheduleSpec(name, when, first)
 
 
-def _times(row: Any, first: datetime, notes: list[str]) -> Recurrence:
-    kind, tz = row.schedule_type, _setting("time_zone", "") if settings.USE_TZ else ""
+def _build_recurrence(row: Any, first: datetime, notes: list[str]) -> Recurrence:
+    kind, tz = row.schedule_type, _cluster_setting("time_zone", "") if settings.USE_TZ else ""
     intervals = {"I": timedelta(minutes=row.minutes or 1), "H": timedelta(hours=1), "BW": timedelta(weeks=2)}
     if kind == "BW":
         notes.append("It runs every 336 hours, so its time of day shifts when clocks change.")
     if kind in intervals:
         return every(intervals[kind], start=first)
     if kind == "C":
-        return cron(translated(row.cron or "", notes), tz=tz)
-    local = first.astimezone(zone(tz))
-    return cron(f"{local.minute} {local.hour} {_days(kind, local, notes)}", tz=tz)
+        return cron(translate_cron_line(row.cron or "", notes), tz=tz)
+    local = first.astimezone(get_time_zone(tz))
+    return cron(f"{local.minute} {local.hour} {_cron_day_fields(kind, local, notes)}", tz=tz)
 
 
-def _days(kind: str, first: datetime, notes: list[str]) -> str:
+def _cron_day_fields(kind: str, first: datetime, notes: list[str]) -> str:
     """The last three fields of a cron line."""
     if kind in ("D", "W"):
         return "* * *" if kind == "D" else f"* * {first.isoweekday() % 7}"
@@ -169,7 +171,7 @@ TASKS = Table(
     name="django_q_ormq",
     waiting=f"lock < {_NEVER}",
     columns="theirs.*, lock > clock_timestamp() AS is_claimed",
-    translate=_task,
+    translate=_translate_task,
     # A cluster claims a row only if its lock is still the one that it has read.
     take=f"lock = {_NEVER}",
     taken=f"lock = {_NEVER}",
@@ -182,7 +184,7 @@ SCHEDULES = Table(
     order="next_run",  # the order in which a cluster locks them
     columns="""theirs.*,
                name IN (SELECT name FROM django_q_schedule GROUP BY name HAVING count(*) > 1) AS has_namesake""",
-    translate=_schedule,
+    translate=_translate_schedule,
     take="repeats = 0, task = concat('Moved to Dhara ', schedule)",
     taken="repeats = 0 AND starts_with(task, 'Moved to Dhara')",
     give_back="repeats = 1, task = NULL",

@@ -8,22 +8,22 @@ from typing import Any
 
 from django_dhara.limits import Limit
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Stays, Translation, attempts_of, find
+from django_dhara.management.importers.translation import Stays, Translation, find_task, get_max_attempts
 from django_dhara.models.bounds import MAX_PRIORITY, MIN_PRIORITY
 from django_dhara.tasks import Task
 
 
 def _translate(row: Any) -> Translation:
-    task = find(row.task_name)
+    task = find_task(row.task_name)
     if row.lock is not None:
         _check_lock(row, task)
     task = task.using(
         queue_name=row.queue_name,
         priority=max(MIN_PRIORITY, min(row.priority, MAX_PRIORITY)),
         run_after=row.scheduled_at,
-        max_attempts=max(1, attempts_of(task) - row.attempts),
+        max_attempts=max(1, get_max_attempts(task) - row.attempts),
     )
-    return Translation(task, (), json.loads(row.args), list(_notes(row, task)))
+    return Translation(task, (), json.loads(row.args), list(_migration_notes(row, task)))
 
 
 def _check_lock(row: Any, task: Task) -> None:
@@ -33,7 +33,7 @@ def _check_lock(row: Any, task: Task) -> None:
         raise Stays("A running job has its lock. Import again when that job has ended.")
 
 
-def _notes(row: Any, task: Task) -> Iterator[str]:
+def _migration_notes(row: Any, task: Task) -> Iterator[str]:
     if task.priority != row.priority:
         yield f"Priorities beyond {task.priority} become {task.priority}."
     if row.attempts:

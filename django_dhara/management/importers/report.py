@@ -14,7 +14,7 @@ MOVED: tuple[Kind, ...] = ("schedule", "task")
 #: The report is flushed when it holds this many entries, or this many ids in one entry, to limit its memory use.
 MAX_KEPT = 1000
 #: The maximum number of row ids that an entry lists, unless `names_all` is set.
-MAX_NAMED = 10
+MAX_LISTED_IDS = 10
 
 
 class Report:
@@ -35,7 +35,7 @@ class Report:
         self.totals[kind] += 1
         self._counts[entry] += 1
         rows = self._rows[entry]
-        if kind not in MOVED and (self._names_all or len(rows) < MAX_NAMED):
+        if kind not in MOVED and (self._names_all or len(rows) < MAX_LISTED_IDS):
             rows.append(str(row))
         if max(len(self._counts), len(rows)) >= MAX_KEPT:
             self.flush()
@@ -43,19 +43,19 @@ class Report:
     def flush(self) -> None:
         for entry in sorted(self._counts, key=lambda entry: (entry[0] not in MOVED, entry)):
             (kind, text, *notes), count = entry, self._counts[entry]
-            self._write(f"{counted(count, kind):>17}  {plain(text)}")
-            for line in notes if kind in MOVED else [_named(self._rows[entry], count)]:
+            self._write(f"{format_count(count, kind):>17}  {plain(text)}")
+            for line in notes if kind in MOVED else [_format_row_ids(self._rows[entry], count)]:
                 self._write(f"{'':21}{plain(line)}")
         self._counts.clear()
         self._rows.clear()
 
 
-def counted(count: int, kind: str) -> str:
+def format_count(count: int, kind: str) -> str:
     words = {"stays": ("row stays", "rows stay"), "needless": ("not needed", "not needed")}
     one, many = words.get(kind, (kind, f"{kind}s"))
     return f"{count:,} {one if count == 1 else many}"
 
 
-def _named(rows: Sequence[str], count: int) -> str:
+def _format_row_ids(rows: Sequence[str], count: int) -> str:
     more = f" and {count - len(rows):,} more, which -v 2 shows" if count > len(rows) else ""
     return f"id {', '.join(rows)}{more}"

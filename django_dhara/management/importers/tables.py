@@ -55,10 +55,10 @@ class Table:
             # A cursor locks a row only when it reaches it. Locking all rows first lets it see every earlier claim.
             rows += " FOR UPDATE OF theirs"
             sql.on(database)(f"SELECT count(*) FROM (SELECT {rows}) AS locked", {})
-        return batches(database, f"SELECT {self.columns} {rows}", {})
+        return fetch_batches(database, f"SELECT {self.columns} {rows}", {})
 
 
-def batches(database: str, query: str, parameters: Mapping[str, Any]) -> Iterator[list[Any]]:
+def fetch_batches(database: str, query: str, parameters: Mapping[str, Any]) -> Iterator[list[Any]]:
     """The rows of a query, with their columns as attributes. It needs a transaction."""
     connection = connections[database]
     with connection.chunked_cursor() as cursor:

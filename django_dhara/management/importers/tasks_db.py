@@ -6,18 +6,20 @@ import json
 from typing import Any
 
 from django_dhara.management.importers.tables import Table
-from django_dhara.management.importers.translation import Translation, attempts_of, find
+from django_dhara.management.importers.translation import Translation, find_task, get_max_attempts
 
 _MARK = "'Moved to Dhara by dhara_import.'"
 
 
 def _translate(row: Any) -> Translation:
     run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after  # its marker for "now"
-    task = find(row.task_path).using(queue_name=row.queue_name, priority=row.priority, run_after=run_after)
+    task = find_task(row.task_path).using(queue_name=row.queue_name, priority=row.priority, run_after=run_after)
     arguments = json.loads(row.args_kwargs)
     found = Translation(task, arguments["args"], arguments["kwargs"])
-    if task.max_attempts is None and attempts_of(task) > 1:
-        found.notes.append(f"It gets {attempts_of(task)} attempts instead of one. To keep one, set max_attempts=1.")
+    if task.max_attempts is None and get_max_attempts(task) > 1:
+        found.notes.append(
+            f"It gets {get_max_attempts(task)} attempts instead of one. To keep one, set max_attempts=1."
+        )
     return found
 
 

@@ -23,7 +23,7 @@ class Needless(Exception):
 
 
 @dataclass(frozen=True)
-class Repeat:
+class ScheduleSpec:
     """The parts of a schedule other than its call."""
 
     name: str
@@ -43,7 +43,7 @@ class Translation:
     kwargs: Mapping[str, Any]
     #: Sentences that tell the user what will behave differently after the import.
     notes: list[str] = field(default_factory=list)
-    repeat: Repeat | None = None
+    repeat: ScheduleSpec | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.args, (list, tuple)) or not isinstance(self.kwargs, dict):
@@ -51,7 +51,7 @@ class Translation:
             raise Stays(f"The arguments of {self.task.module_path} are {kinds}: make them a list and a dictionary.")
 
 
-def find(name: str) -> Task:
+def find_task(name: str) -> Task:
     """The task with this name or alias.
 
     Raises:
@@ -71,6 +71,6 @@ def find(name: str) -> Task:
     return task
 
 
-def attempts_of(task: Task) -> int:
+def get_max_attempts(task: Task) -> int:
     """Return the number of failed runs after which the task is DEAD."""
     return task.max_attempts or int(backend_of(task).settings.max_attempts)

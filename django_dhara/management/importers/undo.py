@@ -9,18 +9,18 @@ from typing import Any
 
 from django_dhara.backend import DharaBackend
 from django_dhara.database import sql
-from django_dhara.database.times import utc
+from django_dhara.database.times import to_utc
 from django_dhara.lifecycle.change import cancel_all
 from django_dhara.management.importers.django_q2 import MAX_REPEATS
-from django_dhara.management.importers.move import ORIGIN
+from django_dhara.management.importers.move import ORIGIN_KEY
 from django_dhara.management.importers.report import Report
-from django_dhara.management.importers.tables import Table, batches
+from django_dhara.management.importers.tables import Table, fetch_batches
 from django_dhara.schedules import change
-from django_dhara.schedules.define import recurrence_of
+from django_dhara.schedules.define import load_recurrence
 
 _TASKS = f"""/* dhara:imported_tasks */
-SELECT id, function, metadata -> '{ORIGIN}' ->> 'id' AS their_id FROM dhara_task AS ours
-WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND metadata -> '{ORIGIN}' ->> 'table' = %(table)s
+SELECT id, function, metadata -> '{ORIGIN_KEY}' ->> 'id' AS their_id FROM dhara_task AS ours
+WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND metadata -> '{ORIGIN_KEY}' ->> 'table' = %(table)s
 """
 _SCHEDULES = """/* dhara:imported_schedules */
 SELECT ours.*, their_id FROM dhara_schedule AS ours
@@ -28,10 +28,12 @@ JOIN (SELECT id AS their_id, {table.schedule_id} AS our_id FROM {table.name} AS 
   ON our_id = ours.id::text
 WHERE backend = %(backend)s
 """
-_RETURNABLE = """/* dhara:returnable */
+_RESTORABLE_SQL = """/* dhara:returnable */
 SELECT id::text FROM {table.name} AS theirs WHERE id = ANY (%(id)s::{table.id_type}[]) AND {table.taken}
 """
-_RETURN = "/* dhara:undo_import */ UPDATE {table.name} SET {assignments} WHERE id = ANY (%(id)s::{table.id_type}[])"
+_RESTORE_SQL = (
+    "/* dhara:undo_import */ UPDATE {table.name} SET {assignments} WHERE id = ANY (%(id)s::{table.id_type}[])"
+)
 
 
 @dataclass
@@ -46,11 +48,13 @@ class Undo:
     def table(self, table: Table) -> None:
         database, given = self.backend.settings.database, {"backend": self.backend.alias, "table": table.name}
         if table.resume:
-            for schedules in batches(database, self._locking(_SCHEDULES.format(table=table), "ours"), given):
+            for schedules in fetch_batches(
+                database, self._with_row_lock(_SCHEDULES.format(table=table), "ours"), given
+            ):
                 for schedule in schedules:
-                    self._schedule(table, schedule)
-        for tasks in batches(database, self._locking(_TASKS, "ours"), given):
-            self._tasks(table, tasks)
+                    self._restore_schedule(table, schedule)
+        for tasks in fetch_batches(database, self._with_row_lock(_TASKS, "ours"), given):
+            self._restore_tasks(table, tasks)
         if self.applies and table.after_undo:
             self._execute(table.after_undo, table.undo_parameters())
 
@@ -58,10 +62,10 @@ class Undo:
     def _execute(self) -> sql.Execute:
         return sql.on(self.backend.settings.database)
 
-    def _locking(self, query: str, rows: str) -> str:
+    def _with_row_lock(self, query: str, rows: str) -> str:
         return f"{query} FOR UPDATE OF {rows}" if self.applies else query
 
-    def _schedule(self, table: Table, ours: Any) -> None:
+    def _restore_schedule(self, table: Table, ours: Any) -> None:
         self.report.add("schedule", ours.id, ours.name)
         if self.applies:
             progress = {
@@ -71,24 +75,28 @@ class Undo:
                 "next_slot": ours.next_slot,
                 "slots_left": _slots_left(ours) if "slots_left" in table.resume else None,
             }
-            self._execute(_RETURN.format(table=table, assignments=table.resume), progress | table.undo_parameters())
+            self._execute(
+                _RESTORE_SQL.format(table=table, assignments=table.resume), progress | table.undo_parameters()
+            )
             change.remove(self._execute, ours.id)
 
-    def _tasks(self, table: Table, tasks: Sequence[Any]) -> None:
-        query = self._locking(_RETURNABLE.format(table=table), "theirs")
-        returning = {id_ for [id_] in self._execute(query, {"id": sql.array([task.their_id for task in tasks])})}
+    def _restore_tasks(self, table: Table, tasks: Sequence[Any]) -> None:
+        query = self._with_row_lock(_RESTORABLE_SQL.format(table=table), "theirs")
+        restorable = {id_ for [id_] in self._execute(query, {"id": sql.array([task.their_id for task in tasks])})}
         for task in tasks:
-            if task.their_id in returning:
+            if task.their_id in restorable:
                 self.report.add("task", task.id, task.function)
             else:
                 self.report.add("stays", task.id, "Its old row was deleted or cannot be requeued. Let Dhara run it.")
         if self.applies:
-            self._execute(_RETURN.format(table=table, assignments=table.give_back), {"id": sql.array([*returning])})
-            cancel_all(self._execute, [task.id for task in tasks if task.their_id in returning], wait=True)
+            self._execute(
+                _RESTORE_SQL.format(table=table, assignments=table.give_back), {"id": sql.array([*restorable])}
+            )
+            cancel_all(self._execute, [task.id for task in tasks if task.their_id in restorable], wait=True)
 
 
 def _slots_left(ours: Any) -> int | None:
     """Count the schedule's remaining slots. Returns None if it has no end or no next slot."""
     if ours.ends_at is None or ours.next_slot is None:
         return None
-    return 1 + sum(1 for _ in islice(recurrence_of(ours).upcoming(utc(ours.next_slot)), MAX_REPEATS))
+    return 1 + sum(1 for _ in islice(load_recurrence(ours).upcoming(to_utc(ours.next_slot)), MAX_REPEATS))

@@ -101,7 +101,7 @@ def _language_stays():
         def run(self, call, *args):
             return call(*args)
 
-    isolation.own_context = lambda inherited: Same()
+    isolation.make_thread_context = lambda inherited: Same()
 
 
 def _no_look_after_listen():

@@ -56,7 +56,7 @@ def _cancels_have_no_followers():
 
 @plant("checkpoints commit at once", "checkpoint")
 def _checkpoints_commit_at_once():
-    _module("run.checkpoints")._in_transaction = list
+    _module("run.checkpoints")._connections_in_transaction = list
 
 
 @plant("run_now is forgotten", "wake")

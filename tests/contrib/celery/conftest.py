@@ -9,7 +9,7 @@ from django_dhara.tasks import registry
 
 @pytest.fixture(autouse=True)
 def _nothing_is_declared(monkeypatch):
-    monkeypatch.setattr(_state, "declared", _state.Declared())
+    monkeypatch.setattr(_state, "declared", _state.Declarations())
     monkeypatch.setattr(task_canceled, "receivers", [*task_canceled.receivers])
     for name in ("_tasks", "_aliases", "plain_paths", "limited", "followers"):
         monkeypatch.setattr(registry, name, getattr(registry, name).copy())

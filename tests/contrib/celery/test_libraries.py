@@ -17,7 +17,7 @@ from django_dhara.contrib import celery as ours
 from django_dhara.contrib.celery import _relay, _stand_in, adopt_shared_tasks, bootsteps, shared_task, signals
 from django_dhara.contrib.celery._checks import check_celery
 from django_dhara.contrib.celery.app import app_or_default
-from django_dhara.contrib.celery.app.control import _queues
+from django_dhara.contrib.celery.app.control import _worker_queues
 from django_dhara.testing import run_all
 
 PING = "health_check.contrib.celery.Ping"
@@ -85,7 +85,7 @@ def test_a_check_reports_django_celery_beat(app, installed):
 
 
 def test_the_stand_in_refuses_an_instrumentation_of_celery_with_a_remedy(tmp_path, monkeypatch):
-    name, refusals = "opentelemetry.instrumentation.celery", _stand_in._Refusals()
+    name, refusals = "opentelemetry.instrumentation.celery", _stand_in._ImportBlocker()
     (tmp_path / "celery.py").touch()
     assert refusals.find_spec(name, []) is None
     module = module_from_spec(refusals.find_spec(name, [str(tmp_path)]))
@@ -110,7 +110,7 @@ def test_a_check_reports_a_health_check_that_does_not_use_our_app(app, installed
 def test_a_worker_lists_the_queues_under_the_names_of_the_settings(app):
     def listed(*queues):
         worker = SimpleNamespace(queues=queues, exclude_queues=["slow"], backend="none")
-        return [each["name"] for each in _queues(worker)]
+        return [each["name"] for each in _worker_queues(worker)]
 
     app.conf.task_queues = [SimpleNamespace(name="mail"), SimpleNamespace(name="slow")]
     assert app_or_default() is app
@@ -161,7 +161,7 @@ def test_the_boot_step_of_django_structlog_runs(app):
     assert found() == []
     app.steps["worker"].add(type("CelerysOwn", (), attributes))
     assert found() == ["W107"]
-    _relay._process_started()
+    _relay._on_process_started()
     started.assert_called_once()
 
 
@@ -171,7 +171,7 @@ def test_a_worker_reports_to_sentry_if_the_project_has_imported_it(app, version,
         mock.patch("sentry_sdk.VERSION", version),
         mock.patch("django_dhara.contrib.sentry.listener.install") as install,
     ):
-        _relay._started("one")
+        _relay._on_worker_started("one")
     assert install.called == reports
 
 

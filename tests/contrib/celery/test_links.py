@@ -197,5 +197,5 @@ def leave_as_it_is(function, payload):
 @pytest.mark.parametrize("name", BUILT_IN_TASKS)
 def test_redaction_hides_the_calls_inside_built_in_tasks(settings, name):
     settings.DHARA = {"REDACT": f"{__name__}.leave_as_it_is"}
-    shown = redaction.shown(name, '{"args": ["4111"], "kwargs": {"it": ["4111"]}}')
+    shown = redaction.redact_arguments(name, '{"args": ["4111"], "kwargs": {"it": ["4111"]}}')
     assert (shown.is_redacted, "4111" in shown.text) == (True, False)

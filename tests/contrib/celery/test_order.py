@@ -27,12 +27,12 @@ def test_any_value_comes_back_from_postgresql_as_it_was(value):
     with connection.cursor() as cursor:
         cursor.execute("SELECT %s::jsonb::text", [json.dumps(value)])
         stored = json.loads(cursor.fetchone()[0])
-    assert repr(_order.restored(stored, _order.note_of(value))) == repr(value)
+    assert repr(_order.apply_note(stored, _order.build_note(value))) == repr(value)
 
 
 @pytest.mark.parametrize("note", [[[0, 0]], [[0, 1, 2]], [["a", 1]], [[0.0, 1.0]], [7], "text", [None, 1], {"a": 1}])
 def test_an_invalid_order_note_leaves_the_value_unchanged(note):
-    assert _order.restored({"a": 10**400, "b": 2}, note) == {"a": 10**400, "b": 2}
+    assert _order.apply_note({"a": 10**400, "b": 2}, note) == {"a": 10**400, "b": 2}
 
 
 def test_arguments_keep_their_order_and_stay_plain_in_the_row(app, either_backend):

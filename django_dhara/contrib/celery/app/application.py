@@ -23,7 +23,7 @@ from django_dhara.contrib.celery.app.settings import Settings
 from django_dhara.contrib.celery.app.task import Task as AnyTask
 from django_dhara.contrib.celery.canvas import _maps
 from django_dhara.contrib.celery.signals import Signal
-from django_dhara.schedules.options import zone
+from django_dhara.schedules.options import get_time_zone
 from django_dhara.tasks import registry
 
 Packages = Iterable[str] | Callable[[], Iterable[str]] | None
@@ -141,7 +141,7 @@ class Celery:
     @property
     def timezone(self) -> tzinfo:
         """The app's time zone. Django's TIME_ZONE applies only if the app reads Django's settings."""
-        return zone(str(self.conf.timezone or self.conf.get("TIME_ZONE") or "UTC"))
+        return get_time_zone(str(self.conf.timezone or self.conf.get("TIME_ZONE") or "UTC"))
 
     @property
     def oid(self) -> str:
@@ -155,27 +155,27 @@ class Celery:
         """Make a function a task. All options but `base` and `bind` become attributes of the task; see `Task`."""
         if function is None:
             return partial(self.task, **options)
-        return _decorate(self, function, **{"_app": self, **options})
+        return _create_task(self, function, **{"_app": self, **options})
 
     def gen_task_name(self, name: str, module: str) -> str:
         return f"{module}.{name}"
 
     def register_task(self, task: AnyTask | type[AnyTask], **options: Any) -> AnyTask:
         """Register a class-based task, which defines a `run` method."""
-        made = task() if isinstance(task, type) else task
-        vars(made).update(options)
-        made.name = made.name or self.gen_task_name(made.__name__, made.__module__)
-        if made.autoretry_for and "run" not in vars(made):
-            vars(made)["run"] = _retries.retrying(made)
-        _locks.guard(made)
-        self.tasks[made.name] = made
-        made.on_bound(self)
-        return made
+        instance = task() if isinstance(task, type) else task
+        vars(instance).update(options)
+        instance.name = instance.name or self.gen_task_name(instance.__name__, instance.__module__)
+        if instance.autoretry_for and "run" not in vars(instance):
+            vars(instance)["run"] = _retries.wrap_with_autoretry(instance)
+        _locks.install_lock_guard(instance)
+        self.tasks[instance.name] = instance
+        instance.on_bound(self)
+        return instance
 
     def built_in_task(self, name: str) -> AnyTask:
         """A built-in task. It uses the app's task class, which may set up each run, but not that class's options."""
-        made, backend = _state.declared.built_in, _lookup.backend()
-        if name not in made:
+        built_in, backend = _state.declared.built_in, _lookup.get_backend()
+        if name not in built_in:
             # Each call names its queue. The default only has to be one that the project has.
             used = backend.queues or {queue for alias, queue, _ in registry.loaded() if alias == backend.alias}
             options = {
@@ -184,13 +184,15 @@ class Celery:
                 "expires": None,
                 "dhara": None,
             }
-            made[name] = _task_class(_BUILT_IN[name], self.Task, name, bind=name == _links.ERRBACK, options=options)()
-        return made[name]
+            built_in[name] = _build_task_class(
+                _BUILT_IN[name], self.Task, name, bind=name == _links.ERRBACK, options=options
+            )()
+        return built_in[name]
 
     def foreign_task(self, name: str) -> AnyTask:
         """A task that can only be enqueued, because this project does not have its function."""
-        made: AnyTask = type("Foreign", (AnyTask,), {"name": name, "is_foreign": True})()
-        return made
+        task: AnyTask = type("Foreign", (AnyTask,), {"name": name, "is_foreign": True})()
+        return task
 
     def send_task(
         self, name: str, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
@@ -232,10 +234,10 @@ def shared_task(function: Callable[..., Any] | None = None, /, **options: Any) -
     """Like `Celery.task`, for whichever app is current when the task is used."""
     if function is None:
         return partial(shared_task, **options)
-    return _decorate(_state.get_current_app(), function, **options)
+    return _create_task(_state.get_current_app(), function, **options)
 
 
-def _decorate(
+def _create_task(
     app: Celery, function: Any, /, *, name: str | None = None, base: Any = None, bind: bool = False, **options: Any
 ) -> AnyTask:
     if not callable(function):
@@ -252,15 +254,15 @@ def _decorate(
             "Change its import. If it belongs to a library, such as celery-once, call stand_in_for_celery() at the top "
             "of the project's __init__.py, or replace its lock by dhara={'limits': Limit(1, per=...)}."
         )
-    task = _task_class(function, base, name, bind=bind, options=options)()
+    task = _build_task_class(function, base, name, bind=bind, options=options)()
     task.__qualname__ = function.__qualname__
     return app.register_task(task)
 
 
-def _task_class(function: Any, base: type[AnyTask], name: str, *, bind: bool, options: Mapping[str, Any]) -> Any:
+def _build_task_class(function: Any, base: type[AnyTask], name: str, *, bind: bool, options: Mapping[str, Any]) -> Any:
     run = function if bind else staticmethod(function)
-    described = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
-    return type(function.__name__, (base,), {"name": name, "run": run, **described, **options})
+    attributes = {"__module__": function.__module__, "__doc__": function.__doc__, "__wrapped__": run}
+    return type(function.__name__, (base,), {"name": name, "run": run, **attributes, **options})
 
 
 def _import_if_present(name: str) -> None:

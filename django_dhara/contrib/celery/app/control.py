@@ -17,14 +17,14 @@ from django_dhara.access import redaction
 from django_dhara.contrib.celery import _arguments, _lookup, _options, _state
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._unmapped import missing_attribute, unsupported_stub
-from django_dhara.contrib.celery.app.settings import EFFECTIVE
+from django_dhara.contrib.celery.app.settings import SUPPORTED_SETTINGS
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils.functional import maybe_list
 from django_dhara.states import EXPIRED, State
 from django_dhara.tasks import registry
 
 #: The replies by worker name, or None if there are no workers.
-Answers = dict[str, Any] | None
+Replies = dict[str, Any] | None
 #: The most entries that `scheduled()` and `revoked()` return.
 MAX_SCHEDULED = 10_000
 #: How far back `revoked()` looks. Celery's workers remember revoked ids for the same time.
@@ -32,7 +32,7 @@ REVOKED_PERIOD = timedelta(hours=3)
 #: Shown instead of a value that may be secret.
 HIDDEN = "********"
 #: `conf()` shows only the values of these settings. URLs and the arguments of beat entries may contain passwords.
-_SHOWN_SETTINGS = EFFECTIVE.keys() - {"beat_schedule", "broker_url", "task_routes"}
+_SHOWN_SETTINGS = SUPPORTED_SETTINGS.keys() - {"beat_schedule", "broker_url", "task_routes"}
 
 
 class Inspect:
@@ -64,58 +64,62 @@ class Inspect:
         self.destination, self.timeout, self.limit, self.callback = destination, timeout, limit, callback
         self.pattern, self.matcher, self.app = pattern, matcher, app or _state.current_app
 
-    def ping(self, destination: str | Iterable[str] | None = None) -> Answers:
+    def ping(self, destination: str | Iterable[str] | None = None) -> Replies:
         self.destination = destination or self.destination
-        return self._ask(lambda worker: {"ok": "pong"})
+        return self._collect_replies(lambda worker: {"ok": "pong"})
 
-    def stats(self) -> Answers:
-        return self._ask(_stats)
+    def stats(self) -> Replies:
+        return self._collect_replies(_worker_stats)
 
-    def report(self) -> Answers:
-        return self._ask(lambda worker: {"ok": _report(worker)})
+    def report(self) -> Replies:
+        return self._collect_replies(lambda worker: {"ok": _worker_report(worker)})
 
-    def conf(self, with_defaults: bool = False) -> Answers:
+    def conf(self, with_defaults: bool = False) -> Replies:
         """The settings as this process reads them. The values of those that may hold a secret are hidden."""
         conf = self.app.conf
         names = sorted(conf if with_defaults else conf.given())
         shown = {name: conf.get(name) if name in _SHOWN_SETTINGS else HIDDEN for name in names}
-        return self._ask(lambda worker: _Conf(shown, worker_concurrency=worker.concurrency))
+        return self._collect_replies(lambda worker: _Conf(shown, worker_concurrency=worker.concurrency))
 
-    def registered(self, *taskinfoitems: str) -> Answers:
+    def registered(self, *taskinfoitems: str) -> Replies:
         """The tasks that this process knows, each with the values of the requested attributes."""
-        return self._ask(lambda worker: [_with_attributes(name, taskinfoitems) for name in registry.paths()])
+        return self._collect_replies(
+            lambda worker: [_format_task_info(name, taskinfoitems) for name in registry.paths()]
+        )
 
     registered_tasks = registered
 
-    def active_queues(self) -> Answers:
-        return self._ask(_queues)
+    def active_queues(self) -> Replies:
+        return self._collect_replies(_worker_queues)
 
-    def active(self, safe: bool | None = None) -> Answers:
+    def active(self, safe: bool | None = None) -> Replies:
         """The running tasks. With `safe`, their arguments are text, redacted as in the admin."""
-        return self._ask(lambda worker: [_described(row, worker, safe) for row in _lookup.rows().owned_by(worker.id)])
+        return self._collect_replies(
+            lambda worker: [_describe_task(row, worker, safe) for row in _lookup.task_queryset().owned_by(worker.id)]
+        )
 
-    def reserved(self, safe: bool | None = None) -> Answers:
+    def reserved(self, safe: bool | None = None) -> Replies:
         """Always empty: claimed tasks are `active`, and all others are still in their queue."""
-        return self._ask(lambda worker: [])
+        return self._collect_replies(lambda worker: [])
 
-    def scheduled(self, safe: bool | None = None) -> Answers:
+    def scheduled(self, safe: bool | None = None) -> Replies:
         """The tasks that are not due yet. They belong to no worker, so all are listed under the first one."""
-        return self._ask(lambda worker: _scheduled(worker, safe) if worker.is_first else [])
+        return self._collect_replies(lambda worker: _scheduled_tasks(worker, safe) if worker.is_first else [])
 
-    def query_task(self, *ids: Any) -> Answers:
+    def query_task(self, *ids: Any) -> Replies:
         """Look up tasks by id, if they are `active` or `scheduled`. The ids can also be given as one list."""
         wanted = [str(id_) for each in ids for id_ in maybe_list(each) or ()]
-        return self._ask_about(lambda: _row_ids(wanted), _queried)
+        return self._collect_replies_with(lambda: _map_row_ids(wanted), _query_tasks)
 
-    def revoked(self) -> Answers:
+    def revoked(self) -> Replies:
         """The ids of recently revoked or expired tasks, newest first. Every worker lists all of them."""
-        return self._ask_about(_revoked, lambda worker, ids: ids)
+        return self._collect_replies_with(_revoked_ids, lambda worker, ids: ids)
 
-    def _ask(self, question: Callable[[Any], Any]) -> Answers:
-        return self._ask_about(lambda: None, lambda worker, facts: question(worker))
+    def _collect_replies(self, question: Callable[[Any], Any]) -> Replies:
+        return self._collect_replies_with(lambda: None, lambda worker, facts: question(worker))
 
     @blocking
-    def _ask_about(self, read: Callable[[], Any], question: Callable[[Any, Any], Any]) -> Answers:
+    def _collect_replies_with(self, read: Callable[[], Any], question: Callable[[Any, Any], Any]) -> Replies:
         """Call `read` once to load shared data, then call `question` with each worker and that data."""
         if not (workers := self._workers()):
             return None
@@ -127,11 +131,11 @@ class Inspect:
         return answers
 
     def _workers(self) -> list[Any]:
-        if not _lookup.has_rows():
+        if not _lookup.uses_database():
             return []
         from django_dhara.operate import fleet
 
-        backend, alive = _lookup.backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
+        backend, alive = _lookup.get_backend(), (fleet.Status.ALIVE, fleet.Status.DRAINING)
         found = fleet.workers(backend.settings.database).filter(backend=backend.alias, status__in=alive)
         found = found.filter(name__in=maybe_list(self.destination)) if self.destination else found
         pattern = self.pattern if self.matcher == "pcre" else translate(self.pattern or "*")
@@ -157,27 +161,27 @@ class _Conf(dict[str, Any]):
         )
 
 
-def _stats(worker: Any) -> dict[str, Any]:
+def _worker_stats(worker: Any) -> dict[str, Any]:
     uptime = int((worker.now - worker.started_at).total_seconds())
     return _Stats(pid=worker.pid, uptime=uptime, pool=_Stats({"max-concurrency": worker.concurrency}))
 
 
-def _report(worker: Any) -> str:
-    queues = ", ".join(queue["name"] for queue in _queues(worker))
+def _worker_report(worker: Any) -> str:
+    queues = ", ".join(queue["name"] for queue in _worker_queues(worker))
     return (
         f"software -> django_dhara:{worker.version}\n"
         f"worker -> host:{worker.host} pid:{worker.pid} concurrency:{worker.concurrency} queues:{queues}\n"
     )
 
 
-def _with_attributes(name: str, attributes: Iterable[str]) -> str:
+def _format_task_info(name: str, attributes: Iterable[str]) -> str:
     task = _state.declared.tasks.get(name) or SimpleNamespace(name=name)
     values = {each: getattr(task, each, None) for each in attributes if not each.startswith("_")}
     shown = " ".join(f"{each}={value}" for each, value in values.items() if value is not None)
     return f"{name} [{shown}]" if shown else name
 
 
-def _queues(worker: Any) -> list[dict[str, str]]:
+def _worker_queues(worker: Any) -> list[dict[str, str]]:
     """List a worker's queues. "default" also appears as "celery", since health checks look for the configured names."""
     conf = _state.get_current_app().conf
     configured = {getattr(queue, "name", queue) for queue in (conf.task_default_queue, *(conf.task_queues or ()))}
@@ -188,46 +192,46 @@ def _queues(worker: Any) -> list[dict[str, str]]:
     return [{"name": name, "routing_key": name} for name in sorted(names)]
 
 
-def _scheduled(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
-    rows = _lookup.rows().scheduled().filter(backend=worker.backend)
+def _scheduled_tasks(worker: Any, safe: bool | None) -> list[dict[str, Any]]:
+    rows = _lookup.task_queryset().scheduled().filter(backend=worker.backend)
     found = [*rows.trusted()[:MAX_SCHEDULED], *rows.suspects()[:MAX_SCHEDULED]][:MAX_SCHEDULED]  # each has an index
     return [
-        {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _described(row, worker, safe)}
+        {"eta": row.run_at.isoformat(), "priority": row.priority, "request": _describe_task(row, worker, safe)}
         for row in found
     ]
 
 
-def _row_ids(ids: Iterable[str]) -> dict[str, str]:
+def _map_row_ids(ids: Iterable[str]) -> dict[str, str]:
     """Map the ids of these tasks' current rows to the Celery ids that were asked for."""
     found = {id_: result for id_ in ids if (result := _lookup.find(id_))}
-    return {str(each.id): id_ for id_, result in found.items() for each in _lookup.successors(result)}
+    return {str(each.id): id_ for id_, result in found.items() for each in _lookup.iter_successors(result)}
 
 
-def _queried(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
-    rows = _lookup.rows().filter(id__in=list(ids))
+def _query_tasks(worker: Any, ids: dict[str, str]) -> dict[str, list[Any]]:
+    rows = _lookup.task_queryset().filter(id__in=list(ids))
     found = {"active": rows.owned_by(worker.id), "scheduled": rows.scheduled() if worker.is_first else ()}
-    return {ids[str(row.id)]: [state, _described(row, worker)] for state in found for row in found[state]}
+    return {ids[str(row.id)]: [state, _describe_task(row, worker)] for state in found for row in found[state]}
 
 
-def _revoked() -> list[str]:
+def _revoked_ids() -> list[str]:
     """The ids of revoked tasks, including those that are still running after `revoke(terminate=True)`."""
-    rows = _lookup.rows().filter(backend=_lookup.backend().alias).only("id", "metadata")
+    rows = _lookup.task_queryset().filter(backend=_lookup.get_backend().alias).only("id", "metadata")
     stopping = rows.running().filter(cancel_requested_at__isnull=False)
     ended = rows.filter(state=State.CANCELED, finished_at__gt=Now() - REVOKED_PERIOD).order_by("-finished_at")
     ended = ended.filter(Q(reason__isnull=True) | Q(reason=EXPIRED))
-    return list(dict.fromkeys(map(_id_of, [*stopping, *ended[:MAX_SCHEDULED]])))[:MAX_SCHEDULED]
+    return list(dict.fromkeys(map(_get_celery_id, [*stopping, *ended[:MAX_SCHEDULED]])))[:MAX_SCHEDULED]
 
 
-def _id_of(row: Any) -> str:
+def _get_celery_id(row: Any) -> str:
     return str((row.metadata or {}).get("celery", {}).get("id", row.id))
 
 
-def _described(row: Any, worker: Any, safe: bool | None = False) -> dict[str, Any]:
-    args, kwargs = _redacted(row) if safe else _arguments.decode(row.payload["args"], row.payload["kwargs"])
+def _describe_task(row: Any, worker: Any, safe: bool | None = False) -> dict[str, Any]:
+    args, kwargs = _redact_arguments(row) if safe else _arguments.decode(row.payload["args"], row.payload["kwargs"])
     is_running, task = row.state == State.RUNNING, _state.declared.tasks.get(row.function)
     priority = row.priority * (_options.priority_sign(task) if task else 1)
     return {
-        "id": _id_of(row),
+        "id": _get_celery_id(row),
         "name": row.function,
         "type": row.function,
         "args": args,
@@ -240,8 +244,8 @@ def _described(row: Any, worker: Any, safe: bool | None = False) -> dict[str, An
     }
 
 
-def _redacted(row: Any) -> tuple[str, str]:
-    payload = json.loads(redaction.shown(row.function, json.dumps(row.payload)).text or "{}")
+def _redact_arguments(row: Any) -> tuple[str, str]:
+    payload = json.loads(redaction.redact_arguments(row.function, json.dumps(row.payload)).text or "{}")
     return repr(payload.get("args", HIDDEN)), repr(payload.get("kwargs", HIDDEN))
 
 

@@ -8,10 +8,10 @@ from typing import Any
 
 from django_dhara.contrib.celery import _state
 from django_dhara.contrib.celery._missing import NAMES, SETTINGS
-from django_dhara.contrib.celery._unmapped import advice
+from django_dhara.contrib.celery._unmapped import format_advice
 
 #: The settings that have an effect: the default of each, and its name before Celery 4.
-EFFECTIVE: dict[str, tuple[Any, str]] = {
+SUPPORTED_SETTINGS: dict[str, tuple[Any, str]] = {
     "beat_schedule": (None, "CELERYBEAT_SCHEDULE"),
     "broker_url": (None, "BROKER_URL"),
     "dhara_backend": ("default", "CELERY_DHARA_BACKEND"),
@@ -33,8 +33,8 @@ EFFECTIVE: dict[str, tuple[Any, str]] = {
     "task_track_started": (False, "CELERY_TRACK_STARTED"),
     "timezone": (None, "CELERY_TIMEZONE"),
 }
-_OLD = {name: old for name, (_, old) in EFFECTIVE.items()}
-_RENAMED = {old: name for name, old in _OLD.items()}
+_OLD_NAMES = {name: old for name, (_, old) in SUPPORTED_SETTINGS.items()}
+_NEW_NAMES = {old: name for name, old in _OLD_NAMES.items()}
 #: The prefixes of Celery's other settings, which read as None unless they are set.
 _CELERY_PREFIXES = ("accept_", "beat_", "broker_", "enable_", "result_", "task_", "worker_")
 #: The prefixes of the settings of django-celery-email, celery-once, celery-singleton and tenant-schemas-celery.
@@ -51,7 +51,7 @@ class Settings(MutableMapping[str, Any]):
     _defaults: dict[str, Any]
 
     def __init__(self) -> None:
-        defaults = {name: default for name, (default, _) in EFFECTIVE.items()}
+        defaults = {name: default for name, (default, _) in SUPPORTED_SETTINGS.items()}
         defaults |= {"beat_schedule": {}, "broker_transport_options": {}}  # projects add to these
         defaults |= {"task_protocol": 2}  # libraries check it to see whether calls have headers
         vars(self).update(_source={}, _prefix="", _changes={}, _defaults=defaults)
@@ -62,12 +62,12 @@ class Settings(MutableMapping[str, Any]):
         _state.declared.changes += 1
 
     def __getitem__(self, key: str) -> Any:
-        name = self._name(key)
+        name = self._normalize_name(key)
         if name in self._changes:
             return self._changes[name]
-        source = self._loaded()
+        source = self._load_source()
         prefixed = (self._prefix + name.upper(), self._prefix + name) if self._prefix else ()
-        for each in (*prefixed, name, _OLD.get(name, key)):
+        for each in (*prefixed, name, _OLD_NAMES.get(name, key)):
             value = source.get(each, _MISSING) if isinstance(source, Mapping) else getattr(source, each, _MISSING)
             if value is not _MISSING:
                 return value
@@ -76,11 +76,11 @@ class Settings(MutableMapping[str, Any]):
         return self._defaults[name]
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._changes[self._name(key)] = value
+        self._changes[self._normalize_name(key)] = value
         _state.declared.changes += 1
 
     def __delitem__(self, key: str) -> None:
-        del self._changes[self._name(key)]
+        del self._changes[self._normalize_name(key)]
         _state.declared.changes += 1
 
     def __iter__(self) -> Iterator[str]:
@@ -96,7 +96,9 @@ class Settings(MutableMapping[str, Any]):
         value = self.get(name, None if is_celerys else _MISSING)
         if value is _MISSING:
             remedy = NAMES["Settings"].get(name) or SETTINGS.get(name.partition("_")[0])
-            raise AttributeError(f"There is no setting {name!r}.{advice(name, remedy, EFFECTIVE)}", name=name)
+            raise AttributeError(
+                f"There is no setting {name!r}.{format_advice(name, remedy, SUPPORTED_SETTINGS)}", name=name
+            )
         return value
 
     __setattr__ = __setitem__
@@ -104,22 +106,26 @@ class Settings(MutableMapping[str, Any]):
 
     def given(self) -> dict[str, str]:
         """Map the name of each setting that the project has set to the spelling that the project used."""
-        source = self._loaded()
+        source = self._load_source()
         keys = source if isinstance(source, Mapping) else dir(source)
-        found = {self._name(key): key for key in keys if key.startswith((self._prefix or "CELERY", *_CELERY_PREFIXES))}
+        found = {
+            self._normalize_name(key): key
+            for key in keys
+            if key.startswith((self._prefix or "CELERY", *_CELERY_PREFIXES))
+        }
         return found | {name: name for name in self._changes}
 
     def outdated(self) -> dict[str, str]:
         """Map the pre-Celery 4 names that are still read, although there is a namespace, to their new names."""
-        source, new = self._loaded(), {old: self._prefix + name.upper() for name, old in _OLD.items()}
+        source, new = self._load_source(), {old: self._prefix + name.upper() for name, old in _OLD_NAMES.items()}
         keys = set(source if isinstance(source, Mapping) else dir(source)) if self._prefix else set()
         return {old: new[old] for old in sorted(keys & new.keys()) if new[old] not in keys}
 
-    def _loaded(self) -> Any:
+    def _load_source(self) -> Any:
         if isinstance(self._source, str):
             vars(self)["_source"] = resolve_name(self._source)
         return self._source
 
-    def _name(self, key: str) -> str:
+    def _normalize_name(self, key: str) -> str:
         has_prefix = self._prefix and key.startswith(self._prefix)
-        return _RENAMED.get(key) or (key.removeprefix(self._prefix).lower() if has_prefix else key)
+        return _NEW_NAMES.get(key) or (key.removeprefix(self._prefix).lower() if has_prefix else key)

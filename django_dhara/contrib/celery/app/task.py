@@ -24,7 +24,7 @@ from django_dhara.contrib.celery import (
     states,
 )
 from django_dhara.contrib.celery._request import Context
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute, unsupported_stub
+from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute, unsupported_stub
 from django_dhara.contrib.celery.canvas import Signature, chain, chunks, xmap, xstarmap
 from django_dhara.contrib.celery.exceptions import Ignore, MaxRetriesExceededError, NotSupported, Retry
 
@@ -120,7 +120,7 @@ class Task:
     @property
     def native(self) -> tasks.Task:
         """The underlying django_dhara task, for use with `@on`, `schedules.set()` and test assertions."""
-        return _native.task_of(self)
+        return _native.get_native_task(self)
 
     def run_in_worker(self, context: RunContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """The function that the `native` task runs. Only workers call it."""
@@ -167,7 +167,7 @@ class Task:
         options |= {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         if self.is_foreign or not self.app.conf.task_always_eager:
             return self.app.send_task(self.name, args, kwargs, task_type=self, **options)
-        return self.apply(*_sending.as_received(self, args or (), kwargs or {}, options), **options)
+        return self.apply(*_sending.prepare_eager_arguments(self, args or (), kwargs or {}, options), **options)
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
         """Enqueue after the commit. Prefer `delay()`, which is transactional and so cannot lose the task."""
@@ -181,7 +181,7 @@ class Task:
 
         An exception is stored in the result, unless `throw` is true.
         """
-        return _running.eagerly(self, args or (), kwargs or {}, options)
+        return _running.run_eagerly(self, args or (), kwargs or {}, options)
 
     def signature(self, args: Args = None, *more: Any, **options: Any) -> Signature:
         return Signature(self, args, *more, **options)
@@ -244,10 +244,10 @@ class Task:
         """
         request = self.request
         _retries.check_allowed(self, exc, max_retries)
-        again = self.signature(*_retries.arguments(self, args, kwargs), options)
+        again = self.signature(*_retries.merge_arguments(self, args, kwargs), options)
         when = eta or (self.default_retry_delay if countdown is None else countdown)
         retry = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=again)
-        _retries.record(request, retry)
+        _retries.record_retry(request, retry)
         if throw:
             raise retry
         return retry
@@ -268,7 +268,7 @@ class Task:
             self.request.replaced_by = sig  # enqueued after the run: `Ignore` rolls back an open transaction
         raise Ignore(f"Replaced by {sig!r}.")
 
-    @keywords(request=None, traceback=None)
+    @map_keywords(request=None, traceback=None)
     def update_state(self, task_id: str | None = None, state: str | None = None, meta: Any = None) -> None:
         """Report progress: `AsyncResult` has this `state`, and `meta` as its `info`, until the run ends.
 
@@ -284,7 +284,7 @@ class Task:
             )
         if self.request.dhara is not None:
             progress = {"state": state, "meta": _values.encode(meta, "meta")}
-            order = _order.note_of(progress["meta"])
+            order = _order.build_note(progress["meta"])
             self.request.dhara.progress(progress | {"order": order} if order else progress)
 
     # ------------------------------------------------------------------------------------------------------------ hooks

@@ -14,23 +14,23 @@ from typing import Any, Self
 from django_dhara.contrib.celery import _lookup, _options, _state, states
 from django_dhara.contrib.celery._blocking import blocking
 from django_dhara.contrib.celery._sending import FlowPosition
-from django_dhara.contrib.celery._unmapped import keywords
+from django_dhara.contrib.celery._unmapped import map_keywords
 from django_dhara.contrib.celery._warnings import warn
-from django_dhara.contrib.celery.canvas._signature import Signature, item, signature
-from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, enqueued_by, with_parents
+from django_dhara.contrib.celery.canvas._signature import Signature, item_property, signature
+from django_dhara.contrib.celery.result import AsyncResult, EagerResult, GroupResult, native_result_of, with_parents
 from django_dhara.contrib.celery.utils import uuid
-from django_dhara.tasks.after import after_of
+from django_dhara.tasks.after import to_after
 
-_LINKS = ("link", "link_error")
+_LINK_OPTIONS = ("link", "link_error")
 #: Options that apply only to the first step of a flow, and not to the bodies of its chords.
-_TIMES = ("countdown", "eta", "expires")
+_TIMING_OPTIONS = ("countdown", "eta", "expires")
 
 
 class _Flow(Signature):
     """A signature that consists of others. It passes its arguments and options on to them."""
 
     _kind: str
-    tasks = item("tasks")
+    tasks = item_property("tasks")
 
     def __init__(self, *tasks: Any, **options: Any) -> None:
         is_list = len(tasks) == 1 and isinstance(tasks[0], Iterable) and not isinstance(tasks[0], Mapping)
@@ -48,12 +48,12 @@ class _Flow(Signature):
         """Accept both formats: Celery stores a flow's parts in `kwargs`, and this package stores them under `tasks`."""
         kwargs = dict(d.get("kwargs") or {})
         if "tasks" in d:
-            made = cls._of_parts(d["tasks"])
+            flow = cls._of_parts(d["tasks"])
         elif "header" in kwargs:
-            made, kwargs = cls._of_parts([kwargs["header"], kwargs.get("body")]), kwargs.get("kwargs") or {}
+            flow, kwargs = cls._of_parts([kwargs["header"], kwargs.get("body")]), kwargs.get("kwargs") or {}
         else:
-            made = cls._of_parts(kwargs.pop("tasks"))
-        return made.clone(d.get("args"), kwargs, **d.get("options") or {}).set(immutable=d.get("immutable") or None)
+            flow = cls._of_parts(kwargs.pop("tasks"))
+        return flow.clone(d.get("args"), kwargs, **d.get("options") or {}).set(immutable=d.get("immutable") or None)
 
     @classmethod
     def _of_parts(cls, parts: list[Any]) -> Signature:
@@ -72,9 +72,9 @@ class _Flow(Signature):
         return all(each.can_be_frozen for each in self["tasks"])
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
-        made = super().clone(args, kwargs, **options)
-        made["tasks"] = [each.clone() for each in self["tasks"]]
-        return made
+        cloned = super().clone(args, kwargs, **options)
+        cloned["tasks"] = [each.clone() for each in self["tasks"]]
+        return cloned
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         if _state.get_current_app().conf.task_always_eager:
@@ -82,10 +82,10 @@ class _Flow(Signature):
         return enqueue_whole(self.clone(args, kwargs, **_options.without_none(options)), FlowPosition())
 
     def _options_without(self, *names: str) -> dict[str, Any]:
-        return {name: value for name, value in self.options.items() if name not in ("task_id", *_LINKS, *names)}
+        return {name: value for name, value in self.options.items() if name not in ("task_id", *_LINK_OPTIONS, *names)}
 
     def _links(self, name: str) -> list[Any]:
-        return _options.listed(self.options.get(name))
+        return _options.as_list(self.options.get(name))
 
 
 @Signature.register_type("celery.group")
@@ -111,7 +111,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
     def members(self) -> list[Signature]:
         members = [each.clone(self.args, self.kwargs, **self._options_without()) for each in self.tasks]
         for each in members:
-            for name in _LINKS:
+            for name in _LINK_OPTIONS:
                 each.extend_list_option(name, self._links(name))
         return members
 
@@ -128,14 +128,14 @@ class group(_Flow):  # noqa: N801 - Celery's name
             each.set(countdown=countdown)
         return self
 
-    @keywords(sig="callback")
+    @map_keywords(sig="callback")
     def link(self, callback: Signature) -> Any:
         """As in Celery, the callback follows the first member and gets no result. To follow all, use a chord."""
         if not self.tasks:
             raise ValueError("An empty group has no member that a callback could follow. Use chord(header, callback).")
         return self.tasks[0].link(signature(callback).set(immutable=True))
 
-    @keywords(sig="errback")
+    @map_keywords(sig="errback")
     def link_error(self, errback: Signature) -> Any:
         """Call `errback` for each member that fails."""
         return tuple(each.link_error(signature(errback)) for each in self.tasks)
@@ -162,7 +162,7 @@ class group(_Flow):  # noqa: N801 - Celery's name
         for index, each in enumerate(self.members()):
             facts = {**place.facts, "group": result.id, "group_index": index}
             result.results.append(each.enqueue(replace(shared, facts=facts)))
-        result.header = (*place.header, after_of(list(_enqueued_in(result))))
+        result.header = (*place.header, to_after(list(_iter_native_results(result))))
         return result
 
 
@@ -184,12 +184,12 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         return chain(self, other)
 
     @classmethod
-    def of_pair(cls, first: Signature, second: Signature) -> chain:
+    def from_pair(cls, first: Signature, second: Signature) -> chain:
         """Build `first | second`. An empty group is kept, because Celery passes its empty list to the next step."""
-        made = cls(first, second)
+        pair = cls(first, second)
         if isinstance(second, group) and _is_empty(second):
-            made.tasks.append(group())
-        return made
+            pair.tasks.append(group())
+        return pair
 
     def steps(self) -> Iterator[Signature]:
         """Yield copies of the steps, each with the chain's arguments and options that apply to it."""
@@ -202,8 +202,8 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             elif not is_header:
                 step.extend_list_option("link_error", self._links("link_error"))
             elif _state.get_current_app().conf.task_allow_error_cb_on_chord_header:
-                step.extend_list_option("link_error", _immutable(self._links("link_error")))
-            options = _options.without(options, *_TIMES) if is_header else {}
+                step.extend_list_option("link_error", _make_immutable(self._links("link_error")))
+            options = _options.without_keys(options, *_TIMING_OPTIONS) if is_header else {}
             yield step
 
     def unchain_tasks(self) -> list[Signature]:
@@ -212,7 +212,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def _close(self, last: Signature) -> None:
         if self.id and not last.id:
             last.id = self.id
-        for name in _LINKS:
+        for name in _LINK_OPTIONS:
             last.extend_list_option(name, self._links(name))
 
     def _steps_to_run(self, *, has_inputs: bool = False) -> list[Signature]:
@@ -233,9 +233,9 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def freeze(self, _id: str | None = None, **ids: Any) -> Any:
         steps, last = _without_empty(self["tasks"]), None
         for each in steps[:-1]:
-            last = _with_parent(each.freeze(), last) if each.can_be_frozen else None
+            last = _attach_parent(each.freeze(), last) if each.can_be_frozen else None
         if steps:
-            last = _with_parent(steps[-1].freeze(_id or self.id, **ids), last)
+            last = _attach_parent(steps[-1].freeze(_id or self.id, **ids), last)
             self.id = last.id
         return last
 
@@ -243,7 +243,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
         call, last = self.clone(args, kwargs, **options), None
         shared = call._options_without()  # noqa: SLF001 - Celery's eager chain gives its options to all steps
         for step in call._steps_to_run():  # noqa: SLF001
-            last = _with_parent(step.apply(() if last is None else (last.get(),), **shared), last)
+            last = _attach_parent(step.apply(() if last is None else (last.get(),), **shared), last)
             if _ends_chain(last):
                 break
         return last
@@ -251,7 +251,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
     def enqueue(self, place: FlowPosition) -> Any:
         place = replace(place, inputs=()) if self.immutable else place
         steps, last = self._steps_to_run(has_inputs=bool(place.inputs)), None
-        current = replace(place, continues=None, facts=_options.without(place.facts, "group", "group_index"))
+        current = replace(place, continues=None, facts=_options.without_keys(place.facts, "group", "group_index"))
         for index, step in enumerate(steps):
             if _ends_chain(last):
                 break
@@ -261,7 +261,7 @@ class chain(_Flow):  # noqa: N801 - Celery's name
             else:
                 facts = {**place.facts, **current.facts}
                 own = replace(current, continues=place.continues, followers=place.followers, facts=facts)
-            last = _with_parent(step.enqueue(own), last)
+            last = _attach_parent(step.enqueue(own), last)
         return last
 
 
@@ -283,7 +283,7 @@ class chord(chain):  # noqa: N801 - Celery's name
         return whole.apply_async(**options)
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]
-        return chain.of_pair(self, other)
+        return chain.from_pair(self, other)
 
     @classmethod
     def _of_parts(cls, parts: list[Any]) -> Signature:
@@ -314,7 +314,7 @@ class chord(chain):  # noqa: N801 - Celery's name
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Add the call's links to the chord's own links. Other signatures replace theirs instead."""
         call = self.clone()
-        for name in _LINKS:
+        for name in _LINK_OPTIONS:
             call.extend_list_option(name, options.pop(name, None))
         return chain.apply_async(call, args, kwargs, **options)
 
@@ -333,7 +333,7 @@ class chord(chain):  # noqa: N801 - Celery's name
 @blocking
 def enqueue_whole(flow: Signature, place: FlowPosition) -> Any:
     """Enqueue all tasks of a signature atomically."""
-    with _lookup.backend().atomic():
+    with _lookup.get_backend().atomic():
         return flow.enqueue(place)
 
 
@@ -351,18 +351,18 @@ def _is_all_groups(step: Signature) -> bool:
     return isinstance(step, group) or (isinstance(step, _Flow) and all(map(_is_all_groups, step["tasks"])))
 
 
-def _immutable(links: list[Any]) -> list[Signature]:
+def _make_immutable(links: list[Any]) -> list[Signature]:
     return [signature(each).set(immutable=True) for each in links]
 
 
-def _enqueued_in(result: GroupResult) -> Iterator[Any]:
+def _iter_native_results(result: GroupResult) -> Iterator[Any]:
     """Dhara's results for all tasks of a group, including the earlier steps of its members."""
     for member in result:
         for each in with_parents(member):
             if isinstance(each, GroupResult):
-                yield from _enqueued_in(each)
+                yield from _iter_native_results(each)
             elif isinstance(each, AsyncResult) and each.enqueued is not None:
-                yield enqueued_by(each)
+                yield native_result_of(each)
 
 
 def _ends_chain(result: object) -> bool:
@@ -370,7 +370,7 @@ def _ends_chain(result: object) -> bool:
     return isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED)
 
 
-def _with_parent(result: Any, parent: Any) -> Any:
+def _attach_parent(result: Any, parent: Any) -> Any:
     if steps := list(with_parents(result)):
         steps[-1].parent = parent
     return result

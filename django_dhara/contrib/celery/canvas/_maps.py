@@ -27,7 +27,7 @@ class _Map(Signature):
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         called = self.kwargs["task"].type
         is_eager = called.app.conf.task_always_eager
-        routed = {} if is_eager or "queue" in self.options else {"queue": _options.of_task(called)["queue_name"]}
+        routed = {} if is_eager or "queue" in self.options else {"queue": _options.task_options(called)["queue_name"]}
         return super().apply_async(args, kwargs, **routed | _options.without_none(options))
 
 

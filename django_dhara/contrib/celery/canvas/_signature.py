@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django_dhara.contrib.celery import _loading, _options, _sending, _state
-from django_dhara.contrib.celery._unmapped import keywords, missing_attribute
+from django_dhara.contrib.celery._unmapped import map_keywords, missing_attribute
 from django_dhara.contrib.celery.exceptions import NotSupported
 from django_dhara.contrib.celery.result import AsyncResult
 from django_dhara.contrib.celery.utils import uuid
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from django_dhara.contrib.celery.app.task import Task
 
 
-def item(key: str) -> Any:
+def item_property(key: str) -> Any:
     return property(lambda self: self[key], lambda self, value: self.__setitem__(key, value))
 
 
-def _option(key: str) -> Any:
+def _option_property(key: str) -> Any:
     return property(lambda self: self.options.get(key), lambda self, value: self.set(**{key: value}))
 
 
@@ -31,9 +31,14 @@ class Signature(dict[str, Any]):
     #: The subclasses that `from_dict` can make: by `subtask_type`, or by their `task` if they are Celery's own.
     TYPES: ClassVar[dict[str, Any]] = {}
 
-    task = name = item("task")
-    args, kwargs, options, immutable = item("args"), item("kwargs"), item("options"), item("immutable")
-    id, parent_id, root_id = _option("task_id"), _option("parent_id"), _option("root_id")
+    task = name = item_property("task")
+    args, kwargs, options, immutable = (
+        item_property("args"),
+        item_property("kwargs"),
+        item_property("options"),
+        item_property("immutable"),
+    )
+    id, parent_id, root_id = _option_property("task_id"), _option_property("parent_id"), _option_property("root_id")
     AsyncResult = AsyncResult
     __getattr__ = missing_attribute
 
@@ -62,7 +67,7 @@ class Signature(dict[str, Any]):
         return self.reprcall()
 
     def __or__(self, other: Signature) -> Any:  # type: ignore[override]  # not the union of dicts
-        return self.TYPES["celery.chain"].of_pair(self, other)
+        return self.TYPES["celery.chain"].from_pair(self, other)
 
     def __ior__(self, other: Signature) -> Any:  # type: ignore[override]
         return self | other
@@ -92,8 +97,8 @@ class Signature(dict[str, Any]):
         kind = cls.TYPES.get(d.get("subtask_type") or "") or cls.TYPES.get(d["task"])
         if kind is None and "tasks" in d:  # earlier releases named a flow after its subclass
             kind = cls.TYPES["celery.chain"]
-        made: Signature = (kind or Signature)(d) if kind in (None, cls) else kind.from_dict(d, app=app)
-        return made
+        rebuilt: Signature = (kind or Signature)(d) if kind in (None, cls) else kind.from_dict(d, app=app)
+        return rebuilt
 
     @property
     def subtask_type(self) -> str | None:
@@ -119,18 +124,18 @@ class Signature(dict[str, Any]):
 
     def clone(self, args: Any = None, kwargs: Any = None, **options: Any) -> Self:
         """Return a copy with extra options. Extra arguments are prepended unless the signature is immutable."""
-        made = copy(self)
+        cloned = copy(self)
         args, kwargs = ((), {}) if self.immutable else (args or (), kwargs or {})
-        made.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
-        return made
+        cloned.update(args=(*args, *self.args), kwargs={**self.kwargs, **kwargs}, options=self.options | options)
+        return cloned
 
     partial = clone
 
     def replace(self, args: Any = None, kwargs: Any = None, options: Any = None) -> Self:
         """A copy with these arguments or options in place of its own."""
-        made = self.clone()
-        made.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
-        return made
+        cloned = self.clone()
+        cloned.update(_options.without_none({"args": args, "kwargs": kwargs, "options": options}))
+        return cloned
 
     def set(self, immutable: bool | None = None, **options: Any) -> Self:
         if immutable is not None:
@@ -166,17 +171,17 @@ class Signature(dict[str, Any]):
         return self
 
     def append_to_list_option(self, key: str, value: Any) -> Any:
-        if value not in _options.listed(self.options.get(key)):
+        if value not in _options.as_list(self.options.get(key)):
             self.extend_list_option(key, [value])
         return value
 
     def extend_list_option(self, key: str, value: Any) -> None:
-        if added := _options.listed(value):
-            self.options = self.options | {key: [*_options.listed(self.options.get(key)), *added]}
+        if added := _options.as_list(value):
+            self.options = self.options | {key: [*_options.as_list(self.options.get(key)), *added]}
 
     def flatten_links(self) -> list[Signature]:
         """This signature, its callbacks, and theirs."""
-        links = _options.listed(self.options.get("link"))
+        links = _options.as_list(self.options.get("link"))
         return [self, *(inner for each in links for inner in signature(each).flatten_links())]
 
     # ------------------------------------------------------------------------------------------------------------ calls
@@ -195,7 +200,7 @@ class Signature(dict[str, Any]):
     def enqueue(self, place: _sending.FlowPosition) -> Any:
         """Enqueue it as a step of a flow."""
         if not place.is_binding:
-            with _sending.offered(self.task, place):
+            with _sending.use_position(self.task, place):
                 return self.apply_async()
         result = self.apply_async(dhara_place=replace(place, inputs=()) if self.immutable else place)
         if isinstance(result, AsyncResult) and result.enqueued is not None and not result.is_placed:
@@ -214,6 +219,6 @@ def signature(task: Any, *args: Any, **options: Any) -> Signature:
     return Signature(task, *args, **options)
 
 
-@keywords(d="given")
+@map_keywords(d="given")
 def maybe_signature(given: Any, app: Any = None, clone: bool = False) -> Signature | None:
     return given if given is None or (isinstance(given, Signature) and not clone) else signature(given)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, TypeVar
 
-from django_dhara.contrib.celery._unmapped import keywords
+from django_dhara.contrib.celery._unmapped import map_keywords
 
 T = TypeVar("T")
 
@@ -16,13 +16,13 @@ def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
         yield part
 
 
-@keywords(scalars=None, iters=None)
+@map_keywords(scalars=None, iters=None)
 def is_list(obj: object) -> bool:
     """True for any iterable except strings and mappings."""
     return isinstance(obj, Iterable) and not isinstance(obj, (str, Mapping))
 
 
-@keywords(scalars=None)
+@map_keywords(scalars=None)
 def maybe_list(obj: Any) -> Any:
     """Put a single value into a list. None stays None."""
     return obj if obj is None or is_list(obj) else [obj]

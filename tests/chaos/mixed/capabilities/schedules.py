@@ -5,7 +5,7 @@ from itertools import pairwise
 from time import sleep
 
 from django_dhara import Limit, every, schedules
-from django_dhara.schedules.slots import slot_of
+from django_dhara.schedules.slots import parse_slot
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed.capabilities.unique import reindex
 from tests.chaos.mixed.catalog import action, function, hook, occurrence, path_of, rule
@@ -73,7 +73,7 @@ def each_slot_commits_with_one_task(e):
     for id_, slot in slots.items():
         if slot["outcome"] == "STARTED" and (id_ not in e.lives or e.lives[id_][0].xid != slot.xid):
             yield f"the slot {slot['slot']} has not committed with its task", slot
-    tasks = grouped(e.lives.values(), lambda life: (slot_of(life[0].metadata) or ())[:2])
+    tasks = grouped(e.lives.values(), lambda life: (parse_slot(life[0].metadata) or ())[:2])
     for slot, lives in tasks.items():
         if slot and (len(lives) > 1 or lives[0].id not in slots):
             yield f"the slot {slot[1]} of {slot[0]} has a task too many", *lives
