@@ -38,7 +38,7 @@ def get_retry_delay(run: Run, error: BaseException, described: Error) -> float |
 
 
 def get_requested_delay(error: Snooze | Retry) -> float:
-    """The exception's delay in seconds, or `LAST_RESORT` if a subclass has set an invalid delay."""
+    """The exception's delay in seconds, or `FALLBACK_DELAY` if a subclass has set an invalid delay."""
     try:
         seconds = float(error.delay)
     except BaseException:

@@ -52,9 +52,9 @@ from django.db import connections
 for alias in names.keys() & connections.settings.keys():
     connections.settings[alias]["NAME"] = names[alias]
 django.setup()
-from django_dhara.management.console import log_here
+from django_dhara.management.console import setup_logging
 from django_dhara.run.child_main import main
-log_here()
+setup_logging()
 main(fd)
 """
 

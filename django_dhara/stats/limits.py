@@ -267,7 +267,7 @@ def read_limit_detail(
     """Read the details of one limit. Returns None if there is no limit with this name.
 
     Args:
-        value: return only this key and its tasks, even if the key is unused. See `value_of` for the format.
+        value: return only this key and its tasks, even if the key is unused. See `format_key_value` for the format.
         offset, keys: which keys to return.
         tasks: the maximum number of tasks in `holders`, and in `waiters`.
     """

@@ -137,7 +137,7 @@ def test_urls_without_the_installed_app_explain_the_fix(tmp_path, module, needs)
 
 def log_of(setup):
     """Returns what a new interpreter logs to stderr. In this process, pytest's own log handlers would interfere."""
-    twice = "console.log_here(); console.log_here(); logging.getLogger('django_dhara.worker').info('a drain')"
+    twice = "console.setup_logging(); console.setup_logging(); logging.getLogger('django_dhara.worker').info('a drain')"
     code = f"import logging; from django_dhara.management import console; {setup}; {twice}"
     return subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stderr
 
