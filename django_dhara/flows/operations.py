@@ -25,7 +25,6 @@ from django_dhara.tasks.backends import backend_class, backend_of, get_dhara_bac
 from django_dhara.tasks.calls import enqueue_many, to_task_id, validate_calls, with_upstreams
 
 if TYPE_CHECKING:
-    from django_dhara.lifecycle import CancelAnswer
     from django_dhara.operate.tasks import Verb
     from django_dhara.results import TaskResult
 
@@ -240,7 +239,7 @@ def _query_flow(database: str, statement: str, member: UUID) -> Sequence[Any]:
     return rows
 
 
-def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, CancelAnswer]:
+def _change_each(verb: Verb, ids: Sequence[UUID], *, database: str) -> dict[UUID, str]:
     """Change the tasks of a flow as an operator would."""
     from django_dhara.operate.tasks import change_each  # imported late: that module imports this package
 

@@ -98,9 +98,7 @@ def test_an_empty_variable_leaves_the_default_of_every_flag(blank, monkeypatch):
     def flags():
         names = [name for name, app in get_commands().items() if app == "django_dhara"]
         parsers = [load_command_class("django_dhara", name).create_parser("manage.py", name) for name in names]
-        return [
-            (action.dest, action.default, action.help) for parser in parsers for action in parser._group_actions_context
-        ]
+        return [(action.dest, action.default, action.help) for parser in parsers for action in parser._actions]
 
     unset = flags()
     variables = set(re.findall(r"DHARA_\w+", str(unset)))

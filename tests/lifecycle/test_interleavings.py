@@ -68,11 +68,11 @@ class Players:
 
     def play(self, order):
         """Run the steps in this order, and return the result of each operation."""
-        self._row, self._began, self._queued_tasks, self._answers = put(START), {}, {}, {}
+        self._row, self._began, self._waiting, self._answers = put(START), {}, {}, {}
         for verb in order:
             self._finish(verb) if verb in self._began else self._begin(verb)
             self._release()
-        assert not self._queued_tasks
+        assert not self._waiting
         return self._answers
 
     def _begin(self, verb):
@@ -81,20 +81,20 @@ class Players:
         self._began[verb] = future = session.start(VERBS[verb], self._row)
         if not wait(future, session, self.watcher):
             assert verb == "cancel", f"{verb} waits"
-            self._queued_tasks[verb] = False
+            self._waiting[verb] = False
 
     def _finish(self, verb):
-        if verb in self._queued_tasks:
-            self._queued_tasks[verb] = True
+        if verb in self._waiting:
+            self._waiting[verb] = True
             return
         self._answers[verb] = told(verb, self._began[verb].result())
         self._sessions[verb].end()
 
     def _release(self):
         """Resume the sessions that are no longer blocked, and commit those whose COMMIT step is overdue."""
-        for verb, is_due in list(self._queued_tasks.items()):
+        for verb, is_due in list(self._waiting.items()):
             if wait(self._began[verb], self._sessions[verb], self.watcher):
-                del self._queued_tasks[verb]
+                del self._waiting[verb]
                 if is_due:
                     self._finish(verb)
 

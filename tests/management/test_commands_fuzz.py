@@ -85,7 +85,7 @@ def parsers(name):
     """Yields the parser of a command and of each subcommand, with the arguments that select it."""
     parser = ManagementUtility(["manage.py", name]).fetch_command(name).create_parser("manage.py", name)
     yield [name], parser
-    for action in parser._group_actions_context:
+    for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             yield from (([name, verb], below) for verb, below in action.choices.items())
 
@@ -94,7 +94,7 @@ def cases():
     """Yields the cases for each option: the arguments before it, how its value is passed, and those after it."""
     for name in COMMANDS:
         for words, parser in parsers(name):
-            ours = [action for action in parser._group_actions_context if not is_djangos(action)]
+            ours = [action for action in parser._actions if not is_djangos(action)]
             places = [action for action in ours if not action.option_strings]
             for action in ours:
                 yield from ways(words, action, places)
@@ -134,9 +134,7 @@ def snapshot():
     """Returns a checksum of each of our tables, except `dhara_migration`, in which `dhara_migrate` records migrations
     that are already applied.
     """
-    tables = sorted(
-        {model._build_meta.db_table for model in apps.get_app_config("dhara").get_models()} - {"dhara_migration"}
-    )
+    tables = sorted({model._meta.db_table for model in apps.get_app_config("dhara").get_models()} - {"dhara_migration"})
     each = [f"SELECT '{table}', md5(string_agg(t::text, ' ' ORDER BY t::text)) FROM {table} t" for table in tables]
     with connection.cursor() as cursor:
         cursor.execute(" UNION ALL ".join(each))
@@ -183,7 +181,7 @@ def scene(commits, monkeypatch, settings, tmp_path):
     monkeypatch.setattr(dhara_worker, "_end_process", sys.exit)
     for name in COMMANDS:
         for variable in filter(
-            None, (variable_of(action) for _, parser in parsers(name) for action in parser._group_actions_context)
+            None, (variable_of(action) for _, parser in parsers(name) for action in parser._actions)
         ):
             monkeypatch.delenv(variable, raising=False)
     return tmp_path

@@ -126,7 +126,7 @@ def test_links_with_an_anchor_lead_to_a_heading(page):
 
 def parsers(parser):
     yield parser
-    for action in parser._group_actions_context:
+    for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for below in action.choices.values():
                 yield from parsers(below)
@@ -140,7 +140,7 @@ def test_every_command_and_every_flag_of_it_is_in_the_reference():
     of_django = {"--help", "-h", *DjangoHelpFormatter.show_last}
     for name in commands:
         parser = load_command_class("django_dhara", name).create_parser("manage.py", name)
-        named = [action.option_strings for each in parsers(parser) for action in each._group_actions_context]
+        named = [action.option_strings for each in parsers(parser) for action in each._actions]
         flags = {flag for strings in named if not of_django & {*strings} for flag in strings}
         missing = {flag for flag in flags if not re.search(rf"(?<![\w-]){flag}(?![\w-])", sections[name])}
         assert missing == set(), name

@@ -29,19 +29,17 @@ class Cutter:
     """Interrupts a migration before each statement that it has not seen yet."""
 
     def __init__(self):
-        self._get_viewable_task = set()
+        self._seen = set()
 
     def __call__(self, execute, sql, params, many, context):
         key = str(sql), *(value for value in params or () if isinstance(value, str))
-        if key not in self._get_viewable_task and not str(sql).lstrip().startswith(
-            ("SELECT", "SAVEPOINT", "RELEASE", "ROLLBACK")
-        ):
-            self._get_viewable_task.add(key)
+        if key not in self._seen and not str(sql).lstrip().startswith(("SELECT", "SAVEPOINT", "RELEASE", "ROLLBACK")):
+            self._seen.add(key)
             raise Cut(sql)
         return execute(sql, params, many, context)
 
     def __len__(self):
-        return len(self._get_viewable_task)
+        return len(self._seen)
 
 
 @contextmanager

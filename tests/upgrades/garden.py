@@ -49,17 +49,17 @@ class Garden:
             (package / "__init__.py").touch()
         (folder / "garden_settings.py").write_text(_SETTINGS)
         self.processes = []
-        self._last_fired_slot = []
+        self._last = []
 
     def write(self, name, operation, *, after=None, replaces=(), atomic=True):
         """Write a migration, by default after the previous one. `operation` is SQL or the source of an operation."""
         if operation.isupper() or " " in operation.split("(")[0]:
             operation = f"migrations.RunSQL({operation!r}, migrations.RunSQL.noop)"
-        dependencies = [("garden", other) for other in (self._last_fired_slot[-1:] if after is None else after)]
+        dependencies = [("garden", other) for other in (self._last[-1:] if after is None else after)]
         replaces = [("garden", other) for other in replaces]
         source = _MIGRATION.format(operation=operation, dependencies=dependencies, replaces=replaces, atomic=atomic)
         self.path(name).write_text(source)
-        self._last_fired_slot.append(name)
+        self._last.append(name)
 
     def path(self, name):
         return self.migrations / f"{name}.py"
