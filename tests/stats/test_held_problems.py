@@ -108,7 +108,7 @@ def test_metrics_and_dhara_stats_show_the_limits_in_use(monkeypatch, capsys):
     assert (found["dhara_limit_number", "pdf"], found["dhara_function_paused", add.module_path]) == (3, 1)
     call_command("dhara_stats")
     text = " ".join(capsys.readouterr().out.split())
-    assert "Held: 4 under limits or pauses, 0 after other tasks" in text
+    assert "Held: 4 under limits or pauses, 0 waiting for other tasks" in text
     assert "LIMIT STATUS NUMBER RUNNING HELD OLDEST pdf full 3 3 4" in text
     call_command("dhara_stats", "--format=json")
     data = json.loads(capsys.readouterr().out)
