@@ -208,7 +208,7 @@ def test_a_second_click_changes_nothing_and_leaves_no_entry(client):
     a_task(queue="mail")
     for expected in ("Queue mail is paused: workers claim no more tasks from it.", "Queue mail was already paused."):
         assert messages(client.post(queue_page("mail", verb="pause"), follow=True)) == [expected]
-    for expected in ("Queue mail is resumed.", "Queue mail was not paused."):
+    for expected in ("Queue mail was resumed.", "Queue mail was not paused."):
         assert messages(client.post(queue_page("mail", verb="resume"), follow=True)) == [expected]
     assert LogEntry.objects.count() == 2
 
@@ -491,7 +491,7 @@ def test_the_drain_action_is_refused_without_permission(db):
 
 def test_a_worker_that_is_gone_has_no_page(client):
     response = client.get(f"{WORKERS}{WORKER}/change/", follow=True)
-    assert "removed a day after its last heartbeat" in messages(response)[0]
+    assert "removed a day after their last heartbeat" in messages(response)[0]
     assert client.post(f"{WORKERS}{WORKER}/drain/").url == WORKERS
     assert is_not_pressed(client, f"{WORKERS}{WORKER}/drain/", f"{WORKERS}{WORKER}/change/")
 

@@ -378,7 +378,7 @@ def test_a_stack_request_times_out_without_an_answer(client):
     client.post(address("stack", task))
     assert "data-dhara-refresh" in fragment(client, task).content.decode()
     Command.objects.update(created_at=ago(4))
-    assert "Its worker has not answered" in shown(fragment(client, task))
+    assert "The worker has not answered" in shown(fragment(client, task))
     assert "data-dhara-refresh" not in fragment(client, task).content.decode()
 
 
@@ -386,7 +386,7 @@ def test_a_stack_request_times_out_without_an_answer(client):
 def test_a_task_that_does_not_run_has_no_stack(client, state):
     task = a_task(state)
     assert "Show stack" not in shown(client.get(page_of(task)))
-    assert "It is no longer running." in shown(client.post(address("stack", task), follow=True))
+    assert "The task is no longer running." in shown(client.post(address("stack", task), follow=True))
     assert not Command.objects.exists()
 
 

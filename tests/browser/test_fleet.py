@@ -27,7 +27,7 @@ def test_an_operator_pauses_a_queue_and_resumes_it(browse, fleet, picture):
         page.click("th a >> text=images")
         page.wait_for_selector("text=/This queue has been paused for .* by operator/")
         page.get_by_role("button", name="Resume").click()
-        assert page.locator(".messagelist").inner_text() == "Queue images is resumed."
+        assert page.locator(".messagelist").inner_text() == "Queue images was resumed."
         page.wait_for_selector("text=Resumed.")
     assert Queue.objects.get(name="images").paused_at is None
     assert LogEntry.objects.count() == 2

@@ -199,7 +199,7 @@ def test_a_stack_request_times_out_without_an_answer(browse, running):
     with browse() as page:
         page.goto(page_of(running))
         page.click("text=Show stack")
-        page.wait_for_selector("text=Its worker has not answered", timeout=8000)
+        page.wait_for_selector("text=The worker has not answered", timeout=8000)
 
 
 def test_json_can_be_collapsed_and_is_copied_in_full(browse, running):
