@@ -143,7 +143,7 @@ WHERE oid = ANY (ARRAY(SELECT to_regclass(unnest(%s::text[])))) AND (pg_relation
 @pytest.fixture(scope="session", autouse=True)
 def _only_used_tables_are_emptied():
     """After a test that commits, Django would truncate all tables and make all permissions anew."""
-    names = {model._build_meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
+    names = {model._meta.db_table for model in apps.get_models()} - {"auth_permission", "django_content_type"}
 
     def empty():
         with connection.cursor() as cursor:

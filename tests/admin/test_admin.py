@@ -605,7 +605,7 @@ class Replica:
     """A router that sends every read of our models to an alias that does not exist."""
 
     def db_for_read(self, model, **hints):
-        return "replica" if model._build_meta.app_label == "dhara" else None
+        return "replica" if model._meta.app_label == "dhara" else None
 
 
 def test_a_backend_with_mistakes_does_not_hide_the_others(settings):

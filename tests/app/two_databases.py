@@ -15,7 +15,7 @@ class Router:
     """Route Dhara's models to the "queue" database, and all others to "default"."""
 
     def db_for_read(self, model, **hints):
-        return "queue" if model._build_meta.app_label == "dhara" else "default"
+        return "queue" if model._meta.app_label == "dhara" else "default"
 
     db_for_write = db_for_read
 

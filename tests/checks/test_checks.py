@@ -260,7 +260,7 @@ class Elsewhere:
     """Sends the app to another database."""
 
     def db_for_write(self, model, **hints):
-        return "replica" if model._build_meta.app_label == "dhara" else None
+        return "replica" if model._meta.app_label == "dhara" else None
 
 
 class NoTables:

@@ -508,7 +508,7 @@ def test_a_replay_returns_the_task_that_is_there_and_harms_no_transaction(db):  
 def test_a_replay_returns_the_current_state_of_the_task(db, state):
     first = keyed("k").enqueue(1)
     row = a_task(state)
-    columns = {f.attname: getattr(fresh(row), f.attname) for f in Task._build_meta.fields}
+    columns = {f.attname: getattr(fresh(row), f.attname) for f in Task._meta.fields}
     row.delete()
     for name in ("id", "function", "queue", "payload", "payload_hash", "idempotency_key", "run_at", "enqueued_at"):
         del columns[name]

@@ -134,9 +134,7 @@ def snapshot():
     """Returns a checksum of each of our tables, except `dhara_migration`, in which `dhara_migrate` records migrations
     that are already applied.
     """
-    tables = sorted(
-        {model._build_meta.db_table for model in apps.get_app_config("dhara").get_models()} - {"dhara_migration"}
-    )
+    tables = sorted({model._meta.db_table for model in apps.get_app_config("dhara").get_models()} - {"dhara_migration"})
     each = [f"SELECT '{table}', md5(string_agg(t::text, ' ' ORDER BY t::text)) FROM {table} t" for table in tables]
     with connection.cursor() as cursor:
         cursor.execute(" UNION ALL ".join(each))

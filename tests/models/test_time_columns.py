@@ -7,9 +7,9 @@ from django.db import connection, models
 pytestmark = pytest.mark.fast
 
 COLUMNS = [
-    (model._build_meta.db_table, field.column)
+    (model._meta.db_table, field.column)
     for model in apps.get_app_config("dhara").get_models()
-    for field in model._build_meta.local_fields
+    for field in model._meta.local_fields
     if isinstance(field, models.DateTimeField)
 ]
 CHECKS = """

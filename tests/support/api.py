@@ -69,7 +69,7 @@ def problem(response, status, field=None):
 
 def rows():
     """All rows of our tables, by model, without the time at which a token was last used."""
-    models = {model._build_meta.db_table: model.__name__ for model in apps.get_app_config("dhara").get_models()}
+    models = {model._meta.db_table: model.__name__ for model in apps.get_app_config("dhara").get_models()}
     parts = [f"SELECT '{table}', to_jsonb(row) - 'used_at' FROM {table} AS row" for table in models]
     found = {name: [] for name in models.values()}
     with connection.cursor() as cursor:

@@ -21,13 +21,11 @@ def count_rows(operator):
     models = list(apps.get_app_config("dhara").get_models())
     tasks = operator.tasks.count()
     for model in models:
-        times = [field.name for field in model._build_meta.fields if isinstance(field, DateTimeField)]
+        times = [field.name for field in model._meta.fields if isinstance(field, DateTimeField)]
         model.objects.update(**{name: F(name) - AGE for name in times})
     for _ in range(2):  # the first pass only rolls statistics up
         call_command("dhara_prune")
-    event(
-        "rows", tables={model._build_meta.db_table: model.objects.count() for model in models} | {"dhara_task": tasks}
-    )
+    event("rows", tables={model._meta.db_table: model.objects.count() for model in models} | {"dhara_task": tasks})
 
 
 @rule("left")
