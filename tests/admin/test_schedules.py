@@ -431,7 +431,7 @@ def test_schedules_of_another_database_are_found_and_changed_there(second_databa
     assert not schedules.get("near").paused_at
     chosen = {"action": "resume", "_selected_action": [near.pk]}
     assert messages(client.post(f"{LIST}?database=queue", chosen, follow=True))[0].startswith(
-        "Schedule away is resumed."
+        "Schedule away was resumed."
     )
     with connections["queue"].cursor() as cursor:
         cursor.execute("DROP TABLE second.dhara_slot")
