@@ -26,8 +26,8 @@ from django_dhara.states import State
 from django_dhara.telemetry import counters, log_lines
 from django_dhara.worker import log_queue, registration
 from django_dhara.worker.burst import LOCK_POLL_SECONDS, Burst
-from django_dhara.worker.burst import MAX_WAIT_SECONDS as BURST_PATIENCE_SECONDS  # a name of the first release
-from django_dhara.worker.claim_timing import BROKEN_SECONDS, COMMAND_SECONDS, ClaimCoordinator  # noqa: F401 - names of the first release
+from django_dhara.worker.burst import MAX_WAIT_SECONDS as BURST_WAIT_SECONDS
+from django_dhara.worker.claim_timing import ClaimCoordinator
 from django_dhara.worker.claimed_runs import ClaimedRuns
 from django_dhara.worker.commands import Commands
 from django_dhara.worker.drain import FINAL_WRITE_SECONDS, Drain
@@ -281,7 +281,7 @@ class Worker:
         self._claimed.check(now)
         if self._claimed.abandoned > self.options.max_abandoned:
             self.fail(f"{self._claimed.abandoned} overdue functions could not be stopped")
-        if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_PATIENCE_SECONDS:
+        if self._burst and not self._session.is_open and now > self._connector.seen_at + BURST_WAIT_SECONDS:
             self.fail("the database is unavailable or not migrated, and a --burst worker does not wait for it")
         if self._claimed.is_stuck:
             self.fail("an overdue function blocks the event loop")

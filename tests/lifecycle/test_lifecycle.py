@@ -964,11 +964,11 @@ def test_lease_expiry_uses_statement_time_rather_than_transaction_time(run):
 
 def test_statements_use_only_statement_timestamp():
     """now() is the transaction's start; clock_timestamp() changes from row to row and can't be an index condition."""
-    claim_module = _module("claim")
-    statements = [claim_module._statement("default", named=named) for named in (True, False)]
+    claim_module, rescue = _module("claim"), _module("rescue")
+    statements = [claim_module._build_claim_statement("default", named=named) for named in (True, False)]
     statements += [getattr(_module("runs"), name) for name in ("_SETTLE", "_RENEW", "_REPORT")]
-    statements += [getattr(_module("operator"), name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
-    statements += [_module("reaper")._rescue("default"), _module("reaper")._prune("default", State.DEAD)]
+    statements += [getattr(_module("change"), name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
+    statements += [rescue._build_rescue_statement("default"), rescue._lock_prunable_sql("default", State.DEAD)]
     for statement in statements:
         assert re.search(r"statement_timestamp\(\)|/\* dhara:report", statement, re.IGNORECASE)
         assert not re.search(

@@ -121,7 +121,7 @@ def test_the_commands_say_what_they_changed(db, capsys):
         "Queue mail is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`.",
         "Queue slow is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`.",
         "Queue mail is already paused.",
-        "Queue mail is resumed.",
+        "Queue mail was resumed.",
         "Queue mail was not paused.",
     ]
 

@@ -131,7 +131,7 @@ def test_commands_pause_and_resume_functions_limits_and_keys(what, free, capsys)
     call_command("dhara_pause", *what.split(), "--reason=down", "--until=1h30m")
     row = Override.objects.get()
     assert (row.reason, row.paused_until - row.paused_at, len(taken())) == ("down", timedelta(minutes=90), free)
-    for command, said in (("pause", "already paused"), ("resume", "is resumed"), ("resume", "was not paused")):
+    for command, said in (("pause", "already paused"), ("resume", "was resumed"), ("resume", "was not paused")):
         call_command(f"dhara_{command}", *what.split())
         assert said in capsys.readouterr().out
     assert len(taken()) == 2 - free

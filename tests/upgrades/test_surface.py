@@ -1,7 +1,8 @@
 """Code written for a release still finds its modules, names and arguments.
 
 `surface.json` lists the public names in every module of commit 36add36, with the arguments of functions and the members
-of classes. `surface_dc27481.json` does the same for that commit. Never edit these files.
+of classes. `surface_dc27481.json` does the same for that commit, and `exports.json` has each `__all__` of both
+commits. Never edit these files.
 """
 
 import inspect
@@ -71,6 +72,12 @@ def test_released_names_and_arguments_still_exist(release):
                 missing(getattr(module, name), was, f"{path}.{name}") if hasattr(module, name) else [f"{path}.{name}"]
             )
     assert gone == []
+
+
+def test_names_that_a_released_package_exported_still_exist():
+    exports = json.loads(Path(__file__).with_name("exports.json").read_text(encoding="utf-8"))
+    names = [(path, name) for path, exported in exports.items() for name in exported]
+    assert [(path, name) for path, name in names if not hasattr(import_module(path), name)] == []
 
 
 @pytest.mark.parametrize(("old", "new"), _moved.MOVED.items())

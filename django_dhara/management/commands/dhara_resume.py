@@ -13,7 +13,7 @@ class Command(dhara_pause.Command):
     help = "Resume paused queues, a function, a limit or a key, and wake the workers."
 
     change = staticmethod(tasks.resume)
-    changed = "Queue {} is resumed."
+    changed = "Queue {} was resumed."
     unchanged = "Queue {} was not paused."
     unknown = "Warning: no task, function, worker or setting uses a queue {}. Is it misspelled?"
 
@@ -21,4 +21,4 @@ class Command(dhara_pause.Command):
         self.add_subjects(parser)
 
     def override(self, subject: overrides.Subject, given: dict[str, Any]) -> str:
-        return "is resumed." if overrides.resume(subject) else "was not paused."
+        return "was resumed." if overrides.resume(subject) else "was not paused."
