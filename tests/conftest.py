@@ -54,9 +54,11 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker("thorough")
         elif not item.get_closest_marker("thorough") and not item.get_closest_marker("slow"):
             cases[item.nodeid.partition("[")[0]].append(item)
-    if config.args == config.getini("testpaths"):
-        for group in cases.values():
-            for item in sorted(group, key=lambda case: crc32(case.nodeid.encode()))[QUICK_CASES:]:
+    is_whole_suite = config.args == config.getini("testpaths")
+    for group in cases.values():
+        for item in sorted(group, key=lambda case: crc32(case.nodeid.encode()))[QUICK_CASES:]:
+            item.add_marker("extra_case")
+            if is_whole_suite:
                 item.add_marker("thorough")
 
 
