@@ -279,7 +279,7 @@ ORIGINS = {
     "follower": Origin(by_follower, ("lifecycle/followers",)),
     "copy": Origin(by_copy, ("lifecycle/change",)),
     "import": Origin(by_import, ("management/importers/move",)),
-    "API": Origin(by_api, ("api/enqueue", "api/tasks")),
+    "API": Origin(by_api, ("api/enqueue",)),
     "enqueue in memory": Origin(by_enqueue, ("testing/backends",), MANUAL),
     "part in memory": Origin(by_part, (), MANUAL),
     "event in memory": Origin(by_event, (), MANUAL),
@@ -288,8 +288,8 @@ ORIGINS = {
 }
 
 MAKES_A_TASK = re.compile(
-    r"INSERT INTO dhara_task\b|lifecycle\.insert import|\b(RowBuilder|row_of|follower_row|enqueue_many|add_parts)\(|"
-    r"\benqueue\.rows import|\benqueue_rows\b[ .]"
+    r"INSERT INTO dhara_task\b|lifecycle\.insert import|\b(RowBuilder|build_slot_row|follower_row|enqueue_many)\(|"
+    r"\badd_parts\(|\benqueue\.rows import|\benqueue_rows\b[ .]"
 )
 #: Modules that match the pattern, but only mention these names or delegate to the origins above.
 NO_ORIGINS = (
@@ -300,7 +300,7 @@ NO_ORIGINS = (
     "tasks/after",
     "tasks/__init__",
     "lifecycle/__init__",
-    "api/serializers",
+    "testing/limits",
 )
 
 

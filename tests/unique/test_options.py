@@ -173,7 +173,7 @@ def delete_the_upstream(upstream):
 def test_a_conflict_above_read_committed_raises_an_isolation_error(callers, level, meanwhile, enqueue):
     [other], upstream = callers(1), add.enqueue(1)
     run_all()
-    with pytest.raises(IsolationError, match="run it again") as caught, transaction.atomic():
+    with pytest.raises(IsolationError, match="retry the whole transaction") as caught, transaction.atomic():
         with connection.cursor() as cursor:
             cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
         assert Task.objects.count() == 1
