@@ -37,7 +37,7 @@ NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
 #: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.
 DISCARDED = "It was discarded."
-#: How the warning and the task's reason begin when a result could not be stored. The cause is appended to each.
+#: The prefixes of the warning and of the task's reason for a result that could not be stored. The cause follows.
 STORED_AS_NULL, NOT_STORED = "stored as null: ", "Its result could not be stored: "
 
 

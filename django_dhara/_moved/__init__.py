@@ -46,11 +46,10 @@ class Finder(MetaPathFinder, Loader):
             return ModuleSpec(name, self)
         if short not in RENAMED and short not in REPLACED:
             return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if (spec := finder.find_spec(name, path, target)) and spec.loader:
-                spec.loader = _WithOldNames(spec.loader)
-                return spec
-        return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec and spec.loader:
+            spec.loader = _WithOldNames(spec.loader)
+        return spec
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = import_module(_PREFIX + MOVED[spec.name.removeprefix(_PREFIX)])

@@ -30,7 +30,7 @@ from django_dhara.tasks.options import MAX_DELAY, check_queue
 PAGE_SIZE, MAX_PAGE_SIZE = 50, 200
 MAX_OFFSET = 10_000
 MAX_TEXT = 255
-#: The years that searches accept: those that an id and PostgreSQL can hold.
+#: The years that searches accept. They must fit both the timestamp in a UUIDv7 and a PostgreSQL timestamp.
 YEARS = 1970, 9000
 MAX_TYPE = 1000
 

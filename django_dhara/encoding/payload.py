@@ -375,7 +375,8 @@ class _Budget:
 
 
 def _report(exc: BaseException, budget: _Budget) -> str:
-    # Not traceback.format_exception(): it formats complete messages and chains, and up to 15 ** 10 members of groups.
+    # Avoid traceback.format_exception(). It never truncates messages or chains, and nested exception groups can
+    # expand to 15 ** 10 entries.
     if not budget.spend(exc):
         return "[exception omitted: shown elsewhere, or too many]\n"
     parts = (_before, _stack, _last_lines, _members)

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
 
 #: Limit for all tracebacks of one task that a claim reads, in bytes.
 TRACEBACK_BYTES = 1_000_000
-#: Every attempt is included with its error class and worker, but older tracebacks are empty: all of them could exceed
-#: the size of a value in PostgreSQL. `octet_length` does not read the tracebacks.
+#: Every attempt is included with its error class and worker, but older tracebacks are left empty, because together
+#: they could exceed PostgreSQL's maximum field size. `octet_length` does not read the tracebacks.
 _HISTORY = f"""
 CASE WHEN task.failures + task.lost > 0 THEN (
     SELECT json_agg(json_build_array(error_class, CASE WHEN size <= {TRACEBACK_BYTES} THEN traceback ELSE '' END,

@@ -266,7 +266,7 @@ RECEIVER_FAILED = _worker_event("receiver.failed", ERROR, "A receiver of task_st
 CELERY_RECEIVER_FAILED = _task_event("celery.receiver_failed", ERROR, "The receiver %(receiver)s of %(signal)s failed")
 CELERY_HOOK_FAILED = _task_event("celery.hook_failed", ERROR, "A hook of task %(task_id)s (%(function)s) failed")
 CELERY_EAGER_FAILED = _task_event("celery.eager_failed", ERROR, "The eager task %(task_id)s (%(function)s) failed")
-CELERY_LEFT_OUT = _task_event("celery.left_out", ERROR, "Left out of Celery's tasks and schedules: %(reason)s")
+CELERY_LEFT_OUT = _task_event("celery.left_out", ERROR, "Skipped a Celery task or schedule: %(reason)s")
 CELERY_STARTED_UNTRACKED = _task_event(
     "celery.started_untracked",
     WARNING,

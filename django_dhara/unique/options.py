@@ -47,7 +47,7 @@ class Unique(UniqueOption):
         if until not in ("started", "ended"):
             raise ValueError(f"until must be 'started' or 'ended', not {until!r}.")
         if max_wait is not None and not replace:
-            raise ValueError("max_wait limits how often a call is replaced: use it with replace=True.")
+            raise ValueError("max_wait limits how long newer calls can delay a task: use it with replace=True.")
         seconds = None if max_wait is None else to_seconds(max_wait)
         if seconds is not None and not 0 < seconds <= 36_500 * 86_400:
             raise ValueError(f"max_wait must be a positive number of seconds or a timedelta, not {max_wait!r}.")

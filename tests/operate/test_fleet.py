@@ -129,7 +129,7 @@ def test_the_commands_say_what_they_changed(db, capsys):
 def test_pausing_an_unknown_queue_warns_and_resuming_deletes_its_row(db, capsys):
     call_command("dhara_pause", "mial")
     warning = capsys.readouterr().err
-    assert "no task, function, worker or setting uses a queue mial. Is it misspelled?" in warning
+    assert "no task, function, worker or setting uses a queue named mial. Is it misspelled?" in warning
     assert warning.count("\n") == 1
     call_command("dhara_resume", "mial")
     assert not Queue.objects.exists()

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from symtable import symtable
 
 import pytest
 
@@ -78,6 +79,22 @@ def test_names_that_a_released_package_exported_still_exist():
     exports = json.loads(Path(__file__).with_name("exports.json").read_text(encoding="utf-8"))
     names = [(path, name) for path, exported in exports.items() for name in exported]
     assert [(path, name) for path, name in names if not hasattr(import_module(path), name)] == []
+
+
+def global_names(table):
+    """The global and built-in names that a module, or any function or class in it, defines or uses."""
+    names = {symbol.get_name() for symbol in table.get_symbols() if symbol.is_global()}
+    return names.union(*map(global_names, table.get_children()))
+
+
+def test_an_old_name_has_not_been_given_a_new_meaning():
+    reused = {}
+    for old, names in _moved.RENAMED.items():
+        module = import_module(f"django_dhara.{old}")
+        renamed = {name for name, new in names.items() if new.rpartition(".")[2] != name}
+        if both := renamed & global_names(symtable(inspect.getsource(module), old, "exec")):
+            reused[old] = both
+    assert reused == {}
 
 
 @pytest.mark.parametrize(("old", "new"), _moved.MOVED.items())

@@ -100,7 +100,7 @@ def detail_rows(row: Any, site: str | None) -> Iterator[tuple[str, Any]]:
 
 
 def _option_label(name: str) -> str:
-    """The label of an option of the call."""
+    """Return the label to display for a task option."""
     labels = {
         "queue_name": _("Queue"),
         "priority": _("Priority"),

@@ -34,8 +34,8 @@ class Command(flags.Command):
     changed = "Queue {} is paused: workers claim no more tasks from it. To undo this, run `manage.py dhara_resume`."
     unchanged = "Queue {} is already paused."
     unknown = (
-        "Warning: no task, function, worker or setting uses a queue {}. Is it misspelled? `manage.py dhara_resume` "
-        "removes it from the list of queues."
+        "Warning: no task, function, worker or setting uses a queue named {}. Is it misspelled? "
+        "`manage.py dhara_resume` removes it from the list of queues."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:

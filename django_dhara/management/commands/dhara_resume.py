@@ -15,7 +15,7 @@ class Command(dhara_pause.Command):
     change = staticmethod(tasks.resume)
     changed = "Queue {} was resumed."
     unchanged = "Queue {} was not paused."
-    unknown = "Warning: no task, function, worker or setting uses a queue {}. Is it misspelled?"
+    unknown = "Warning: no task, function, worker or setting uses a queue named {}. Is it misspelled?"
 
     def add_arguments(self, parser: CommandParser) -> None:
         self.add_subjects(parser)
