@@ -26,19 +26,37 @@ sys.dont_write_bytecode = False
 
 #: Fixtures that start processes: workers, commands, servers.
 STARTERS = {"crew", "server_crew", "own_cluster", "pair", "garden", "both", "lab"}
-#: Files that do not fit into the five minutes of `pytest`, which runs only their tests marked `fast`.
+#: Files that do not fit into the five minutes of `pytest`. They run in CI, and when you name them or their folder.
 LONG_FILES = (
-    "tests/doctor/test_schema.py",
-    "tests/doctor/test_server.py",
-    "tests/localdb/test_crashes.py",
-    "tests/localdb/test_surroundings.py",
     "tests/admin/test_admin.py",
+    "tests/admin/test_dead_letters.py",
+    "tests/admin/test_events.py",
     "tests/admin/test_fleet.py",
-    "tests/admin/test_task_page.py",
+    "tests/admin/test_limits.py",
     "tests/admin/test_overview.py",
     "tests/admin/test_schedules.py",
     "tests/admin/test_task_list.py",
+    "tests/admin/test_task_page.py",
+    "tests/api/test_access.py",
+    "tests/api/test_fuzz.py",
+    "tests/api/test_input.py",
+    "tests/api/test_secrets.py",
+    "tests/contrib/celery/test_links.py",
+    "tests/contrib/celery/test_order.py",
+    "tests/doctor/test_schema.py",
+    "tests/doctor/test_server.py",
+    "tests/flows/test_needed.py",
     "tests/lifecycle/test_interleavings.py",
+    "tests/localdb/test_crashes.py",
+    "tests/localdb/test_surroundings.py",
+    "tests/management/test_commands_fuzz.py",
+    "tests/operate/test_bulk.py",
+    "tests/repository/test_benchmarks.py",
+    "tests/repository/test_demo.py",
+    "tests/schedules/test_model.py",
+    "tests/stats/test_stats.py",
+    "tests/upgrades/test_interrupted.py",
+    "tests/worker/test_suspects.py",
 )
 #: When it runs the whole suite, `pytest` runs this many cases of each parametrized test. CI runs the others.
 QUICK_CASES = 5
@@ -47,14 +65,13 @@ QUICK_CASES = 5
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Leave the tests that take long to CI. Those marked `promise` run everywhere."""
+    is_whole_suite = config.args == config.getini("testpaths") and "fast" not in config.option.markexpr
     cases = defaultdict(list)
     for item in items:
-        is_long = item.nodeid.startswith(LONG_FILES) and not item.get_closest_marker("fast")
-        if is_long or STARTERS & set(item.fixturenames):
+        if STARTERS & set(item.fixturenames) or (is_whole_suite and item.nodeid.startswith(LONG_FILES)):
             item.add_marker("thorough")
         elif not item.get_closest_marker("thorough") and not item.get_closest_marker("slow"):
             cases[item.nodeid.partition("[")[0]].append(item)
-    is_whole_suite = config.args == config.getini("testpaths")
     for group in cases.values():
         for item in sorted(group, key=lambda case: crc32(case.nodeid.encode()))[QUICK_CASES:]:
             item.add_marker("extra_case")
