@@ -7,14 +7,15 @@ Only the messages change. Each error has the class that Python would raise, so `
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dis import opname
 from functools import partial
 from importlib import import_module
 from importlib.abc import MetaPathFinder
 from pkgutil import iter_modules, walk_packages
 from types import FrameType, ModuleType
-from typing import Never
+from typing import Any
 
 from django_dhara.contrib.celery._missing import MODULES
 from django_dhara.contrib.celery._unmapped import format_advice, remedy_for
@@ -25,11 +26,15 @@ def install() -> None:
     names = [each.name for each in walk_packages(package.__path__, f"{__package__}.")]
     public = [name for name in names if "._" not in name or name.endswith("._state")]  # libraries import `_state`
     for module in (package, *map(import_module, public)):
-        vars(module).setdefault("__getattr__", partial(_raise_missing_name, module))
+        vars(module)["__getattr__"] = partial(_get_missing_name, module, vars(module).get("__getattr__"))
     sys.meta_path.append(MissingModuleFinder())
 
 
-def _raise_missing_name(module: ModuleType, name: str) -> Never:
+def _get_missing_name(module: ModuleType, get_old_name: Callable[[str], Any] | None, name: str) -> Any:
+    """Return a name from an earlier release (see `_moved`), or raise an error with advice."""
+    if get_old_name:
+        with suppress(AttributeError):
+            return get_old_name(name)
     path = "celery" + module.__name__.removeprefix(__package__)
     rest = format_advice(name, _remedy_for_module(module.__name__, name) or remedy_for(name, [path]), vars(module))
     is_loading = f"{module.__name__}.{name}" in sys.modules  # after an AttributeError, `from` looks there

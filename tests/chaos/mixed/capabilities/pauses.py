@@ -6,7 +6,7 @@ from time import sleep
 from django.db import transaction
 
 import django_dhara
-from django_dhara.limits import options
+from django_dhara import limits
 from tests.chaos.mixed.capabilities.basics import plain
 from tests.chaos.mixed.capabilities.limits import POOL, limits_of
 from tests.chaos.mixed.catalog import action, hook, occurrence, path_of, rule
@@ -15,8 +15,8 @@ from tests.chaos.mixed.records import note
 #: Maps a name to the module that has `pause()`, the object to pause, and a test for whether a task is affected.
 SUBJECTS = {
     "queue": (django_dhara, "other", lambda life: life[0].queue == "other"),
-    "function": (options, plain, lambda life: life[0].function == path_of(plain)),
-    "limit": (options, POOL, lambda life: POOL in limits_of(life)),
+    "function": (limits, plain, lambda life: life[0].function == path_of(plain)),
+    "limit": (limits, POOL, lambda life: POOL in limits_of(life)),
 }
 
 
