@@ -7,7 +7,6 @@ import re
 
 from django.utils.formats import get_format, number_format
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_noop
 
 #: Characters that are invisible or change how the rest is displayed: control characters, line separators, zero-width
 #: characters and marks of text direction.
@@ -86,6 +85,11 @@ def localize_decimal(text: str) -> str:
 def format_capped_count(count: int, limit: int) -> str:
     """Format a count that stopped at `limit`: "1,234", "10,000+"."""
     return f"{format_number(count)}+" if count >= limit else format_number(count)
+
+
+def gettext_noop(message: str) -> str:
+    """Mark a string for translation. Django's function reads the settings, which may not be configured at import."""
+    return message
 
 
 #: For each unit: the value in seconds below which it is used, its length in seconds, and its untranslated name.

@@ -25,6 +25,7 @@ from django_dhara import cancel, enqueue_many, lifecycle, pause, resume, revive,
 from django_dhara.compat import TaskResultDoesNotExist
 from django_dhara.errors import IdempotencyConflict
 from django_dhara.lifecycle import Ending, QueueSelection, Report
+from django_dhara.lifecycle.wake import IS_FLAGGED
 from django_dhara.models import Task as Row
 from django_dhara.operate import tasks as operations
 from django_dhara.states import FINAL, State
@@ -247,11 +248,13 @@ class Stories(RuleBasedStateMachine):
 
     def settle_for(self, worker, ends):
         expected, answers, endings = dict(self.tasks), [], []
+        # If `run_now()` found a task due or running, its next retry or snooze has no delay.
+        woken = {id_ for [id_] in self.sql(f"SELECT id FROM dhara_task AS task WHERE {IS_FLAGGED}")}
         for (id_, lease), (verb, delay, was_started) in ends.items():
             seconds = 0.5 if was_started or verb != "hand back" else None
             outcome = OUTCOMES[verb]
             endings.append(Ending(id_, lease, replace(outcome, delay=delay) if verb in DELAYED else outcome, seconds))
-            options = {"delay": delay if verb in DELAYED else 0.0, "seconds": seconds}
+            options = {"delay": delay if verb in DELAYED and id_ not in woken else 0.0, "seconds": seconds}
             answers.append(self.apply(expected, id_, verb, model.settle, self.now, verb, lease, **options))
         found = lifecycle.settle(self.session.execute, worker, endings, max_interrupted=MAX_INTERRUPTED)
         assert [told("complete", answer) for answer in found] == answers

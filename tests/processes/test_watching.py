@@ -11,6 +11,7 @@ import struct
 import subprocess
 import sys
 import termios
+from pathlib import Path
 from threading import Thread
 
 import pytest
@@ -248,6 +249,7 @@ def test_top_restores_the_terminal_while_suspended(screen):
     top.shows("Queue email")
     top.types(b"\x1a")
     until(lambda: LEFT in top.written, 60)
+    until(lambda: ") T " in Path(f"/proc/{top.popen.pid}/stat").read_text(), 60)  # an earlier SIGCONT would be lost
     assert top.is_as_before
     seen = len(top.frames)
     top.popen.send_signal(signal.SIGCONT)
