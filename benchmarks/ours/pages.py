@@ -28,7 +28,7 @@ from django.db import connection
 from django.test import Client
 
 from benchmarks.workloads.pages import PAGES
-from django_dhara.admin.dead_letters.grouping import letters
+from django_dhara.admin.dead_letters.grouping import load_groups
 from django_dhara.models import Task
 
 #: Warm-up requests for each page, which compile templates and prepare statements.
@@ -59,7 +59,7 @@ def _chosen(client: Client) -> dict[str, object]:
     """The objects whose detail pages are requested."""
     return {
         "dead_task": Task.objects.filter(state="DEAD").values_list("pk", flat=True)[0],
-        "group": urlencode(letters("default").groups[0].parameters),
+        "group": urlencode(load_groups("default").groups[0].parameters),
         **{kind: _linked(client, kind) for kind in ("queue", "worker")},
     }
 

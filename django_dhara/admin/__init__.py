@@ -7,11 +7,11 @@ task_list/       the task list: search, filters, actions and bulk changes
 task_page/       the detail page of a task
 flow_page/       the diagram of a task's flow
 dead_letters/    dead tasks, grouped by function and error
-queue_pages/     the queue list and detail page, pause and resume
+queue_pages/     the queue list and detail page, and pausing and resuming a queue
 schedule_pages/  the schedule list, detail page, form and actions
-event_pages/     the topic list, a topic's events, and replay
+event_pages/     the topic list, a topic's events, and replaying events
 limit_pages/     the limit list and detail page, and the forms to change, pause and resume
-worker_pages/    the worker list and detail page, drain and stacks
+worker_pages/    the worker list and detail page, draining a worker and showing its stacks
 drawing/         charts as SVG
 tokens.py        tokens of the HTTP API
 entries.py       links to the overview and dead letters on the admin's index page
@@ -21,7 +21,7 @@ migrated.py      the notice that is shown until `migrate` has run
 audit.py         reads and writes entries in Django's admin log
 links.py         URLs of pages
 databases.py     the database that a page shows
-text.py          times, states, JSON and names as text
+text.py          formatting of times, states, JSON and names
 """
 
 from django_dhara.admin.event_pages.event_admin import EventAdmin

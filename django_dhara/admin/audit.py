@@ -18,16 +18,17 @@ from django.utils.translation import gettext as _
 from django_dhara.admin.databases import time_limit
 from django_dhara.admin.text import age_html, format_name, visible
 
-#: The maximum number of entries to read for an object, and the timeout for reading them.
+#: The maximum number of log entries to load for an object, and the timeout of that query.
 MAX_ENTRIES, TIMEOUT_SECONDS = 20, 0.5
 
 
 def log_change(user: Any, model: type[Model], key: str, shown: str, message: str, when: datetime) -> None:
-    """Log that `user` has changed something.
+    """Write an admin log entry which records that `user` changed an object.
 
     Args:
         key: the object's key, as it appears in the URL of its page.
-        when: the time of the change, by the database's clock. `find_authors()` uses it to find the entry.
+        shown: the object's display name in the log.
+        when: the time of the change, from the database's clock. `find_authors()` uses it to find the entry.
     """
     LogEntry.objects.create(
         user_id=user.pk,
@@ -41,32 +42,36 @@ def log_change(user: Any, model: type[Model], key: str, shown: str, message: str
 
 
 def get_log_entries(model: type[Model], key: str, most: int = MAX_ENTRIES) -> Sequence[LogEntry]:
-    """Return the log entries for an object, newest first.
+    """Return the log entries for an object, newest first. `most` is the maximum number of entries.
 
     Raises:
-        TooSlow: the log is too large. Bulk changes write an entry for each task, and `object_id` has no index.
+        TooSlow: the query timed out. Bulk changes log one entry per task, and `object_id` has no index.
     """
     content_type = ContentType.objects.get_for_model(model)
-    found = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
-    with _query_timeout(found.db):
-        return list(found.order_by("-action_time", "-pk")[:most])
+    entries = LogEntry.objects.filter(content_type=content_type, object_id=key).select_related("user")
+    with _query_timeout(entries.db):
+        return list(entries.order_by("-action_time", "-pk")[:most])
 
 
 def _query_timeout(alias: str) -> AbstractContextManager[None]:
-    """Apply a timeout if the log is in PostgreSQL. The log may be in a different database than the queue."""
+    """Apply a timeout if the admin log is stored in PostgreSQL. It need not be in the same database as the tasks."""
     return time_limit(alias, TIMEOUT_SECONDS) if connections[alias].vendor == "postgresql" else nullcontext()
 
 
 def format_pause(since: datetime, now: datetime, author: str) -> SafeString:
-    """How long a queue has been paused, and by whom if that is known."""
+    """Return HTML that says how long a queue has been paused, and who paused it if that is known."""
     return format_html(_("{} by {}"), age_html(since, now), format_name(author)) if author else age_html(since, now)
 
 
 def find_authors(model: type[Model], changes: Iterable[tuple[str, datetime]]) -> dict[str, str]:
-    """Return the users who made these changes, by key. Changes made outside the admin are left out."""
+    """Map each object's key to the name of the user who changed it. Changes made outside the admin are omitted."""
     times = dict(changes)
     content_type = ContentType.objects.get_for_model(model)
-    found = LogEntry.objects.filter(
+    entries = LogEntry.objects.filter(
         content_type=content_type, object_id__in=list(times), action_time__in=list(times.values())
     ).select_related("user")
-    return {e.object_id: e.user.get_username() for e in found if e.object_id and times[e.object_id] == e.action_time}
+    return {
+        entry.object_id: entry.user.get_username()
+        for entry in entries
+        if entry.object_id and times[entry.object_id] == entry.action_time
+    }

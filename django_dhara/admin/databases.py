@@ -1,4 +1,4 @@
-"""Chooses the database that a page shows. Every admin query names it explicitly, so routers are not used."""
+"""Selects the database that an admin page shows. Admin queries always pass its alias, so routers do not apply."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from django_dhara.tasks.backends import database_aliases
 
 __all__ = ["PARAMETER", "TooSlow", "database_aliases", "now", "query_params", "selected_alias", "time_limit"]
 
-#: The query parameter for the database.
+#: The name of the query parameter that selects the database.
 PARAMETER = "database"
 
 
 def selected_alias(request: HttpRequest) -> str:
-    """Return the database that the request asks for, or the first one by default."""
-    known = database_aliases()
-    asked = request.GET.get(PARAMETER, "")
-    return asked if asked in known else known[0]
+    """Return the database alias given in the query string, or the first task database by default."""
+    aliases = database_aliases()
+    requested = request.GET.get(PARAMETER, "")
+    return requested if requested in aliases else aliases[0]
 
 
 def query_params(alias: str) -> dict[str, str]:
-    """The query parameter for a database; empty if there is only one."""
+    """Return the query parameter that selects a database, or an empty dict if there is only one database."""
     return {PARAMETER: alias} if len(database_aliases()) > 1 else {}
 
 
 def now(alias: str) -> datetime:
-    """Return the current time by the database's clock."""
-    [[found]] = sql.on(alias)("/* dhara:now */ SELECT statement_timestamp()", {})
-    return found  # type: ignore[no-any-return]
+    """Return the current time according to the database server."""
+    [[timestamp]] = sql.on(alias)("/* dhara:now */ SELECT statement_timestamp()", {})
+    return timestamp  # type: ignore[no-any-return]

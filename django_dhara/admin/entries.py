@@ -20,7 +20,7 @@ from django_dhara.models import Task
 _registry = Apps()
 
 
-class Overview(models.Model):  # noqa: DJ008 - there are no rows
+class Overview(models.Model):  # noqa: DJ008 - this model has no instances
     class Meta:
         apps = _registry
         app_label = "dhara"
@@ -28,7 +28,7 @@ class Overview(models.Model):  # noqa: DJ008 - there are no rows
         verbose_name_plural = _("Overview")
 
 
-class DeadLetter(models.Model):  # noqa: DJ008 - there are no rows
+class DeadLetter(models.Model):  # noqa: DJ008 - this model has no instances
     class Meta:
         apps = _registry
         app_label = "dhara"
@@ -37,7 +37,10 @@ class DeadLetter(models.Model):  # noqa: DJ008 - there are no rows
 
 
 class EntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Visible to users who may view tasks. Django links each entry to the URL named `dhara_<entry>_changelist`."""
+    """An entry on the admin's index page, visible to users who may view tasks.
+
+    Django links each entry to the URL named `dhara_<entry>_changelist`.
+    """
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
         if not self.admin_site.is_registered(Task):
@@ -49,7 +52,7 @@ class EntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 
 class OverviewAdmin(EntryAdmin):
-    """The overview replaces Django's index page for the app, so this URL redirects there."""
+    """Redirects to Django's index page for the app, whose template is overridden to show the overview."""
 
     def get_urls(self) -> list[Any]:
         return [path("", self.admin_site.admin_view(self.overview_view), name="dhara_overview_changelist")]
@@ -62,7 +65,7 @@ _ADMINS: dict[Any, type[EntryAdmin]] = {Overview: OverviewAdmin, DeadLetter: Ent
 
 
 def register_entries(site: admin.AdminSite) -> None:
-    """Add the entries to a site that shows tasks."""
-    for entry, its_admin in _ADMINS.items():
+    """Add the "Overview" and "Dead letters" entries to an admin site on which `Task` is registered."""
+    for entry, admin_class in _ADMINS.items():
         if not site.is_registered(entry):
-            site.register(entry, its_admin)
+            site.register(entry, admin_class)

@@ -24,22 +24,22 @@ def admin_url(site: str | None, view: str, *arguments: Any) -> str:
 
 
 def link_or_text(address: str, shown: SafeString | str) -> SafeString | str:
-    """Return a link, or plain text if there is no URL."""
+    """Return the text `shown` as a link to the URL `address`, or as plain text if the URL is empty."""
     return format_html('<a href="{}">{}</a>', address, shown) if address else shown
 
 
 class Links:
-    """Builds URLs that stay on the request's admin site and database."""
+    """Builds URLs for the same admin site and database as the current request."""
 
     def __init__(self, request: HttpRequest) -> None:
         self._site = getattr(request, "current_app", None)
-        self._more = databases.query_params(databases.selected_alias(request))
+        self._database_params = databases.query_params(databases.selected_alias(request))
 
     def tasks(self, **filters: str) -> str:
         return self._build_url("task_changelist", filters)
 
     def ready(self, **filters: str) -> str:
-        """The list of ready tasks."""
+        """Return the URL of the list of ready tasks."""
         return self.tasks(**{"is": "ready"}, **filters)
 
     def dead(self, **filters: str) -> str:
@@ -55,21 +55,21 @@ class Links:
         return self._build_url("worker_change", {}, id_)
 
     def range(self, key: str) -> str:
-        return f"?{urlencode({'range': key, **self._more})}"
+        return f"?{urlencode({'range': key, **self._database_params})}"
 
     def _build_url(self, view: str, filters: dict[str, str], *arguments: Any) -> str:
-        address, query = admin_url(self._site, view, *arguments), urlencode({**filters, **self._more})
-        return f"{address}?{query}" if address and query else address
+        url, query = admin_url(self._site, view, *arguments), urlencode({**filters, **self._database_params})
+        return f"{url}?{query}" if url and query else url
 
     def of(self, item: AttentionItem) -> tuple[str, str]:
-        """Return the URL and name of the page where the user can act on an overview item."""
+        """Return the URL and title of the page where the user can deal with a problem listed on the overview."""
         queue = {"queue": item.queue} if item.queue else {}
         function = {"function": item.function} if item.function else {}
         pages = {
             "failing": (self.tasks(function=item.function, errors="yes"), _("Failed tasks")),
             **dict.fromkeys(("dead", "upstream_dead"), (self.dead(**function), _("Dead tasks"))),
             "behind": (self.ready(**queue), _("Ready tasks")),
-            "suspects": (self.tasks(**{"is": "suspect"}), _("Suspects")),
+            "suspects": (self.tasks(**{"is": "suspect"}), _("Suspect tasks")),
             "retries": (self.tasks(**{"is": "retrying"}), _("Pending retries")),
             "paused": (self.queues(), _("Queues")),
             "snapshot": ("", ""),

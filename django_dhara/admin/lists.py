@@ -1,4 +1,4 @@
-"""Base classes for all lists. They have a fixed order, and limit how many rows are counted and paged through."""
+"""Base classes for the admin's list pages. Lists have a fixed ordering, and a cap on the number of rows."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from django.utils.translation import gettext_lazy
 
 from django_dhara.admin import databases
 
-#: The maximum number of rows that a list counts or pages through.
+#: The maximum number of rows that a list page counts and paginates.
 MAX_ROWS = 10_000
 
 
 class CappedPaginator(Paginator):  # type: ignore[type-arg]
-    """Counts up to `MAX_ROWS`, and has no pages beyond that."""
+    """A paginator that counts at most `MAX_ROWS` rows, and has no pages beyond that."""
 
     @cached_property
     def found(self) -> int:
@@ -43,7 +43,7 @@ class Filter(SimpleListFilter):
 
 
 class DatabaseFilter(Filter):
-    """Chooses the database. It is hidden if there is only one."""
+    """A filter that selects the database. It is hidden if there is only one database."""
 
     title = gettext_lazy("database")
     parameter_name = databases.PARAMETER
@@ -61,11 +61,11 @@ class DatabaseFilter(Filter):
             }
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
-        """Does nothing: the list already reads the chosen database."""
+        """Do nothing, because the admin's `get_queryset()` already uses the selected database."""
 
 
 class BoundedChangeList(ChangeList):
-    """A list with a fixed order that an index supports."""
+    """A change list that users cannot sort, so that its ordering can always use an index."""
 
     def __init__(self, request: HttpRequest, *args: Any) -> None:
         self.request = request

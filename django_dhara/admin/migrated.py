@@ -1,4 +1,4 @@
-"""Handles missing tables: until `migrate` has run, the code can be newer than the database."""
+"""Shows a notice instead of an error when a page needs tables that `migrate` has not created yet."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from django_dhara.schedules import tick
 
 
 def has_tables(alias: str) -> bool:
-    """Whether a database has the tables of schedules and events."""
+    """Return whether the tables for schedules and events exist in a database."""
     return tick.has_table(sql.on(alias))
 
 
 def needs_tables(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view so that it asks the user to run `migrate` if the chosen database lacks the tables."""
+    """Decorate a view so that it asks the user to run `migrate` if the selected database lacks the tables."""
 
     @wraps(view)
     def wrapper(self: ReadOnlyAdmin, request: HttpRequest, *args: Any, **options: Any) -> HttpResponse:

@@ -1,4 +1,4 @@
-"""The base class of all pages. None of them uses Django's forms to save a row."""
+"""The base class of all admin pages in this package. They do not use Django's change form to save objects."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from django_dhara.admin import databases
 from django_dhara.admin.lists import BoundedChangeList, CappedPaginator
 from django_dhara.admin.text import visible
 
-#: Seconds after which a query of a list is canceled.
+#: The timeout for the queries of a list page.
 TIMEOUT_SECONDS = 3.0
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Rows cannot be added, edited or deleted by hand. All queries use the chosen database."""
+    """A `ModelAdmin` without the standard add, change and delete views. All queries use the selected database."""
 
     paginator = CappedPaginator
     show_full_result_count = False
@@ -35,7 +35,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     sortable_by = ()
     #: The singular and plural verbose names. They are set here because changing the model would need a migration.
     names: ClassVar[tuple[Any, Any]]
-    #: The fields whose invisible characters `shown()` escapes.
+    #: The fields in which `escape_object()` escapes invisible characters.
     escaped_fields: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, model: Any, admin_site: Any) -> None:
@@ -65,15 +65,15 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return super().get_queryset(request).using(databases.selected_alias(request))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: Any = None) -> Any:
-        """Look up a row by id in all databases. Ids are unique across them."""
+        """Look up an object by id in every task database. Ids are unique across databases."""
         try:
             key = self.opts.pk.to_python(object_id)
         except ValidationError:
             return None
         for alias in databases.database_aliases():
-            if found := self.get_queryset(request).using(alias).filter(pk=key).first():
-                found.database = alias
-                return self.shown(found)
+            if obj := self.get_queryset(request).using(alias).filter(pk=key).first():
+                obj.database = alias
+                return self.escape_object(obj)
         return None
 
     def render_page(self, request: HttpRequest, template: str, context: Mapping[str, Any]) -> TemplateResponse:
@@ -82,35 +82,36 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         common = {"opts": self.opts, "media": self.media, "app_label": self.opts.app_label}
         return TemplateResponse(request, template, {**self.admin_site.each_context(request), **common, **context})
 
-    def trail(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
-        """Return the context for `breadcrumbs.html`: the list page, followed by any intermediate pages.
+    def breadcrumbs(self, *more: tuple[str, str], **query: str) -> dict[str, Any]:
+        """Return the context for `breadcrumbs.html`: a link to the list page, followed by any intermediate pages.
 
         Args:
             more: the labels and URLs of the intermediate pages.
             query: query parameters for the URL of the list.
         """
-        whole = f"{self.list_address}?{urlencode(query)}" if query else self.list_address
-        links = [(capfirst(str(self.opts.verbose_name_plural)), whole), *more]
+        list_url = f"{self.changelist_url}?{urlencode(query)}" if query else self.changelist_url
+        links = [(capfirst(str(self.opts.verbose_name_plural)), list_url), *more]
         return {"is_list": django.VERSION >= (6, 1), "links": links}
 
     @property
-    def list_address(self) -> str:
+    def changelist_url(self) -> str:
         return reverse(f"admin:dhara_{self.opts.model_name}_changelist", current_app=self.admin_site.name)
 
-    def page_of(self, key: Any) -> str:
-        """Return the URL of a row's detail page."""
+    def object_url(self, key: Any) -> str:
+        """Return the URL of an object's detail page."""
         return reverse(f"admin:dhara_{self.opts.model_name}_change", args=[key], current_app=self.admin_site.name)
 
-    def gone(self, request: HttpRequest, told: str) -> HttpResponse:
-        """Redirect to the list with a warning, for example because the row no longer exists."""
+    def redirect_with_warning(self, request: HttpRequest, told: str) -> HttpResponse:
+        """Redirect to the list page and show the warning `told`, for example when an object no longer exists."""
         self.message_user(request, told, messages.WARNING)
-        return HttpResponseRedirect(self.list_address)
+        return HttpResponseRedirect(self.changelist_url)
 
-    def not_pressed(self, request: HttpRequest, page: str) -> HttpResponse:
-        """Respond to a request for a button's URL that is not a POST.
+    def handle_non_post(self, request: HttpRequest, page: str) -> HttpResponse:
+        """Handle a non-POST request to a URL that only accepts POST requests from a button.
 
         Args:
-            page: the page with the button. A user who had to log in after pressing it arrives here with a GET.
+            page: the URL of the page with the button. GET requests are redirected there, because they happen when
+                a user clicks the button and then has to log in.
         """
         if request.method != "GET":
             return HttpResponseNotAllowed(["POST"])
@@ -119,15 +120,15 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         )
         return HttpResponseRedirect(page)
 
-    def shown(self, row: Model) -> Model:
-        """Escape invisible characters in a row, because Django's own templates would print them as they are."""
+    def escape_object(self, row: Model) -> Model:
+        """Escape invisible characters in an object's fields, because Django's own templates do not escape them."""
         for field in self.escaped_fields:
             setattr(row, field, visible(getattr(row, field)))
         return row
 
     @admin.display(description=gettext_lazy("select"))
     def action_checkbox(self, obj: Any) -> Any:
-        return super().action_checkbox(self.shown(obj))
+        return super().action_checkbox(self.escape_object(obj))
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if request.method == "POST":
@@ -144,9 +145,17 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return HttpResponseRedirect(request.path)
 
     def _check_selection(self, request: HttpRequest) -> None:
-        """Return 400 if a selected id is invalid. Django would return 500."""
+        """Respond with 400 if a selected id is invalid. Without this check, Django would fail with a 500 error."""
         try:
             for key in request.POST.getlist(ACTION_CHECKBOX_NAME):
                 self.opts.pk.to_python(key)
         except ValidationError as error:
             raise BadRequest("Invalid id.") from error
+
+    # Released under these names.
+    trail = breadcrumbs
+    list_address = changelist_url
+    page_of = object_url
+    gone = redirect_with_warning
+    not_pressed = handle_non_post
+    shown = escape_object

@@ -1,4 +1,4 @@
-"""Times, states, JSON and names as text."""
+"""Formats times, states, JSON and names for display in the admin."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django_dhara import humanize
 from django_dhara.states import State
 
-#: A sign for each state, so that color is not the only difference.
+#: A symbol for each state, so that states can be told apart without relying on color.
 SIGNS = {
     State.PENDING: "○",
     State.HELD: "◇",
@@ -24,58 +24,57 @@ SIGNS = {
     State.CANCELED: "⊘",
 }
 
-#: The maximum length of a name in a list.
+#: Names are truncated to this length on list pages.
 NAME_LENGTH = 60
 
-visible, visible_lines, span, grouped = (
-    humanize.escape_invisible,
-    humanize.escape_invisible_multiline,
-    humanize.format_duration,
-    humanize.format_number,
-)
+#: Short aliases for the functions that replace invisible characters with visible escape sequences.
+visible, visible_lines = humanize.escape_invisible, humanize.escape_invisible_multiline
+format_duration, format_number = humanize.format_duration, humanize.format_number
+# Released under these names.
+span, grouped = format_duration, format_number
 
 
 def first_line(text: str, length: int = 200) -> str:
-    """The first line of `text`, cut to `length` characters."""
+    """Return the first line of `text`, truncated to `length` characters."""
     line = text.strip().split("\n", 1)[0]
     return visible(line if len(line) <= length else line[:length] + "…")
 
 
 def relative_time(when: datetime, now: datetime) -> str:
-    """A time relative to `now`: "in 40 s", "now", "5 min ago"."""
+    """Format a time relative to `now`, such as "in 40 s", "now" or "5 min ago"."""
     seconds = (when - now).total_seconds()
     if abs(seconds) < 1:
         return _("now")
-    return (_("in %s") if seconds > 0 else _("%s ago")) % span(abs(seconds))
+    return (_("in %s") if seconds > 0 else _("%s ago")) % format_duration(abs(seconds))
 
 
 def exact_time(when: datetime) -> str:
-    """A time in the current time zone, to the second."""
+    """Format a time in the current time zone, with a precision of one second."""
     if timezone.is_aware(when):
         when = timezone.localtime(when)
     return f"{when:%Y-%m-%d %H:%M:%S %Z}".strip()
 
 
 def relative_time_html(when: datetime | None, now: datetime) -> SafeString | str:
-    """A time relative to `now`, with the exact time as title."""
+    """Return a `<time>` element that shows a time relative to `now`, with the exact time as its tooltip."""
     return _time_element(when, relative_time(when, now), "future" if when > now else "past") if when else "–"
 
 
 def age_html(when: datetime, now: datetime) -> SafeString:
-    """The time since `when`, without "ago"."""
-    return _time_element(when, span(max(round((now - when).total_seconds()), 0)), "past")
+    """Return a `<time>` element that shows the time elapsed since `when`, such as "5 min"."""
+    return _time_element(when, format_duration(max(round((now - when).total_seconds()), 0)), "past")
 
 
-def _time_element(when: datetime, shown: str, tense: str) -> SafeString:
+def _time_element(when: datetime, text: str, tense: str) -> SafeString:
     markup = '<time class="dhara-time dhara-{}" datetime="{}" title="{}">{}</time>'
-    return format_html(markup, tense, when.isoformat(), exact_time(when), shown)
+    return format_html(markup, tense, when.isoformat(), exact_time(when), text)
 
 
 def state_badge(state: str) -> SafeString:
-    """A state as a colored label with its sign."""
-    known = state in State.values
+    """Return a colored badge with the name and symbol of a state."""
+    is_known = state in State.values
     return colored_label(
-        state.lower() if known else "unknown", SIGNS[State(state)] if known else "?", _state_label(state)
+        state.lower() if is_known else "unknown", SIGNS[State(state)] if is_known else "?", _state_label(state)
     )
 
 
@@ -84,7 +83,7 @@ def _state_label(state: str) -> str:
 
 
 def colored_label(kind: str, sign: str, label: str) -> SafeString:
-    """A colored label; `kind` names its colors in dhara/admin.css."""
+    """Return a colored badge with the symbol `sign`. `kind` selects the CSS class in dhara/admin.css."""
     return format_html(
         '<span class="dhara-tag dhara-{}"><span class="dhara-sign" aria-hidden="true">{}</span>{}</span>',
         kind,
@@ -94,31 +93,32 @@ def colored_label(kind: str, sign: str, label: str) -> SafeString:
 
 
 def format_name(text: object, length: int | None = None) -> SafeString:
-    """Format an arbitrary name. `bdi` keeps right-to-left text from reordering the text around it.
+    """Return a user-supplied name as HTML. `<bdi>` stops right-to-left text from reordering the text around it.
 
     Args:
         length: the maximum number of characters to show. A longer name appears in full in the tooltip.
     """
-    whole = visible(text)
-    shown = whole if length is None else humanize.truncate_name(whole, length)
-    # A long path may wrap after its dots and underscores, but not before a comma that follows it.
-    parts = format_html_join(_BREAK, "{}", ((part,) for part in _PART.findall(shown)))
-    if shown == whole:
+    full_name = visible(text)
+    display_name = full_name if length is None else humanize.truncate_name(full_name, length)
+    # Let the browser wrap a long name after each dot and underscore. No break is added at the end of the name, so a
+    # comma that follows it stays on the same line.
+    parts = format_html_join(_BREAK, "{}", ((part,) for part in _PART.findall(display_name)))
+    if display_name == full_name:
         return format_html('<bdi class="dhara-name">{}</bdi>', parts)
-    return format_html('<bdi class="dhara-name" title="{}">{}</bdi>', whole, parts)
+    return format_html('<bdi class="dhara-name" title="{}">{}</bdi>', full_name, parts)
 
 
 def worker_name(worker: Any, address: str = "") -> SafeString:
-    """The name of a worker, linked to its page. Host and pid follow, unless the name contains them."""
-    shown = format_name(worker.name, NAME_LENGTH)
-    shown = format_html('<a href="{}">{}</a>', address, shown) if address else shown
+    """Return a worker's name as a link to `address`, followed by its host and PID unless the name includes them."""
+    name_html = format_name(worker.name, NAME_LENGTH)
+    name_html = format_html('<a href="{}">{}</a>', address, name_html) if address else name_html
     if worker.host in worker.name and str(worker.pid) in worker.name:
-        return shown
-    return format_html('{} <span class="dhara-quiet">{}</span>', shown, host_and_pid(worker))
+        return name_html
+    return format_html('{} <span class="dhara-quiet">{}</span>', name_html, host_and_pid(worker))
 
 
 def host_and_pid(worker: Any) -> SafeString:
-    """The host and pid of a worker, as host:pid."""
+    """Format a worker's host and PID as "host:pid"."""
     return format_html("<bdi>{}:{}</bdi>", visible(worker.host), worker.pid)
 
 
@@ -127,28 +127,28 @@ _PART = re.compile(r"[^._]*[._]|[^._]+")
 
 
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
-#: Matches a list or object with a single simple value, which is put on one line.
+#: Matches a JSON list or object that contains a single simple value, so that it can be shown on one line.
 _SINGLE_VALUE = re.compile(r"([\[{])\n +([^\[\]{}\n]{1,80})\n *([\]}])")
 _MAX_INDENT = 20
 
 
 def indent_json(json: str, limit: int) -> str:
-    """JSON text on several lines, cut after about `limit` characters.
+    """Pretty-print JSON text, and truncate it after about `limit` characters.
 
-    The text is indented by its brackets and not parsed. So it may be incomplete, deeply nested, or contain numbers that
-    are too long for Python.
+    The text is not parsed, only indented according to its brackets. This also works if it is incomplete, is deeply
+    nested, or contains numbers that are too long for Python.
     """
     parts: list[str] = []
     depth = size = 0
-    opened = False
+    after_opening = False
     for match in _TOKEN.finditer(json):
         token = match.group()
-        closes = token in ("]", "}")
-        depth -= closes
-        # A new line after an opening and before a closing bracket, but none inside an empty pair.
-        part = _newline(depth) + token if (opened or closes) and opened != closes else token
-        opened = token in ("[", "{")
-        depth += opened
+        is_closing = token in ("]", "}")
+        depth -= is_closing
+        # Start a new line after an opening bracket and before a closing one, except inside "[]" and "{}".
+        part = _newline(depth) + token if (after_opening or is_closing) and after_opening != is_closing else token
+        after_opening = token in ("[", "{")
+        depth += after_opening
         parts.append(part + (_newline(depth) if token == "," else " " if token == ":" else ""))
         size += len(parts[-1])
         if size > limit:
@@ -166,11 +166,13 @@ def missing_task_message(id_: object) -> str:
 
 
 def attempts_allowed(task: Any) -> int:
-    """Return the maximum that `attempts_used()` can reach. A lost run uses up an attempt only if `max_attempts` is
-    1."""
+    """Return the highest value that `attempts_used()` can reach.
+
+    Runs that were lost because their worker died do not count against `max_attempts`, unless `max_attempts` is 1.
+    """
     return int(task.max_attempts + (task.lost if task.max_attempts > 1 else 0))
 
 
 def attempts_used(task: Any) -> int:
-    """Count the failed and lost runs plus the current or successful one, as `TaskResult.attempts` does."""
+    """Return the number of failed and lost runs plus any current or successful run, like `TaskResult.attempts`."""
     return int(task.failures + task.lost + (task.state in (State.RUNNING, State.COMPLETED)))

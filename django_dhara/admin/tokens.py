@@ -1,4 +1,4 @@
-"""Tokens of the HTTP API: their list, a form for a new one, and an action that revokes them."""
+"""The admin pages for listing, creating and revoking HTTP API tokens."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from django_dhara.admin.readonly import ReadOnlyAdmin
 from django_dhara.admin.text import colored_label, format_name, relative_time_html, visible
 from django_dhara.models import Token
 
-#: The permissions that a user needs to give a scope to a token.
+#: The permissions that a user needs in order to grant each scope to a token.
 _SCOPE_PERMISSIONS = {
     "read": ("view_task", "view_queue", "view_worker", "view_schedule", "view_event", "view_limit"),
     "enqueue": ("add_task", "add_schedule", "change_schedule", "add_event"),
@@ -47,7 +47,7 @@ _SCOPE_PERMISSIONS = {
 
 
 class TokenForm(forms.Form):
-    """A new token. Its scopes are limited to the permissions of the user who creates it."""
+    """The form for a new token. It offers only the scopes that the current user is allowed to grant."""
 
     name = forms.CharField(
         label=gettext_lazy("Name"),
@@ -66,12 +66,12 @@ class TokenForm(forms.Form):
 
     def __init__(self, scopes: list[str], *args: Any) -> None:
         super().__init__(*args)
-        choices: Any = self.fields["scopes"]
-        choices.choices = [(scope, scope) for scope in scopes]
+        scopes_field: Any = self.fields["scopes"]
+        scopes_field.choices = [(scope, scope) for scope in scopes]
 
     @sensitive_variables()
     def save(self, created_by: str) -> tuple[Token, str] | None:
-        """Create the token. If it is invalid, return None and add an error to the form."""
+        """Create the token and return it with its secret. If the data is invalid, add a form error and return None."""
         data = self.cleaned_data
         queues = [queue.strip() for queue in data["queues"].split(",") if queue.strip()]
         try:
@@ -111,6 +111,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("status"))
     def standing_(self, token: Any) -> SafeString:
+        """Return the "status" column: a badge that says whether the token is valid, expired or revoked."""
         if token.revoked_at:
             return colored_label("canceled", "■", _("Revoked"))
         if token.expires_at and token.expires_at <= token.now:
@@ -142,7 +143,7 @@ class TokenAdmin(ReadOnlyAdmin):
 
     @admin.action(description=gettext_lazy("Revoke"), permissions=["revoke"])
     def revoke(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Revoke tokens, after a confirmation, since this cannot be undone."""
+        """Revoke the selected tokens. This cannot be undone, so a confirmation page is shown first."""
         if "confirmed" not in request.POST:
             return self._confirm_revocation(request, list(queryset))
         revoked = [token for token in queryset if tokens.revoke(token.pk)]
@@ -155,11 +156,11 @@ class TokenAdmin(ReadOnlyAdmin):
 
     def _confirm_revocation(self, request: HttpRequest, rows: list[Any]) -> HttpResponse:
         title = ngettext("Revoke %s token?", "Revoke %s tokens?", len(rows)) % len(rows)
-        shown = [(self.standing_(row), self.name_(row), self.used_(row)) for row in rows]
-        return self._render_token_page(request, "confirm", title, tokens=shown, ids=[row.pk for row in rows])
+        token_cells = [(self.standing_(row), self.name_(row), self.used_(row)) for row in rows]
+        return self._render_token_page(request, "confirm", title, tokens=token_cells, ids=[row.pk for row in rows])
 
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> HttpResponse:
-        """Show the form, or the new token once the form is submitted. No other page ever shows the token."""
+        """Show the form, or the new token's secret after the form is submitted. The secret is never shown again."""
         if not self.has_add_permission(request):
             raise PermissionDenied
         scopes = _grantable_scopes(request)
@@ -170,14 +171,14 @@ class TokenAdmin(ReadOnlyAdmin):
         self.log_addition(request, created[0], "Added.")
         return self._render_token_page(request, "made", _("New token"), token=created[0], secret=created[1])
 
-    def _render_token_page(self, request: HttpRequest, template: str, title: str, **more: Any) -> HttpResponse:
+    def _render_token_page(self, request: HttpRequest, template: str, title: str, **extra_context: Any) -> HttpResponse:
         context = {
             "title": title,
-            "media": self.media + (more["form"].media if "form" in more else forms.Media()),
-            "trail": self.trail(),
-            "back": self.list_address,
+            "media": self.media + (extra_context["form"].media if "form" in extra_context else forms.Media()),
+            "trail": self.breadcrumbs(),
+            "back": self.changelist_url,
             "jsi18n": reverse("admin:jsi18n", current_app=self.admin_site.name),
-            **more,
+            **extra_context,
         }
         response = self.render_page(request, f"admin/dhara/token/{template}.html", context)
         response["Cache-Control"] = "no-store"
@@ -190,6 +191,10 @@ def _with_caption(caption: str, value: SafeString | str) -> SafeString:
 
 
 def _grantable_scopes(request: HttpRequest) -> list[str]:
-    """The scopes for which this user has all permissions."""
-    may = request.user.has_perm
-    return [scope for scope, needed in _SCOPE_PERMISSIONS.items() if all(may(f"dhara.{each}") for each in needed)]
+    """Return the scopes for which the user has all the required permissions."""
+    has_perm = request.user.has_perm
+    return [
+        scope
+        for scope, codenames in _SCOPE_PERMISSIONS.items()
+        if all(has_perm(f"dhara.{codename}") for codename in codenames)
+    ]

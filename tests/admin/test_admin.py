@@ -93,7 +93,7 @@ def test_the_page_shows_payload_result_attempts_and_timeline(client):
         (State.PENDING, {"failures": 1}, "Ready for attempt 2 of 5: waiting for a worker on queue default"),
         (State.PENDING, {"run_at": ahead(40), "snoozed": 1}, "Snoozed: runs again in 40 s"),
         (State.RUNNING, {"attempted_at": ago(180)}, "Running on w1 box7:4711 for 3 min, attempt 1 of 5."),
-        (State.RUNNING, {"lease_until": ahead(110)}, "Its lease ends in 1 min"),
+        (State.RUNNING, {"lease_until": ahead(110)}, "Its lease expires in 1 min"),
         (State.RUNNING, {"lease_until": ago(20)}, "Its lease expired 20 s ago"),
         (State.RUNNING, {"cancel_requested_at": ago(5)}, "Asked to stop 5 s ago"),
         (State.DEAD, {"failures": 5, "error_class": "a.B"}, "Dead for 0 s: 5 of 5 attempts were used."),

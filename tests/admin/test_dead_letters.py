@@ -72,7 +72,7 @@ def test_an_empty_list_says_there_are_no_dead_tasks(client):
 def test_tasks_without_an_error_class_or_fingerprint_form_a_group(client, error_class, place):
     task = a_dead(error_class=error_class, error_fingerprint=place)
     an_attempt(task, message="told")
-    [group] = grouping.letters("default").groups
+    [group] = grouping.load_groups("default").groups
     assert (group.task, group.message, group.count) == (task.pk, "told", 1)
     address = re.search(r'href="(/admin/dhara/task/dead/group/[^"]+)"', client.get(DEAD).content.decode())[1]
     assert page_of(task) in client.get(address.replace("&amp;", "&")).content.decode()
@@ -95,7 +95,7 @@ def test_the_retry_confirmation_links_back_to_the_group(db):
 def test_the_chart_counts_by_hour(client):
     for age in (5, 10, 3700, 3800, 3900, 23.5 * 3600, 25 * 3600):
         a_dead(finished_at=ago(age))
-    [group] = grouping.letters("default").groups
+    [group] = grouping.load_groups("default").groups
     assert (group.hours[0], group.hours[1], group.hours[23], sum(group.hours)) == (2, 3, 1, 6)
     heights = [bar.height for bar in pages.hourly_bars(group.hours)]
     assert (heights[-2], max(heights), heights[0] > 0) == (pages.HEIGHT, pages.HEIGHT, True)
@@ -116,17 +116,17 @@ def test_counts_are_capped_per_function_and_the_page_says_so(client, monkeypatch
     for _ in range(14):
         a_dead(function="a.loud")
     a_dead(function="z.quiet")
-    found = grouping.letters("default")
+    found = grouping.load_groups("default")
     assert {group.function: group.count for group in found.groups} == {"a.loud": 5, "z.quiet": 1}
     assert found.is_cut
     assert "The counts are too low" in shown(client.get(DEAD))
-    [chosen] = grouping.letters("default", function="a.loud").groups
+    [chosen] = grouping.load_groups("default", function="a.loud").groups
     assert chosen.count == 10
     assert "more than 10 dead tasks" in shown(client.get(group_of(Task.objects.filter(function="a.loud").first())))
 
 
 def test_a_group_shows_its_tasks_newest_first_page_by_page(client, monkeypatch):
-    monkeypatch.setattr(grouping, "TASKS", 3)
+    monkeypatch.setattr(grouping, "TASKS_PER_PAGE", 3)
     now = timezone.now()
     # Three of them died at the same moment, as tasks do that one sweep finds.
     ages = [10, 20, 30, 30, 30, 40, 50]
@@ -223,7 +223,7 @@ def test_a_page_that_takes_too_long_is_stopped_and_says_so(client, monkeypatch):
         with databases.time_limit("default", 0.1), connection.cursor() as cursor:
             cursor.execute("SELECT pg_sleep(5)")
 
-    monkeypatch.setattr(grouping, "letters", slow)
+    monkeypatch.setattr(grouping, "load_groups", slow)
     assert "was canceled" in messages(client.get(DEAD, follow=True))[0]
 
 
@@ -354,8 +354,8 @@ def test_each_query_uses_the_dead_letter_index(commits, before, after):
         return execute(sql, params, many, context)
 
     with connection.execute_wrapper(explain):
-        group = grouping.letters("default").groups[0]
-        grouping.letters("default", function="shop.tasks.f3")
+        group = grouping.load_groups("default").groups[0]
+        grouping.load_groups("default", function="shop.tasks.f3")
         members = grouping.tasks_in_group("default", group.key)
         grouping.capped_count(members)
         grouping.get_task_page(members, None, None)

@@ -34,7 +34,7 @@ def at(task, view="change"):
 
 
 def drawn(client, task):
-    return [(box["short"], box["said"], box["after"]) for box in client.get(at(task, "flow")).context["boxes"]]
+    return [(box["short"], box["status_text"], box["after"]) for box in client.get(at(task, "flow")).context["boxes"]]
 
 
 def test_searches_find_held_tasks_behind_any_number_of_others(db, monkeypatch):
@@ -136,7 +136,7 @@ def test_added_parts_are_drawn_between_their_step_and_its_dependents(client):
 
 
 def test_a_deep_or_wide_flow_is_cut_around_the_task(client, monkeypatch):
-    monkeypatch.setattr(steps, "ROWS", 3)
+    monkeypatch.setattr(steps, "MAX_ROWS", 3)
     chain(*[echo.bind()] * 7)
     page = client.get(at(Task.objects.order_by("id")[3], "flow"))
     assert [box["is_current"] for box in page.context["boxes"]] == [False, True, False]
@@ -169,7 +169,7 @@ def test_a_flow_is_canceled_retried_and_deleted_after_confirmation(client):
     ]:
         address = at(last, f"flow/{verb}")
         assert viewer.post(address, YES).status_code == 403
-        assert "of this flow?" in shown(client.post(address))
+        assert "in this flow?" in shown(client.post(address))
         assert answer in shown(client.post(address, {**YES, "reason": "Wrong file"}, follow=True))
     assert not Task.objects.exists()
     assert LogEntry.objects.latest("pk").change_message == "Deleted its flow (tasks: 2). Wrong file"

@@ -204,7 +204,7 @@ def test_an_invalid_search_shows_the_error_and_a_correction(client):
     response = client.get(LIST, {"q": "stat:dead <b>x</b>"})
     assert response.context["cl"].result_list == []
     seen = shown(response)
-    assert "not valid, so nothing was searched" in seen
+    assert "not valid, so it was not run" in seen
     assert "There is no field “stat”. Did you mean state?" in seen
     assert "<mark>stat:dead</mark> &lt;b&gt;x&lt;/b&gt;" in response.content.decode()
     assert searched(links(response)["state:dead <b>x</b>"]) == "state:dead <b>x</b>"
@@ -265,8 +265,8 @@ def test_each_term_is_a_removable_chip(client):
 
 
 def test_a_queue_whose_tasks_are_all_old_is_offered_while_some_are_pending(client, monkeypatch):
-    sql = filters._KNOWN.replace("LIMIT 3000", "LIMIT 1").replace("LIMIT 2000", "LIMIT 1")
-    monkeypatch.setattr(filters, "_KNOWN", sql)
+    sql = filters._FILTER_NAMES_SQL.replace("LIMIT 3000", "LIMIT 1").replace("LIMIT 2000", "LIMIT 1")
+    monkeypatch.setattr(filters, "_FILTER_NAMES_SQL", sql)
     for number, queue in enumerate(["old", "older", "oldest", "newest"]):
         a_task(id=UUID(int=number << 80), queue=queue)
     assert filters.load_filter_names("default").queue == ["newest", "old", "older", "oldest"]
@@ -318,7 +318,7 @@ def test_a_partial_search_says_how_far_it_went_and_can_continue(client, monkeypa
     tasks = [put(seconds_ago=100 - number, function=f"shop.f{number}") for number in range(5)]
     response = client.get(LIST, {"q": "f0 queue:default"})
     seen = shown(response)
-    assert "No task matches. The newest 2 tasks were searched, back to" in seen
+    assert "No tasks match your search. The newest 2 tasks were searched, back to" in seen
     assert "without queue:default" in seen
     while "Search further back" in links(response):
         response = client.get(LIST + links(response)["Search further back"])
@@ -331,7 +331,7 @@ def test_an_empty_list_explains_why_it_is_empty(client):
     assert "There are no tasks." in shown(client.get(LIST))
     a_task()
     seen = shown(client.get(LIST, {"q": "state:dead"}))
-    assert "No task matches. All tasks that could match were searched." in seen
+    assert "No tasks match your search. All tasks that could match were searched." in seen
 
 
 # What it costs
@@ -504,9 +504,9 @@ def test_an_action_on_all_matching_tasks_asks_for_confirmation(client):
     response = client.post(LIST + "?q=state:dead", {"action": "retry", "select_across": "1"})
     seen = shown(response)
     assert "Retry 4 tasks?" in seen
-    assert "All tasks that match state:dead now" in seen
+    assert "all tasks that currently match state:dead" in seen
     assert not BulkChange.objects.exists()
-    assert "All tasks, because you have not entered a search." in shown(
+    assert "This applies to all tasks, because you have not entered a search." in shown(
         client.post(LIST, {"action": "retry", "select_across": "1"})
     )
 
@@ -561,7 +561,7 @@ def test_a_bulk_change_is_made_step_by_step_and_sums_up_what_it_did(client):
     assert url == address("change", change)
     seen = shown(client.get(url))
     assert "In progress 0 retried." in seen
-    assert "left: 5" in seen
+    assert "remaining: 5" in seen
     assert fresh(dead[0]).state == State.DEAD
     answer = client.post(address("step", change), headers={"accept": "application/json"}).json()
     assert answer["goes_on"] is False
@@ -728,7 +728,7 @@ def test_moving_tasks_to_an_unserved_queue_gives_a_warning(client):
     """Without names in QUEUES any name is a queue, a misspelled one too."""
     task = put(State.PENDING)
     a_worker(queues=["mail"])
-    warning = "No live worker serves queue mial, so its tasks wait. Is the name correct?"
+    warning = "No live worker serves queue mial, so its tasks will not run. Check that the name is correct."
     form = {"action": "change_queue", "confirmed": "yes", "_selected_action": [str(task.pk)]}
     assert messages(client.post(LIST, {**form, "argument": "mial"}, follow=True)) == ["1 moved.", warning]
     assert messages(client.post(LIST, {**form, "argument": "mail"}, follow=True)) == ["1 moved."]

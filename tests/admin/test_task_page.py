@@ -92,7 +92,7 @@ def test_attempts_that_follow_a_retry_say_so(client):
     for number, age in ((1, 90), (2, 80), (3, 70), (1, 60), (2, 50)):
         an_attempt(task, number=number, started_at=ago(age + 5), ended_at=ago(age))
     seen = shown(client.get(page_of(task)))
-    assert seen.count("Attempt 1, counted from 1 again after a retry") == 2, "in the timeline, and over the run"
+    assert seen.count("Attempt 1, numbered from 1 again after a manual retry") == 2, "in the timeline, and over the run"
     assert seen.count("Attempt 2, counted") == 0
 
 
@@ -207,7 +207,7 @@ def test_arguments_are_redacted_on_the_page_and_in_the_download(client, settings
     for response in (seen, whole):
         assert b"4111" not in response.content
         assert b"hidden" in response.content
-    assert "Redacted by this project." in shown(seen)
+    assert "redaction rules have been applied." in shown(seen)
 
 
 @pytest.mark.parametrize("hook", ["broken", "not_there"])
@@ -223,7 +223,7 @@ def test_a_hook_that_does_not_work_hides_the_arguments(client, settings, hook):
 
 def test_the_redact_hook_never_receives_truncated_arguments(client, settings, monkeypatch):
     settings.DHARA = {"REDACT": "tests.admin.test_task_page.without_cards"}
-    monkeypatch.setattr(task_data, "WHOLE", 20)
+    monkeypatch.setattr(task_data, "MAX_TREE_LENGTH", 20)
     task = a_task(payload=SECRET)
     response = client.get(page_of(task))
     assert b"4111" not in response.content
@@ -257,7 +257,7 @@ def test_every_transition_has_a_description():
 )
 def test_the_page_lists_the_possible_next_states(client, state, columns, targets):
     response = client.get(page_of(a_task(state, **columns)))
-    assert [re.sub(r"<[^>]+>", " ", badge).split()[-1] for badge, _ in response.context["ways"]] == targets
+    assert [re.sub(r"<[^>]+>", " ", badge).split()[-1] for badge, _ in response.context["next_states"]] == targets
     assert ("None. This state is final." in shown(response)) is (not targets)
 
 
@@ -337,7 +337,7 @@ def test_the_worker_of_a_running_task_is_asked_for_its_stack(client):
     command = Command.objects.get()
     assert (command.verb, command.worker_id) == ("STACKS", WORKER)
     assert command.argument == {"task": str(task.pk), "lease": 7}
-    assert "Waiting for the worker to answer" in shown(response)
+    assert "Waiting for the worker to respond" in shown(response)
     answer = {"where": "thread", "stack": TRACE}
     Command.objects.update(answer=answer, answered_at=Now())
     for answered in (client.get(page_of(task), {"stack": command.pk}), fragment(client, task)):
@@ -378,7 +378,7 @@ def test_a_stack_request_times_out_without_an_answer(client):
     client.post(address("stack", task))
     assert "data-dhara-refresh" in fragment(client, task).content.decode()
     Command.objects.update(created_at=ago(4))
-    assert "The worker has not answered" in shown(fragment(client, task))
+    assert "The worker has not responded" in shown(fragment(client, task))
     assert "data-dhara-refresh" not in fragment(client, task).content.decode()
 
 
@@ -412,8 +412,8 @@ def test_a_log_that_cannot_be_read_in_time_is_left_out(transactional_db, other_s
         cursor.execute("LOCK TABLE django_admin_log")
     seen = shown(client.get(page_of(task)))
     other_session.rollback()
-    assert "User actions took too long to read" in seen
-    assert "took too long to read" not in shown(client.get(page_of(task)))
+    assert "User actions took too long to load" in seen
+    assert "took too long to load" not in shown(client.get(page_of(task)))
 
 
 def test_stacks_are_hidden_and_refused_without_permission(viewer):

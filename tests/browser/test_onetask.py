@@ -186,7 +186,7 @@ def test_a_stack_appears_when_the_worker_answers(browse, running):
         page.goto(page_of(running))
         page.focus("text=Show stack")
         page.keyboard.press("Enter")
-        page.wait_for_selector("text=Waiting for the worker to answer")
+        page.wait_for_selector("text=Waiting for the worker to respond")
         Command.objects.update(answered_at=Now(), answer={"where": "thread", "stack": STACK})
         page.wait_for_selector("#dhara-frames .dhara-own >> text=fetch_all")
         assert page.locator("text=return self.session.get(url").is_visible()
@@ -199,7 +199,7 @@ def test_a_stack_request_times_out_without_an_answer(browse, running):
     with browse() as page:
         page.goto(page_of(running))
         page.click("text=Show stack")
-        page.wait_for_selector("text=The worker has not answered", timeout=8000)
+        page.wait_for_selector("text=The worker has not responded", timeout=8000)
 
 
 def test_json_can_be_collapsed_and_is_copied_in_full(browse, running):

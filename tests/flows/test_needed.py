@@ -338,7 +338,7 @@ def test_the_admin_says_why_a_task_or_a_flow_was_kept(followed, admin_client):
         run_one()
     address, confirmed = f"/admin/dhara/task/{charged.id}", {"confirmed": "yes"}
     page = admin_client.post(f"{address}/flow/delete_finished/", confirmed, follow=True).text
-    assert "another task still needs a task of this flow" in page
+    assert "another task still depends on a task in this flow" in page
     page = admin_client.post(f"{address}/delete_finished/", confirmed, follow=True).text
     assert "1 discarded but kept" in page
     assert "but kept because other tasks still needed it" in page

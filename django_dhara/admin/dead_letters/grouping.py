@@ -1,7 +1,7 @@
-"""Dead tasks, grouped by function and error. The index `dhara_task_dead` covers the grouping query.
+"""Groups dead tasks by function and error. The index `dhara_task_dead` covers the grouping query.
 
-Up to `MAX_COUNTED` dead tasks are counted. If there are more, each function gets an equal share of that limit, so that
-a function with a million dead tasks does not hide the others. The page then shows a notice.
+Up to `MAX_COUNTED` dead tasks are counted. If there are more, that limit is divided equally among the functions, so
+that a function with a million dead tasks does not hide the others. The page then shows a notice.
 """
 
 from __future__ import annotations
@@ -26,16 +26,17 @@ from django_dhara.admin.text import first_line
 from django_dhara.models import Attempt, Task, TaskQuerySet
 from django_dhara.states import State
 
-#: The maximum number of dead tasks to count, groups to list, and functions to read when there are too many tasks.
+#: The maximum number of dead tasks to count, and of groups to list. When there are too many dead tasks to count, at
+#: most `MAX_FUNCTIONS` functions are included.
 MAX_COUNTED, MAX_GROUPS, MAX_FUNCTIONS = 200_000, 100, 200
 #: The number of hours in a group's chart, and the number of tasks on each page of a group.
-HOURS, TASKS = 24, 50
-#: How many characters at the end of a traceback are searched for the innermost frame of the project.
+HOURS, TASKS_PER_PAGE = 24, 50
+#: The number of characters at the end of a traceback that are searched for the innermost frame of project code.
 TRACEBACK_TAIL_LENGTH = 6000
-#: Seconds after which a query is canceled.
+#: The timeout for the queries of the dead letter pages.
 TIMEOUT_SECONDS = 3.0
 
-# The subquery is ordered like the index, so PostgreSQL neither sorts nor reads the table.
+# The subquery has the same ordering as the index, so PostgreSQL can use an index-only scan without sorting.
 _GROUP_ALL = """
 SELECT backend, function, error_class, error_fingerprint, count(*) AS number, min(finished_at) AS first,
        max(finished_at) AS last, 0 AS functions
@@ -43,7 +44,8 @@ FROM (SELECT backend, function, error_class, error_fingerprint, finished_at FROM
       ORDER BY backend, function, error_class, error_fingerprint, finished_at LIMIT %(most)s + 1) AS dead
 GROUP BY 1, 2, 3, 4
 """
-# A skip scan finds the functions. It reads one index entry for each. The ORM does not support WITH RECURSIVE.
+# `_FUNCTIONS_CTE` finds the functions with a skip scan, which reads one index entry per function. This is raw SQL
+# because the ORM does not support WITH RECURSIVE.
 _GROUP_PER_FUNCTION = """
 SELECT few.backend, few.function, error_class, error_fingerprint, number, first, last, (SELECT count(*) FROM few)
 FROM few CROSS JOIN LATERAL (
@@ -72,7 +74,7 @@ SELECT backend, function, error_class, error_fingerprint, number, first, last, n
 FROM ({groups}) AS found(backend, function, error_class, error_fingerprint, number, first, last, functions)
 ORDER BY {order} DESC, backend, function, error_class, error_fingerprint LIMIT %(groups)s
 """
-#: The possible orders of the groups.
+#: Maps each sort option of the page to the column by which the groups are sorted.
 ORDERS = {"last": "last", "count": "number", "first": "first"}
 
 
@@ -82,12 +84,12 @@ Key = tuple[str, str, str | None, str | None]
 
 @dataclass(slots=True)
 class Group:
-    """Dead tasks of one function with one error."""
+    """The dead tasks that have the same function and the same error."""
 
     backend: str
     function: str
     error_class: str | None
-    #: The fingerprint of the error, which depends on its class and on where it was raised.
+    #: The error's fingerprint, which is derived from its class and from the place where it was raised.
     place: str | None
     count: int
     first: datetime
@@ -112,56 +114,56 @@ class Group:
 
 @dataclass(slots=True)
 class DeadLetterGroups:
-    """Groups of dead tasks."""
+    """The groups of dead tasks to list, and their totals."""
 
     groups: list[Group]
     now: datetime | None = None
-    #: The total number of groups and of tasks. `is_cut` is true if not all tasks were counted.
+    #: The total number of groups and of tasks. `is_cut` is true if there were too many tasks to count them all.
     number: int = 0
     tasks: int = 0
     is_cut: bool = False
 
 
-def letters(alias: str, *, function: str | None = None, order: str = "last") -> DeadLetterGroups:
-    """Return the groups of dead tasks. By default, the group with the most recent death comes first.
+def load_groups(alias: str, *, function: str | None = None, order: str = "last") -> DeadLetterGroups:
+    """Return the groups of dead tasks. By default, the group in which a task died most recently is first.
 
     Args:
-        function: only groups of this function.
-        order: one of `ORDERS`.
+        function: if given, return only the groups for this function.
+        order: a key of `ORDERS`.
     """
     with databases.time_limit(alias, TIMEOUT_SECONDS), _force_index_scan(alias):
-        found = _query_groups(alias, function, order, of_each=function is not None)
-        if not found.is_cut and found.tasks > MAX_COUNTED:
-            found = _query_groups(alias, function, order, of_each=True)
-            found.is_cut = True
-        _add_samples(alias, found.groups)
-    return found
+        result = _query_groups(alias, function, order, per_function=function is not None)
+        if not result.is_cut and result.tasks > MAX_COUNTED:
+            result = _query_groups(alias, function, order, per_function=True)
+            result.is_cut = True
+        _add_samples(alias, result.groups)
+    return result
 
 
 @contextmanager
 def _force_index_scan(alias: str) -> Iterator[None]:
-    """Make PostgreSQL use the index. Otherwise it may read the table, if its statistics are old or vacuum has not run.
+    """Make PostgreSQL use the index. It might scan the table if statistics are stale or vacuum has not run.
 
-    The settings apply to the current transaction, so they also work behind a pooler.
+    The settings apply to the current transaction, so they also work behind a connection pooler.
     """
-    switches = "SELECT set_config(name, %s, true) FROM unnest(ARRAY['enable_seqscan', 'enable_bitmapscan']) AS name"
+    statement = "SELECT set_config(name, %s, true) FROM unnest(ARRAY['enable_seqscan', 'enable_bitmapscan']) AS name"
     with connections[alias].cursor() as cursor:
-        cursor.execute(switches, ["off"])
+        cursor.execute(statement, ["off"])
         yield
-        cursor.execute(switches, ["on"])
+        cursor.execute(statement, ["on"])
 
 
-def _query_groups(alias: str, function: str | None, order: str, *, of_each: bool) -> DeadLetterGroups:
+def _query_groups(alias: str, function: str | None, order: str, *, per_function: bool) -> DeadLetterGroups:
     values = {"most": MAX_COUNTED, "function": function, "functions": MAX_FUNCTIONS, "groups": MAX_GROUPS}
-    few, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION) if of_each else ("", _GROUP_ALL)
+    cte, groups = (_FUNCTIONS_CTE, _GROUP_PER_FUNCTION) if per_function else ("", _GROUP_ALL)
     with connections[alias].cursor() as cursor:
-        cursor.execute(_GROUPS.format(few=few, groups=groups, order=ORDERS[order]), values)
+        cursor.execute(_GROUPS.format(few=cte, groups=groups, order=ORDERS[order]), values)
         rows = cursor.fetchall()
-    found = DeadLetterGroups([Group(*row[:7]) for row in rows])
-    for *_, now, number, tasks, functions in rows[:1]:
-        found.now, found.number, found.tasks = now, number, tasks
-        found.is_cut = functions == MAX_FUNCTIONS or (of_each and tasks >= MAX_COUNTED)
-    return found
+    result = DeadLetterGroups([Group(*row[:7]) for row in rows])
+    for *_, now, group_count, tasks, functions in rows[:1]:
+        result.now, result.number, result.tasks = now, group_count, tasks
+        result.is_cut = functions == MAX_FUNCTIONS or (per_function and tasks >= MAX_COUNTED)
+    return result
 
 
 # For each group, this reads the newest task and its last attempt (one index entry each), and counts the tasks that died
@@ -196,43 +198,45 @@ def _add_samples(alias: str, groups: Iterable[Group]) -> None:
     def null_pattern(group: Group) -> tuple[bool, bool]:
         return group.error_class is None, group.place is None
 
-    for (no_class, no_place), alike in groupby(sorted(groups, key=null_pattern), key=null_pattern):
+    for (no_class, no_fingerprint), batch in groupby(sorted(groups, key=null_pattern), key=null_pattern):
         statement = _SAMPLES.format(
             class_="IS NULL" if no_class else "= wanted.class",
-            place_="IS NULL" if no_place else "= wanted.place",
+            place_="IS NULL" if no_fingerprint else "= wanted.place",
             since=f"finished_at > {_SINCE}"
-            if no_place
+            if no_fingerprint
             else f"(error_fingerprint, finished_at) > (wanted.place, {_SINCE})",
         )
-        _fetch_samples(alias, statement, list(alike))
+        _fetch_samples(alias, statement, list(batch))
 
 
 def _fetch_samples(alias: str, statement: str, groups: list[Group]) -> None:
-    backends, functions, classes, places = (list(names) for names in zip(*(group.key for group in groups), strict=True))
-    values = {"backend": backends, "function": functions, "class": classes, "place": places}
+    backends, functions, classes, fingerprints = (
+        list(names) for names in zip(*(group.key for group in groups), strict=True)
+    )
+    values = {"backend": backends, "function": functions, "class": classes, "place": fingerprints}
     with connections[alias].cursor() as cursor:
         cursor.execute(statement, {**values, "frames": TRACEBACK_TAIL_LENGTH, "hours": HOURS})
-        for number, id_, message, trace, hours in cursor.fetchall():
-            group, by_hour = groups[number - 1], json.loads(hours)
+        for position, id_, message, trace, hours in cursor.fetchall():
+            group, by_hour = groups[position - 1], json.loads(hours)
             group.hours = [by_hour.get(str(hour), 0) for hour in range(HOURS)]
             group.task, group.message = id_, first_line(message or "")
             group.frame = tracebacks.error_location(trace or "", group.function)
 
 
-# One group
+# The detail page of a group
 
 
 def tasks_in_group(alias: str, key: Key) -> TaskQuerySet:
-    """The dead tasks of a group."""
-    backend, function, error_class, place = key
+    """Return a queryset of the dead tasks in a group."""
+    backend, function, error_class, fingerprint = key
     tasks = Task.objects.using(alias).filter(state=State.DEAD, backend=backend, function=function)
     by_class = Q(error_class__isnull=True) if error_class is None else Q(error_class=error_class)
-    by_place = Q(error_fingerprint__isnull=True) if place is None else Q(error_fingerprint=place)
-    return tasks.filter(by_class, by_place)
+    by_fingerprint = Q(error_fingerprint__isnull=True) if fingerprint is None else Q(error_fingerprint=fingerprint)
+    return tasks.filter(by_class, by_fingerprint)
 
 
 def capped_count(tasks: TaskQuerySet) -> int:
-    """The number of tasks, or `MAX_COUNTED` + 1 if there are more."""
+    """Return the number of tasks, or `MAX_COUNTED` + 1 if there are more than `MAX_COUNTED`."""
     return tasks.order_by("-finished_at").values("finished_at")[: MAX_COUNTED + 1].count()
 
 
@@ -240,7 +244,7 @@ _UNTIL = "(error_fingerprint, finished_at) <= (%s, %s)"
 
 
 def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime, UUID] | None) -> list[Any]:
-    """Return a page of tasks, newest first. It includes one extra task if there is a next page.
+    """Return a page of tasks, newest first. The list has one extra task if there is a next page.
 
     Args:
         place: the fingerprint of the group.
@@ -248,18 +252,18 @@ def get_task_page(tasks: TaskQuerySet, place: str | None, before: tuple[datetime
     """
     if before is not None:
         when, id_ = before
-        # As in `_SAMPLES`: with a condition on two columns, PostgreSQL uses the index of dead tasks.
-        bound = RawSQL(_UNTIL, [place, when], output_field=BooleanField())  # noqa: S611 - parameters
-        tasks = tasks.filter(Q(finished_at__lte=when) if place is None else bound)
+        # Comparing both columns at once makes PostgreSQL use `dhara_task_dead` rather than `dhara_task_finished`.
+        upper_bound = RawSQL(_UNTIL, [place, when], output_field=BooleanField())  # noqa: S611 - values are bound
+        tasks = tasks.filter(Q(finished_at__lte=when) if place is None else upper_bound)
         tasks = tasks.exclude(finished_at=when, id__gte=id_)
     ordered = tasks.order_by("-finished_at", "-id").annotate(now=Now())
-    shown = ("id", "function", "queue", "failures", "lost", "max_attempts", "state", "enqueued_at", "finished_at")
-    return list(ordered.only(*shown)[: TASKS + 1])
+    columns = ("id", "function", "queue", "failures", "lost", "max_attempts", "state", "enqueued_at", "finished_at")
+    return list(ordered.only(*columns)[: TASKS_PER_PAGE + 1])
 
 
 @dataclass(slots=True)
 class Sample:
-    """A task with its last error and its arguments."""
+    """An example task from a group, with its last attempt, its traceback (`pieces`) and its arguments."""
 
     task: Any
     attempt: Any = None
@@ -269,20 +273,20 @@ class Sample:
 
 def load_sample(alias: str, tasks: TaskQuerySet) -> Sample | None:
     """Return the most recently finished of these tasks, with its last error and its arguments."""
-    first = tasks.order_by("-finished_at").values_list("pk", flat=True).first()
-    task = task_data.with_documents(Task.objects.using(alias)).filter(pk=first).first() if first else None
+    newest_id = tasks.order_by("-finished_at").values_list("pk", flat=True).first()
+    task = task_data.with_documents(Task.objects.using(alias)).filter(pk=newest_id).first() if newest_id else None
     if task is None:
         return None
     attempts = Attempt.objects.using(alias).filter(task_id=task.pk).defer("traceback", "message")
     attempt: Any = (
         attempts.annotate(
-            told=Left("message", 2000),
+            message_text=Left("message", 2000),
             trace=Right("traceback", task_data.MAX_TRACEBACK_LENGTH),
             size=Length(F("traceback")),
         )
         .order_by("-id")
         .first()
     )
-    pieces = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []
-    payload = next((each for each in task_data.build_documents(task) if each.name == "payload"), None)
-    return Sample(task, attempt, pieces, payload)
+    sections = tracebacks.split_traceback(attempt.trace, task.function) if attempt else []
+    payload = next((document for document in task_data.build_documents(task) if document.name == "payload"), None)
+    return Sample(task, attempt, sections, payload)

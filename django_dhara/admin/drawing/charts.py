@@ -1,8 +1,8 @@
-"""Charts as SVG, drawn on the server.
+"""Renders charts as SVG on the server.
 
 A chart stretches to fill its container, so its text is kept outside the stretched part. Line widths do not scale,
-and the hatching is horizontal, so that it looks the same at any width. Color is never the only difference: lines have
-different dashes and names at their ends, and failures are hatched.
+and the hatching is horizontal, so that it looks the same at any width. Charts do not rely on color alone: each line
+has its own dash pattern and a label at its end, and failures are hatched.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from django.utils.safestring import SafeString, mark_safe
 
 from django_dhara.humanize import format_short_time, localize_decimal
 
-#: The height of the plot, the width of a step, and the height of a line of text, in units of the SVG.
+#: The height of the plot, the width of one time interval, and the height of a line of text, in SVG units.
 HEIGHT, STEP, TEXT_HEIGHT = 150, 10, 13
 
 
 class AxisLabel(NamedTuple):
-    """A label at a vertical position."""
+    """A text label and its vertical position in a chart."""
 
     y: float
     text: str
@@ -41,12 +41,13 @@ class Chart:
     width: int
     #: The horizontal grid lines and their labels.
     marks: Sequence[AxisLabel]
+    #: The SVG markup of the bars or lines.
     drawn: SafeString
-    #: Transparent columns whose tooltips show the values of each step.
+    #: Transparent columns whose tooltips show the values for each time interval.
     columns: SafeString
-    #: The names of the lines, at their right ends.
+    #: The labels that are shown at the right end of each line.
     ends: Sequence[AxisLabel]
-    #: The labels of the first, the middle and the last step.
+    #: The labels of the first, middle and last time intervals.
     times: tuple[str, str, str]
     legend: Sequence[tuple[str, str]] = ()
     #: For a chart of durations: the values of each line, in seconds.
@@ -58,46 +59,49 @@ class Chart:
 
 
 class Bar(NamedTuple):
-    """A step of a bar chart: a plain lower part, and a hatched upper part."""
+    """One bar of a stacked bar chart. Its lower part is solid, and its upper part is hatched."""
 
     lower: float
     upper: float
-    #: Whether the step's time interval is still in progress.
+    #: Whether the bar's time interval is still in progress.
     is_open: bool = False
 
 
 def draw_bars(values: Sequence[Bar], top: float) -> SafeString:
-    """Stacked bars; `top` is the value at the top of the chart."""
-    return format_html_join("", "{}", ((_draw_bar(number, bar, HEIGHT / top),) for number, bar in enumerate(values)))
+    """Draw stacked bars. `top` is the value at the top of the vertical axis."""
+    return format_html_join("", "{}", ((_draw_bar(index, bar, HEIGHT / top),) for index, bar in enumerate(values)))
 
 
-def _draw_bar(number: int, bar: Bar, scale: float) -> SafeString:
+def _draw_bar(index: int, bar: Bar, scale: float) -> SafeString:
     lower, upper = bar.lower * scale, bar.upper * scale
-    # Even a small number of failures is visible.
+    # Apply a minimum height, so that even a few failures are visible.
     upper = max(upper, 2.5) if bar.upper else 0.0
-    x, kind = number * STEP + 1, " dhara-open" if bar.is_open else ""
+    x, kind = index * STEP + 1, " dhara-open" if bar.is_open else ""
     rectangle = '<rect class="dhara-bar dhara-{}{}" x="{}" y="{}" width="{}" height="{}"/>'
     parts = ((HEIGHT - lower, lower, "done"), (HEIGHT - lower - upper, upper, "failed"))
     return format_html_join(
         "",
         rectangle,
         (
-            (what, kind, x, _format_coordinate(y), STEP - 2, _format_coordinate(height))
-            for y, height, what in parts
+            (part_name, kind, x, _format_coordinate(y), STEP - 2, _format_coordinate(height))
+            for y, height, part_name in parts
             if height
         ),
     )
 
 
 def draw_line(kind: str, values: Sequence[float | None], place: Callable[[float], float]) -> SafeString:
-    """Draw a line through the known values. An isolated value is drawn as a short dash."""
-    runs: list[list[tuple[float, float]]] = [[]]
-    for number, value in enumerate(values):
+    """Draw a line through the values, leaving gaps for None. An isolated value is drawn as a short dash.
+
+    `place` converts a value to its vertical position.
+    """
+    segments: list[list[tuple[float, float]]] = [[]]
+    for index, value in enumerate(values):
         if value is None:
-            runs.append([])
+            segments.append([])
         else:
-            runs[-1].append((number * STEP + STEP / 2, place(value)))
-    path = "".join(map(_segment_path, filter(None, runs)))
+            segments[-1].append((index * STEP + STEP / 2, place(value)))
+    path = "".join(map(_segment_path, filter(None, segments)))
     return format_html('<path class="dhara-line dhara-{}" d="{}"/>', kind, path)
 
 
@@ -111,16 +115,16 @@ def _segment_path(points: Sequence[tuple[float, float]]) -> str:
 
 
 def draw_tooltip_columns(texts: Iterable[str]) -> SafeString:
-    """Draw a transparent rectangle for each step, with its values as the tooltip."""
+    """Draw a transparent rectangle over each time interval, with that interval's text as the tooltip."""
     return format_html_join(
         "",
         '<rect class="dhara-hit" x="{}" y="0" width="{}" height="{}"><title>{}</title></rect>',
-        ((number * STEP, STEP, HEIGHT, text) for number, text in enumerate(texts)),
+        ((index * STEP, STEP, HEIGHT, text) for index, text in enumerate(texts)),
     )
 
 
-def _format_coordinate(number: float) -> str:
-    return f"{number:.1f}".removesuffix(".0")
+def _format_coordinate(value: float) -> str:
+    return f"{value:.1f}".removesuffix(".0")
 
 
 def round_up_axis(highest: float) -> float:
@@ -131,25 +135,25 @@ def round_up_axis(highest: float) -> float:
     return next(step * power for step in (1, 2, 3, 4, 5, 6, 8, 10) if step * power >= highest * 0.999)
 
 
-#: The labels of a time scale, in seconds.
+#: The durations, in seconds, at which a `TimeScale` can have a tick label.
 _TICKS = (0.001, 0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0, 36_000.0, 360_000.0, 3_600_000.0)
 
 
 class TimeScale:
-    """A logarithmic scale that contains all values. It begins and ends with a label."""
+    """A logarithmic scale for durations. It covers all the given values, and starts and ends on a tick."""
 
     def __init__(self, values: Iterable[float | None]) -> None:
-        known = [max(value, _TICKS[0]) for value in values if value is not None] or [0.1]
-        low = max(number for number, tick in enumerate(_TICKS) if tick <= min(known))
-        high = min((number for number, tick in enumerate(_TICKS) if tick >= max(known)), default=len(_TICKS) - 1)
+        clamped = [max(value, _TICKS[0]) for value in values if value is not None] or [0.1]
+        low = max(index for index, tick in enumerate(_TICKS) if tick <= min(clamped))
+        high = min((index for index, tick in enumerate(_TICKS) if tick >= max(clamped)), default=len(_TICKS) - 1)
         low = min(low, len(_TICKS) - 2)
         self._ticks = _TICKS[low : max(high, low + 1) + 1]
 
     def place(self, seconds: float) -> float:
-        """The vertical position, from the top."""
+        """Return the vertical position of a duration, measured from the top of the chart."""
         low, high = math.log(self._ticks[0]), math.log(self._ticks[-1])
-        share = (math.log(max(seconds, self._ticks[0])) - low) / (high - low)
-        return HEIGHT * (1 - min(share, 1.0))
+        fraction = (math.log(max(seconds, self._ticks[0])) - low) / (high - low)
+        return HEIGHT * (1 - min(fraction, 1.0))
 
     def marks(self) -> list[AxisLabel]:
         return [
@@ -159,20 +163,20 @@ class TimeScale:
 
 
 def spread_labels(ends: Iterable[AxisLabel]) -> list[AxisLabel]:
-    """The names of lines, moved apart if they overlap."""
-    found: list[AxisLabel] = []
-    for mark in sorted(ends):
-        lowest = found[-1].y + TEXT_HEIGHT if found else TEXT_HEIGHT / 2
-        found.append(mark._replace(y=max(mark.y, lowest)))
-    overhang = found[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if found else 0
+    """Move the labels at the ends of the lines apart vertically, so that they do not overlap."""
+    labels: list[AxisLabel] = []
+    for label in sorted(ends):
+        min_y = labels[-1].y + TEXT_HEIGHT if labels else TEXT_HEIGHT / 2
+        labels.append(label._replace(y=max(label.y, min_y)))
+    overhang = labels[-1].y - (HEIGHT - TEXT_HEIGHT / 3) if labels else 0
     if overhang > 0:
-        for place in range(len(found) - 1, -1, -1):
-            limit = HEIGHT - TEXT_HEIGHT / 3 - TEXT_HEIGHT * (len(found) - 1 - place)
-            found[place] = found[place]._replace(y=min(found[place].y, limit))
-    return found
+        for index in range(len(labels) - 1, -1, -1):
+            max_y = HEIGHT - TEXT_HEIGHT / 3 - TEXT_HEIGHT * (len(labels) - 1 - index)
+            labels[index] = labels[index]._replace(y=min(labels[index].y, max_y))
+    return labels
 
 
-#: The hatching pattern of horizontal lines. Each page includes it once.
+#: The SVG definition of the hatching pattern. A page with charts includes it once.
 HATCH: SafeString = mark_safe(
     '<svg class="dhara-defs" width="0" height="0" aria-hidden="true"><defs>'
     '<pattern id="dhara-hatch" width="4" height="4" patternUnits="userSpaceOnUse">'

@@ -1,4 +1,4 @@
-"""A small chart for a row of a table: a bar for each minute, with failed runs below the line."""
+"""Draws the small chart in a table row. It has one bar per minute, with failed runs below the baseline."""
 
 from __future__ import annotations
 
@@ -17,25 +17,30 @@ def draw_sparkline(values: Sequence[tuple[float, float]], label: str) -> SafeStr
     Args:
         label: the description for screen readers.
     """
-    down = FAILURE_HEIGHT if any(failed for _, failed in values) else 4
-    most, worst = (max((value[place] for value in values), default=0) or 1 for place in (0, 1))
-    line, width = HEIGHT - down, STEP * max(len(values), 1)
+    failure_height = FAILURE_HEIGHT if any(failed for _, failed in values) else 4
+    max_succeeded, max_failed = (max((value[column] for value in values), default=0) or 1 for column in (0, 1))
+    baseline, width = HEIGHT - failure_height, STEP * max(len(values), 1)
     bars = [
         bar
-        for number, (done, failed) in enumerate(values)
+        for index, (succeeded, failed) in enumerate(values)
         for bar in (
-            ("up", number * STEP, line - _visible_height(done / most * line), _visible_height(done / most * line)),
-            ("down", number * STEP, line, _visible_height(failed / worst * down)),
+            (
+                "up",
+                index * STEP,
+                baseline - _visible_height(succeeded / max_succeeded * baseline),
+                _visible_height(succeeded / max_succeeded * baseline),
+            ),
+            ("down", index * STEP, baseline, _visible_height(failed / max_failed * failure_height)),
         )
     ]
     rectangle = f'<rect class="dhara-{{}}" x="{{}}" y="{{}}" width="{STEP - 2}" height="{{}}"/>'
-    drawn = format_html_join(
+    bars_svg = format_html_join(
         "", rectangle, ((kind, x, f"{y:.1f}", f"{height:.1f}") for kind, x, y, height in bars if height)
     )
     return format_html(
         '<svg class="dhara-spark" viewBox="0 0 {} {}" preserveAspectRatio="none" role="img" aria-label="{}">{}'
         '<line class="dhara-base" x1="0" x2="{}" y1="{}" y2="{}"/></svg>',
-        width, HEIGHT, label, drawn, width, line, line,
+        width, HEIGHT, label, bars_svg, width, baseline, baseline,
     )  # fmt: skip
 
 

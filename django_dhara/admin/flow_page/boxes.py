@@ -1,4 +1,4 @@
-"""The labels and progress bars in a flow's diagram."""
+"""Builds the labels and progress bars of the boxes in a flow diagram."""
 
 from __future__ import annotations
 
@@ -13,35 +13,36 @@ from django.utils.translation import ngettext
 from django_dhara.admin import links
 from django_dhara.admin.flow_page import layout, steps
 from django_dhara.admin.flow_page.steps import Step
-from django_dhara.admin.text import SIGNS, format_name, grouped, state_badge, visible
+from django_dhara.admin.text import SIGNS, format_name, format_number, state_badge, visible
 from django_dhara.humanize import truncate_name
 from django_dhara.search.flow import Graph, Member
 from django_dhara.states import State
 
-#: A box takes its color from the first of these states that it contains, and links to a task in that state.
+#: A box can represent several tasks. The first of these states that any of them is in determines the box's color, and
+#: which task the box links to.
 _STATES_BY_URGENCY = (State.DEAD, State.RUNNING, State.PENDING, State.HELD, State.CANCELED, State.COMPLETED)
 _BAR_STATE_ORDER = (State.COMPLETED, State.CANCELED, State.DEAD, State.RUNNING, State.PENDING, State.HELD)
-#: The maximum length of a name in a box, the width of a bar in pixels, and the minimum width of a state in a bar.
+#: The maximum length of a name in a box. The width of a progress bar and the minimum width of its segments, in pixels.
 MAX_NAME_LENGTH, BAR_WIDTH, MIN_SEGMENT_WIDTH = 20, 188, 3
 
 
 def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
     """Return the template context for the diagram of the flow around `task`."""
-    drawn = layout.lay_out(steps.build_steps(graph, task))
-    numbers = {step: number for number, step in enumerate(drawn.corners, 1)}
+    diagram = layout.lay_out(steps.build_steps(graph, task))
+    numbers = {step: number for number, step in enumerate(diagram.corners, 1)}
     boxes = [
         {
             **_box_context(step, task, site, graph),
             "corner": corner,
-            "after": sorted(numbers[each] for each, is_part in step.after.items() if not is_part),
-            "added_by": sorted(numbers[each] for each, is_part in step.after.items() if is_part),
+            "after": sorted(numbers[earlier] for earlier, is_part in step.after.items() if not is_part),
+            "added_by": sorted(numbers[earlier] for earlier, is_part in step.after.items() if is_part),
         }
-        for step, corner in drawn.corners.items()
+        for step, corner in diagram.corners.items()
     ]
     return {
-        "layout": drawn,
+        "layout": diagram,
         "boxes": boxes,
-        "has_parts": any(is_part for _path, is_part in drawn.arrows),
+        "has_parts": any(is_part for _path, is_part in diagram.arrows),
         "is_cut": graph.is_partial or sum(len(step.members) for step in numbers) < len(graph.members),
     }
 
@@ -49,7 +50,9 @@ def diagram_context(graph: Graph, task: str, site: str) -> dict[str, Any]:
 def state_badges(counts: Counter[str], *, is_partial: bool = False) -> list[tuple[SafeString, str]]:
     """Return a badge and a task count for each state that occurs."""
     return [
-        (state_badge(state), grouped(counts[state]) + "+" * is_partial) for state in _BAR_STATE_ORDER if counts[state]
+        (state_badge(state), format_number(counts[state]) + "+" * is_partial)
+        for state in _BAR_STATE_ORDER
+        if counts[state]
     ]
 
 
@@ -57,26 +60,26 @@ def _box_context(step: Step, task: str, site: str, graph: Graph) -> dict[str, An
     counts = steps.count_by_state(step.members)
     state = next((state for state in _STATES_BY_URGENCY if counts[state]), None)
     first = next((member for member in step.members if member.state == state), None)
-    title, is_many = _step_title(step), counts.total() > 1
+    title, has_many_tasks = _step_title(step), counts.total() > 1
     is_sample = graph.is_partial and not any(member.id in graph.counted for member in step.members)
     status_text = ""
-    if first and is_many:
-        total = grouped(counts.total()) + "+" * graph.is_partial
-        status_text = _("%(done)s of %(total)s done") % {"done": grouped(counts[State.COMPLETED]), "total": total}
+    if first and has_many_tasks:
+        total = format_number(counts.total()) + "+" * graph.is_partial
+        status_text = _("%(done)s of %(total)s done") % {"done": format_number(counts[State.COMPLETED]), "total": total}
     elif first:
         status_text = _single_task_status(first)
     return {
         "title": visible(title),
         "name": format_name(title),
         "short": truncate_name(title.rpartition(".")[2], MAX_NAME_LENGTH),
-        "said": status_text,
+        "status_text": status_text,
         "kind": state.lower() if state else "unknown",
         "sign": SIGNS[state] if state else "–",
-        "address": links.admin_url(site, "task_change", first.id) if first else "",
+        "url": links.admin_url(site, "task_change", first.id) if first else "",
         "is_current": any(member.id == task for member in step.members),
-        "states": state_badges(counts, is_partial=graph.is_partial and is_many),
-        "is_many": is_many,
-        "bar": [*_bar_segments(counts)] if is_many and not is_sample else [],
+        "states": state_badges(counts, is_partial=graph.is_partial and has_many_tasks),
+        "is_many": has_many_tasks,
+        "bar": [*_bar_segments(counts)] if has_many_tasks and not is_sample else [],
     }
 
 
@@ -88,17 +91,20 @@ def _step_title(step: Step) -> str:
 
 
 def _single_task_status(member: Member) -> str:
-    when = {"dead": _("on failure"), "ended": _("on any outcome")}.get(member.awaits or "")
+    condition = {"dead": _("on failure"), "ended": _("on any outcome")}.get(member.awaits or "")
     label = str(State(member.state).label)
-    return f"{label} · {when}" if when else label
+    return f"{label} · {condition}" if condition else label
 
 
 def _bar_segments(counts: Counter[str]) -> Iterator[tuple[str, int, int]]:
-    """The color, left edge and width of each part of a bar. One dead task among thousands is still visible."""
+    """Yield the state, left edge and width of each segment of a progress bar.
+
+    Segments have a minimum width, so that one dead task among thousands is still visible.
+    """
     states = [state for state in _BAR_STATE_ORDER if counts[state]]
-    shared, left, passed = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
+    flexible_width, left, cumulative_count = BAR_WIDTH - MIN_SEGMENT_WIDTH * len(states), 0, 0
     for position, state in enumerate(states, 1):
-        passed += counts[state]
-        right = MIN_SEGMENT_WIDTH * position + shared * passed // counts.total()
+        cumulative_count += counts[state]
+        right = MIN_SEGMENT_WIDTH * position + flexible_width * cumulative_count // counts.total()
         yield state.lower(), left, right - left
         left = right

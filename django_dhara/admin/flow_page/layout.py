@@ -11,7 +11,7 @@ from django_dhara.admin.flow_page.steps import Step
 
 #: The size of a box (as in the template), the horizontal and vertical gaps, and the margin around the diagram.
 WIDTH, HEIGHT, GAP, ROW_GAP, MARGIN = 212, 60, 20, 48, 6
-#: The length of an arrow's head, and of the bends at its ends.
+#: The length of an arrowhead, and of the curves at each end of an arrow.
 HEAD, BEND = 7, 22
 
 
@@ -22,69 +22,69 @@ class Layout(NamedTuple):
     height: int
     #: The top left corner of each step, in reading order.
     corners: dict[Step, tuple[int, int]]
-    #: The SVG path of each arrow, and whether it leads to a part that was added by a running task.
+    #: The SVG path of each arrow, and whether the arrow points to tasks that a running task added to the flow.
     arrows: list[tuple[str, bool]]
 
 
 @dataclass(eq=False, slots=True)
-class _Place:
-    """A box, or a gap through which the arrows of one box pass a row. `x` is its middle."""
+class _Cell:
+    """A position in a row: either a box, or a zero-width gap that lets arrows cross the row. `x` is its center."""
 
     width: int
-    above: list[_Place] = field(default_factory=list, repr=False)
+    above: list[_Cell] = field(default_factory=list, repr=False)
     x: int = 0
 
 
-_Places = dict[tuple[Step, int], _Place]
+_Cells = dict[tuple[Step, int], _Cell]
 
 
 def lay_out(steps: list[Step]) -> Layout:
-    """Place the steps, so that no arrow passes behind a box."""
-    pairs = [(earlier, step) for step in steps for earlier in sorted(step.after, key=steps.index)]
-    places = {(step, step.row): _Place(WIDTH) for step in steps}
-    for earlier, step in pairs:
+    """Position the steps so that no arrow passes behind a box."""
+    edges = [(earlier, step) for step in steps for earlier in sorted(step.after, key=steps.index)]
+    cells = {(step, step.row): _Cell(WIDTH) for step in steps}
+    for earlier, step in edges:
         for row in range(earlier.row + 1, step.row):
-            places.setdefault((earlier, row), _Place(0, [places[earlier, row - 1]]))
-        places[step, step.row].above.append(places[earlier, step.row - 1])
-    rows: dict[int, list[_Place]] = defaultdict(list)
-    for (_, row), place in places.items():
-        rows[row].append(place)
+            cells.setdefault((earlier, row), _Cell(0, [cells[earlier, row - 1]]))
+        cells[step, step.row].above.append(cells[earlier, step.row - 1])
+    rows: dict[int, list[_Cell]] = defaultdict(list)
+    for (_, row), cell in cells.items():
+        rows[row].append(cell)
     width = max(map(_row_width, rows.values()), default=0)
     for row in sorted(rows):
         _position_row(rows[row], width)
-    in_order = sorted(steps, key=lambda step: (step.row, places[step, step.row].x))
-    corners = {step: (places[step, step.row].x - WIDTH // 2, _row_top(step.row)) for step in in_order}
-    arrows = [(_arrow_path(earlier, step, places), step.after[earlier]) for earlier, step in pairs]
+    in_order = sorted(steps, key=lambda step: (step.row, cells[step, step.row].x))
+    corners = {step: (cells[step, step.row].x - WIDTH // 2, _row_top(step.row)) for step in in_order}
+    arrows = [(_arrow_path(earlier, step, cells), step.after[earlier]) for earlier, step in edges]
     return Layout(width + 2 * MARGIN, _row_top(len(rows)) - ROW_GAP + MARGIN, corners, arrows)
 
 
-def _row_width(row: list[_Place]) -> int:
-    return sum(place.width + GAP for place in row) - GAP
+def _row_width(row: list[_Cell]) -> int:
+    return sum(cell.width + GAP for cell in row) - GAP
 
 
 def _row_top(row: int) -> int:
     return MARGIN + row * (HEIGHT + ROW_GAP)
 
 
-def _position_row(row: list[_Place], width: int) -> None:
+def _position_row(row: list[_Cell], width: int) -> None:
     """Position each box below its predecessors, as closely as its neighbors and the diagram's width allow."""
-    wanted = {place: fmean([each.x for each in place.above] or [MARGIN + width / 2]) for place in row}
-    row.sort(key=wanted.__getitem__)
+    ideal_x = {cell: fmean([other.x for other in cell.above] or [MARGIN + width / 2]) for cell in row}
+    row.sort(key=ideal_x.__getitem__)
     left = MARGIN
-    for position, place in enumerate(row):
-        rest = row[position:]
-        siblings = [each for each in rest if wanted[each] == wanted[place]]
-        left = min(max(left, round(wanted[place] - _row_width(siblings) / 2)), MARGIN + width - _row_width(rest))
-        place.x = left + place.width // 2
-        left += place.width + GAP
+    for position, cell in enumerate(row):
+        remaining = row[position:]
+        siblings = [other for other in remaining if ideal_x[other] == ideal_x[cell]]
+        left = min(max(left, round(ideal_x[cell] - _row_width(siblings) / 2)), MARGIN + width - _row_width(remaining))
+        cell.x = left + cell.width // 2
+        left += cell.width + GAP
 
 
-def _arrow_path(earlier: Step, later: Step, places: _Places) -> str:
-    x = places[earlier, earlier.row].x
+def _arrow_path(earlier: Step, later: Step, cells: _Cells) -> str:
+    x = cells[earlier, earlier.row].x
     path = f"M{x} {_row_top(earlier.row) + HEIGHT}"
     for row in range(earlier.row + 1, later.row + 1):
-        to, top = places[later if row == later.row else earlier, row].x, _row_top(row)
-        path += f"C{x} {top - ROW_GAP + BEND} {to} {top - HEAD - BEND} {to} {top - HEAD}"
+        next_x, top = cells[later if row == later.row else earlier, row].x, _row_top(row)
+        path += f"C{x} {top - ROW_GAP + BEND} {next_x} {top - HEAD - BEND} {next_x} {top - HEAD}"
         path += f"V{top + HEIGHT}" if row < later.row else ""
-        x = to
+        x = next_x
     return path

@@ -1,4 +1,4 @@
-"""A flow as rows of steps. A step is one task, or many that run side by side."""
+"""Arranges a flow into rows of steps for its diagram. A step is one task, or several that run in parallel."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 
 from django_dhara.search.flow import Graph, Member
 
-#: The maximum number of rows, of steps in a row, and of tasks of one function that get separate boxes in a row.
-ROWS, MAX_COLUMNS, MAX_SEPARATE_BOXES = 25, 8, 2
+#: The maximum number of rows, and of steps per row. If a row has more than `MAX_SEPARATE_BOXES` tasks of the same
+#: function, they are merged into one box.
+MAX_ROWS, MAX_COLUMNS, MAX_SEPARATE_BOXES = 25, 8, 2
 
 
 @dataclass(eq=False, slots=True)
@@ -18,37 +19,40 @@ class Step:
 
     row: int
     members: list[Member]
-    #: The preceding steps. The value is True if that step added this one as a part.
+    #: The steps that precede this one. The value is True if the preceding step added this one to the flow.
     after: dict[Step, bool] = field(default_factory=dict, repr=False)
 
 
 def count_by_state(members: Iterable[Member]) -> Counter[str]:
-    """The number of tasks in each state."""
-    found: Counter[str] = Counter()
+    """Return the number of tasks in each state."""
+    counts: Counter[str] = Counter()
     for member in members:
-        found[member.state] += member.number
-    return found
+        counts[member.state] += member.number
+    return counts
 
 
 def build_steps(graph: Graph, task: str) -> list[Step]:
-    """Return the steps around a task, from top to bottom, in at most `ROWS` rows."""
+    """Return the steps around a task, from top to bottom, in at most `MAX_ROWS` rows."""
     depths = _compute_depths(graph)
     rows: dict[int, list[Member]] = defaultdict(list)
     for id_, member in sorted(graph.members.items()):
         rows[depths[graph.counted.get(id_, id_)]].append(member)
-    first = max(min(depths.get(task, 0) - ROWS // 2, max(rows, default=0) + 1 - ROWS), 0)
-    shown = [depth for depth in sorted(rows) if depth >= first][:ROWS]
-    steps = [Step(row, members) for row, depth in enumerate(shown) for members in _group_by_function(rows[depth])]
+    first = max(min(depths.get(task, 0) - MAX_ROWS // 2, max(rows, default=0) + 1 - MAX_ROWS), 0)
+    visible_depths = [depth for depth in sorted(rows) if depth >= first][:MAX_ROWS]
+    steps = [
+        Step(row, members) for row, depth in enumerate(visible_depths) for members in _group_by_function(rows[depth])
+    ]
     _connect_steps(graph, {member.id: step for step in steps for member in step.members})
     return steps
 
 
-#: The start (False) or the end (True) of a task or set. A task ends when its parts have ended.
-_Moment = tuple[str, bool]
+#: The id of a task or set of tasks, with False for its start or True for its end. A task that has added other tasks to
+#: the flow (its "parts") ends only when they have all ended.
+_Endpoint = tuple[str, bool]
 
 
-def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]]:
-    """Yield pairs of an earlier and a later moment, with the minimum number of rows between them."""
+def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Endpoint, _Endpoint, int]]:
+    """Yield `(earlier, later, rows)` tuples, meaning that `later` must be at least `rows` rows below `earlier`."""
     for id_ in graph.members:
         yield (id_, False), (id_, True), 1
     for upstream, owner, is_part in graph.edges:
@@ -59,25 +63,25 @@ def _ordering_constraints(graph: Graph) -> Iterator[tuple[_Moment, _Moment, int]
 
 def _compute_depths(graph: Graph) -> dict[str, int]:
     """Return the row of each task, which is the length of the longest path to it. Paths stop at cycles."""
-    following: dict[_Moment, list[tuple[_Moment, int]]] = defaultdict(list)
-    unmet: Counter[_Moment] = Counter()
+    successors: dict[_Endpoint, list[tuple[_Endpoint, int]]] = defaultdict(list)
+    in_degree: Counter[_Endpoint] = Counter()
     for earlier, later, rows in _ordering_constraints(graph):
-        following[earlier].append((later, rows))
-        unmet[later] += 1
-    depths: Counter[_Moment] = Counter()
-    ready = [moment for moment in following if not unmet[moment]]
+        successors[earlier].append((later, rows))
+        in_degree[later] += 1
+    depths: Counter[_Endpoint] = Counter()
+    ready = [endpoint for endpoint in successors if not in_degree[endpoint]]
     while ready:
         earlier = ready.pop()
-        for later, rows in following[earlier]:
+        for later, rows in successors[earlier]:
             depths[later] = max(depths[later], depths[earlier] + rows)
-            unmet[later] -= 1
-            if not unmet[later]:
+            in_degree[later] -= 1
+            if not in_degree[later]:
                 ready.append(later)
-    rows_of = {id_: depths[id_, False] for id_ in graph.members}
+    row_by_id = {id_: depths[id_, False] for id_ in graph.members}
     # Move a task without predecessors down toward the tasks that wait for it, to keep its arrows short.
-    for id_ in [id_ for id_, row in rows_of.items() if row == 0 and len(following[id_, False]) == 1]:
-        rows_of[id_] = max(min((depths[later] for later, _ in following[id_, True]), default=1) - 1, 0)
-    return rows_of
+    for id_ in [id_ for id_, row in row_by_id.items() if row == 0 and len(successors[id_, False]) == 1]:
+        row_by_id[id_] = max(min((depths[later] for later, _ in successors[id_, True]), default=1) - 1, 0)
+    return row_by_id
 
 
 def _group_by_function(row: list[Member]) -> list[list[Member]]:
@@ -85,8 +89,10 @@ def _group_by_function(row: list[Member]) -> list[list[Member]]:
     for member in row:
         by_function[member.function].append(member)
     groups: list[list[Member]] = []
-    for alike in by_function.values():
-        groups += [alike] if count_by_state(alike).total() > MAX_SEPARATE_BOXES else [[member] for member in alike]
+    for members in by_function.values():
+        groups += (
+            [members] if count_by_state(members).total() > MAX_SEPARATE_BOXES else [[member] for member in members]
+        )
     if len(groups) <= MAX_COLUMNS:
         return groups
     return [*groups[: MAX_COLUMNS - 1], [member for group in groups[MAX_COLUMNS - 1 :] for member in group]]
@@ -107,16 +113,19 @@ def _connect_steps(graph: Graph, steps: dict[str, Step]) -> None:
                 _add_edge(earlier, step, is_part=False)
 
 
-def _innermost_parts(whole: str, parts: dict[str, list[str]]) -> Iterator[str]:
-    """Yield where the arrows from a task or set begin: its innermost parts, or the task itself if it has none."""
-    seen, left = {whole}, [whole]
-    while left:
-        id_ = left.pop()
+def _innermost_parts(root_id: str, parts: dict[str, list[str]]) -> Iterator[str]:
+    """Yield the ids at which the outgoing arrows of a task or set start.
+
+    These are the most deeply nested tasks that it contains, or the task itself if it contains no others.
+    """
+    seen, stack = {root_id}, [root_id]
+    while stack:
+        id_ = stack.pop()
         if id_ not in parts:
             yield id_
-        new = set(parts.get(id_, ())) - seen
-        seen |= new
-        left += new
+        unseen = set(parts.get(id_, ())) - seen
+        seen |= unseen
+        stack += unseen
 
 
 def _add_edge(earlier: Step | None, later: Step | None, *, is_part: bool) -> None:

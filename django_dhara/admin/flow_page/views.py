@@ -1,4 +1,4 @@
-"""The page of a task's flow, and its buttons."""
+"""The page that shows a task's flow, and the views behind its buttons."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ from django_dhara.states import FINAL, REVIVABLE, State
 
 #: The maximum number of dead tasks that are listed with their own Retry button.
 MAX_DEAD_LISTED = 10
-#: Seconds after which a statement about a whole flow is canceled.
+#: The timeout for statements that count or change all tasks of a flow.
 TIMEOUT_SECONDS = 10.0
-#: Seconds between page refreshes: normally, and for a flow that is large or has ended.
+#: Seconds between page refreshes. The slower interval is used for flows that are large or have ended.
 REFRESH, SLOW_REFRESH = 5, 30
 
 _MEDIA = Media(
@@ -49,7 +49,9 @@ class Action(NamedTuple):
 
     verb: TaskAction
     perform: Callable[[Flow], int]
+    #: The question on the confirmation page.
     question: Any
+    #: The message for the admin log.
     logged: str
 
 
@@ -57,19 +59,19 @@ ACTIONS = (
     Action(
         RETRY._replace(label_of_one=gettext_lazy("Retry flow…")),
         Flow.revive,
-        gettext_lazy("Retry all dead and canceled tasks of this flow?"),
+        gettext_lazy("Retry all dead and canceled tasks in this flow?"),
         "Retried its flow",
     ),
     Action(
         CANCEL._replace(label_of_one=gettext_lazy("Cancel flow…")),
         Flow.cancel,
-        gettext_lazy("Cancel all tasks of this flow?"),
+        gettext_lazy("Cancel all tasks in this flow?"),
         "Canceled its flow",
     ),
     Action(
         DELETE._replace(label_of_one=gettext_lazy("Delete flow…")),
         Flow.delete,
-        gettext_lazy("Delete all tasks of this flow?"),
+        gettext_lazy("Delete all tasks in this flow?"),
         "Deleted its flow",
     ),
 )
@@ -90,33 +92,37 @@ class FlowAdmin(TaskActionsAdmin):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, missing_task_message(task_id))
+            return self.redirect_with_warning(request, missing_task_message(task_id))
         if not flow.is_linked(task.database, task.pk):
-            return self._refused(request, task, _("This task is not part of a flow."))
+            return self._redirect_to_task_with_warning(request, task, _("This task is not part of a flow."))
         try:
             return self._handle_flow_button(request, task, action) if action else self._flow_page(request, task)
         except databases.TooSlow:
-            return self._refused(request, task, str(_TOO_LARGE))
+            return self._redirect_to_task_with_warning(request, task, str(_TOO_LARGE))
         except TaskResultDoesNotExist:
-            return self.gone(request, missing_task_message(task_id))
+            return self.redirect_with_warning(request, missing_task_message(task_id))
 
-    def _refused(self, request: HttpRequest, task: Any, message: str) -> HttpResponse:
+    def _redirect_to_task_with_warning(self, request: HttpRequest, task: Any, message: str) -> HttpResponse:
         self.message_user(request, message, messages.WARNING)
-        return HttpResponseRedirect(self.page_of(task.pk))
+        return HttpResponseRedirect(self.object_url(task.pk))
 
     def _flow_page(self, request: HttpRequest, task: Any) -> HttpResponse:
         site = self.admin_site.name
         graph = flow.read_graph(task.database, task.pk)
         counts = steps.count_by_state(graph.members.values())
         has_ended = counts.keys() <= {*FINAL, ""}
-        useful = {"revive": any(counts[state] for state in REVIVABLE), "cancel": not has_ended, "delete": has_ended}
-        verbs = [action.verb for action in ACTIONS if useful[action.verb.change] or graph.is_partial]
+        is_applicable = {
+            "revive": any(counts[state] for state in REVIVABLE),
+            "cancel": not has_ended,
+            "delete": has_ended,
+        }
+        verbs = [action.verb for action in ACTIONS if is_applicable[action.verb.change] or graph.is_partial]
         dead = [*_dead_task_rows(task.database, graph)]
         context = {
             **boxes.diagram_context(graph, str(task.pk), site),
             "title": _("Flow"),
             "media": _MEDIA,
-            "trail": self.trail((task.function, self.page_of(task.pk))),
+            "trail": self.breadcrumbs((task.function, self.object_url(task.pk))),
             "now": databases.now(task.database),
             "refresh": SLOW_REFRESH if has_ended or counts.total() >= flow.MAX_READ else REFRESH,
             "states": boxes.state_badges(counts, is_partial=graph.is_partial),
@@ -135,47 +141,52 @@ class FlowAdmin(TaskActionsAdmin):
     def _handle_flow_button(self, request: HttpRequest, task: Any, action: Action) -> HttpResponse:
         page = links.admin_url(self.admin_site.name, "task_flow", task.pk)
         if request.method != "POST":
-            return self.not_pressed(request, page)
+            return self.handle_non_post(request, page)
         if database_for_backend(task.backend) != task.database:
             text = _(
                 "The backend {} is not in this project's TASKS setting. It was removed, or belongs to another project."
             )
-            return self._refused(request, task, text.format(task.backend))
-        wish, errors = parse_requested_change(request, action.verb)
-        if wish is None:
+            return self._redirect_to_task_with_warning(request, task, text.format(task.backend))
+        requested, errors = parse_requested_change(request, action.verb)
+        if requested is None:
             with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
                 states = boxes.state_badges(Counter(Flow(task.pk, backend=task.backend).counts()))
-            context = {"title": action.question, "states": states, "back": page, "trail": self.trail((_("Flow"), page))}
-            return self._confirmation(request, action.verb, context, errors)
+            context = {
+                "title": action.question,
+                "states": states,
+                "back": page,
+                "trail": self.breadcrumbs((_("Flow"), page)),
+            }
+            return self._render_confirmation(request, action.verb, context, errors)
         try:
-            count = _apply_flow_action(action, wish, task)
+            count = _apply_flow_action(action, requested, task)
         except ValueError:
-            return self._refused(request, task, _not_deleted_message(task))
+            return self._redirect_to_task_with_warning(request, task, _not_deleted_message(task))
         self.message_user(
             request, format_summary(action.verb, {next(iter(action.verb.answers)): count}), messages.SUCCESS
         )
-        return HttpResponseRedirect(self.list_address if action.verb.change == "delete" else page)
+        return HttpResponseRedirect(self.changelist_url if action.verb.change == "delete" else page)
 
 
 def _not_deleted_message(task: Any) -> str:
     counts = steps.count_by_state(flow.read_graph(task.database, task.pk).members.values())
     if counts.keys() <= {*FINAL, ""}:
-        return _("Nothing was deleted: another task still needs a task of this flow.")
+        return _("Nothing was deleted: another task still depends on a task in this flow.")
     return _("Nothing was deleted: this flow has not ended. Cancel it first.")
 
 
-def _apply_flow_action(action: Action, wish: RequestedChange, task: Any) -> int:
+def _apply_flow_action(action: Action, requested: RequestedChange, task: Any) -> int:
     """Apply an action to a flow, and write a single log entry for `task`."""
     with databases.time_limit(task.database, TIMEOUT_SECONDS, jit="off"):
         if count := action.perform(Flow(task.pk, backend=task.backend)):
             flag = DELETION if action.verb.change == "delete" else CHANGE
-            log_message = f"{action.logged} (tasks: {count}). {visible(wish.reason)}".strip()
-            LogEntry.objects.log_actions(wish.user_id, [task], flag, log_message)
+            log_message = f"{action.logged} (tasks: {count}). {visible(requested.reason)}".strip()
+            LogEntry.objects.log_actions(requested.user_id, [task], flag, log_message)
     return count
 
 
 def _dead_task_rows(alias: str, graph: flow.Graph) -> Iterator[tuple[UUID, str, str]]:
-    """Return the id, function and error class of the flow's first few dead tasks."""
+    """Return the id, function and error class of up to `MAX_DEAD_LISTED` dead tasks in the flow."""
     ids = sorted(member.id for member in graph.members.values() if member.state == State.DEAD)[:MAX_DEAD_LISTED]
     rows = Task.objects.using(alias).filter(id__in=ids).order_by("id").values_list("id", "function", "error_class")
     return ((id_, format_name(function), format_name(error or "")) for id_, function, error in rows)

@@ -1,6 +1,7 @@
-"""Actions on tasks, from the list and from the page of a task.
+"""The views that apply actions to tasks, from the task list or from a task's detail page.
 
-Selected tasks are changed in the same request. All tasks that match a search are changed by a bulk change.
+Individually selected tasks are changed during the request. An action on all tasks that match a search starts a bulk
+change instead.
 """
 
 from __future__ import annotations
@@ -23,26 +24,25 @@ from django.utils.translation import gettext as _
 from django_dhara import search
 from django_dhara.admin import databases
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.task_list import bulk_changes, filters
-from django_dhara.admin.task_list import operations as wishes
+from django_dhara.admin.task_list import bulk_changes, filters, operations
 from django_dhara.admin.task_list.operations import VERBS, Outcome, RequestedChange, TaskAction
 from django_dhara.admin.text import missing_task_message, state_badge, visible
 from django_dhara.models import Task
 from django_dhara.operate import fleet, tasks
 from django_dhara.states import FINAL, State
 
-#: The maximum length of a reason.
+#: The maximum length of the reason that a user can enter for an action.
 MAX_REASON_LENGTH = 300
 
 
 class TaskActionsAdmin(ReadOnlyAdmin):
-    """The buttons of a task's page and the actions of the list."""
+    """Handles the buttons on a task's detail page and the actions on the task list."""
 
     def may(self, request: HttpRequest, verb: TaskAction) -> bool:
-        """Whether the user has both the permission for `verb` and the permission to view tasks."""
+        """Return whether the user has permission both to view tasks and to perform the action `verb`."""
         return bulk_changes.has_action_permission(request, verb) and self.has_view_permission(request)
 
-    def allowed(self, request: HttpRequest) -> list[TaskAction]:
+    def allowed_actions(self, request: HttpRequest) -> list[TaskAction]:
         return [verb for verb in VERBS.values() if self.may(request, verb)]
 
     def get_urls(self) -> list[Any]:
@@ -50,9 +50,9 @@ class TaskActionsAdmin(ReadOnlyAdmin):
         buttons = [path(f"<uuid:task_id>/{key}/", view, {"verb": key}, f"dhara_task_{key}") for key in VERBS]
         return [*buttons, *super().get_urls()]
 
-    # The list
+    # Actions on the task list
 
-    def posted(self, request: HttpRequest) -> HttpResponse:
+    def handle_list_action(self, request: HttpRequest) -> HttpResponse:
         """Apply the posted action to the selected tasks, or to all matches. `admin_view` checks the CSRF token."""
         if not self.has_view_permission(request):
             raise PermissionDenied
@@ -66,126 +66,130 @@ class TaskActionsAdmin(ReadOnlyAdmin):
             return self._act_on_all_matches(request, verb)
         return self._act_on_selection(request, verb, ids)
 
-    def _act_on_selection(self, request: HttpRequest, verb: TaskAction, posted: Sequence[UUID]) -> HttpResponse:
+    def _act_on_selection(self, request: HttpRequest, verb: TaskAction, selected_ids: Sequence[UUID]) -> HttpResponse:
         alias = databases.selected_alias(request)
-        states = dict(Task.objects.using(alias).filter(pk__in=posted).values_list("pk", "state"))
+        states = dict(Task.objects.using(alias).filter(pk__in=selected_ids).values_list("pk", "state"))
         counts = Counter(states.values())
         context = {
-            "title": wishes.confirmation_question(verb, len(states)),
-            "ids": posted,
+            "title": operations.confirmation_question(verb, len(states)),
+            "ids": selected_ids,
             "states": [(state_badge(state), counts[state]) for state in State.values if state in counts],
         }
         requested, errors = parse_requested_change(request, verb)
         if requested is None:
-            return self._confirmation(request, verb, context, errors)
-        self._perform(request, requested, alias, sorted(states), missing=len(posted) - len(states))
+            return self._render_confirmation(request, verb, context, errors)
+        self._perform(request, requested, alias, sorted(states), missing=len(selected_ids) - len(states))
         return HttpResponseRedirect(request.get_full_path())
 
     def _act_on_all_matches(self, request: HttpRequest, verb: TaskAction) -> HttpResponse:
         if not bulk_changes.is_available(self.admin_site.name):
-            raise BadRequest("This site has no bulk changes.")
+            raise BadRequest("Bulk changes are not available on this admin site.")
         alias = databases.selected_alias(request)
         try:
-            asked = search.parse(filters.search_text_from_query(request.GET))
+            query = search.parse(filters.search_text_from_query(request.GET))
             with databases.time_limit(alias, bulk_changes.TIMEOUT_SECONDS):
-                found = search.count(alias, asked)
+                matches = search.count(alias, query)
         except search.SearchError as error:
             raise BadRequest("Invalid search.") from error
-        shown = bulk_changes.format_match_count(found)
+        count_text = bulk_changes.format_match_count(matches)
         context = {
-            "title": wishes.confirmation_question(verb, found.number, shown if found.more else ""),
+            "title": operations.confirmation_question(verb, matches.number, count_text if matches.more else ""),
             "everything": True,
-            "search": visible(asked),
+            "search": visible(query),
         }
         requested, errors = parse_requested_change(request, verb)
         if requested is None:
-            return self._confirmation(request, verb, context, errors)
-        change = bulk_changes.start_bulk_change(request, alias, requested, asked)
+            return self._render_confirmation(request, verb, context, errors)
+        change = bulk_changes.start_bulk_change(request, alias, requested, query)
         self._warn_if_unserved(request, requested, alias)
         return HttpResponseRedirect(bulk_changes.detail_url(self.admin_site.name, change))
 
     def _perform(
-        self, request: HttpRequest, wish: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
+        self, request: HttpRequest, requested: RequestedChange, alias: str, ids: Sequence[UUID], missing: int = 0
     ) -> Outcome:
-        done = wishes.apply_change(wish, alias, ids, missing=missing)
-        self.message_user(request, done.summary, messages.SUCCESS if done.complete else messages.WARNING)
-        self._warn_if_unserved(request, wish, alias)
-        return done
+        outcome = operations.apply_change(requested, alias, ids, missing=missing)
+        self.message_user(request, outcome.summary, messages.SUCCESS if outcome.complete else messages.WARNING)
+        self._warn_if_unserved(request, requested, alias)
+        return outcome
 
-    def _warn_if_unserved(self, request: HttpRequest, wish: RequestedChange, alias: str) -> None:
+    def _warn_if_unserved(self, request: HttpRequest, requested: RequestedChange, alias: str) -> None:
         """Warn if no live worker serves the new queue, because its name may be misspelled."""
-        queue = wish.arguments.get("queue")
+        queue = requested.arguments.get("queue")
         if queue and not fleet.is_served(alias, queue):
-            message = _("No live worker serves queue %s, so its tasks wait. Is the name correct?")
+            message = _("No live worker serves queue %s, so its tasks will not run. Check that the name is correct.")
             self.message_user(request, message % visible(queue), messages.WARNING)
 
-    # The page of one task
+    # Buttons on a task's detail page
 
     def button_view(self, request: HttpRequest, task_id: UUID, verb: str) -> HttpResponse:
-        """Handle a button on a task's page. It requires a POST. If the action takes an argument, ask for that first."""
+        """Handle a POST from a button on a task's page. If the action needs an argument, show a form for it first."""
         if request.method != "POST":
-            return self.not_pressed(request, self.page_of(task_id))
-        asked = VERBS[verb]
-        if not self.may(request, asked):
+            return self.handle_non_post(request, self.object_url(task_id))
+        action = VERBS[verb]
+        if not self.may(request, action):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, missing_task_message(task_id))
+            return self.redirect_with_warning(request, missing_task_message(task_id))
         requested, errors = parse_requested_change(
-            request, asked, confirmed=not asked.argument and asked is not wishes.DELETE
+            request, action, confirmed=not action.argument and action is not operations.DELETE
         )
-        page = self.page_of(task.pk)
+        page = self.object_url(task.pk)
         if requested is None:
             context = {
-                "title": wishes.confirmation_question(asked, 1),
+                "title": operations.confirmation_question(action, 1),
                 "states": [(state_badge(task.state), task.function)],
                 "back": page,
-                "trail": self.trail((task.function, page)),
+                "trail": self.breadcrumbs((task.function, page)),
             }
-            return self._confirmation(request, asked, context, errors)
-        done = self._perform(request, requested, task.database, [task.pk])
-        if asked is wishes.DELETE and done.refused and task.state in FINAL:
+            return self._render_confirmation(request, action, context, errors)
+        outcome = self._perform(request, requested, task.database, [task.pk])
+        if action is operations.DELETE and outcome.refused and task.state in FINAL:
             message = _("Other tasks still need this task. Delete it when they have completed, or delete them first.")
             self.message_user(request, message, messages.WARNING)
-        back = _safe_return_url(request) if asked is wishes.RETRY else ""
-        return HttpResponseRedirect(back or self._after(requested, task.pk, done))
+        return_url = _safe_return_url(request) if action is operations.RETRY else ""
+        return HttpResponseRedirect(return_url or self._url_after_action(requested, task.pk, outcome))
 
-    def _after(self, wish: RequestedChange, id_: UUID, done: Outcome) -> str:
+    def _url_after_action(self, requested: RequestedChange, id_: UUID, outcome: Outcome) -> str:
         """Return the URL to redirect to: the task's page, its copy's page, or the list if the task was deleted."""
-        if wish.verb is wishes.DELETE and done.complete and not done.is_kept:
-            return self.list_address
-        return self.page_of(done.copies.get(id_, id_))
+        if requested.verb is operations.DELETE and outcome.complete and not outcome.is_kept:
+            return self.changelist_url
+        return self.object_url(outcome.copies.get(id_, id_))
 
-    def _confirmation(
+    def _render_confirmation(
         self, request: HttpRequest, verb: TaskAction, context: Mapping[str, Any], errors: Sequence[str]
     ) -> HttpResponse:
-        here = request.get_full_path()
-        shown = {
-            "trail": self.trail(),
+        current_url = request.get_full_path()
+        full_context = {
+            "trail": self.breadcrumbs(),
             "verb": verb,
             "errors": errors,
             "argument": visible(request.POST.get("argument", "")),
             "reason": visible(request.POST.get("reason", "")),
-            "queues": _suggested_queues(databases.selected_alias(request)) if verb is wishes.CHANGE_QUEUE else (),
-            "action": here,
-            "back": _safe_return_url(request) or here,
+            "queues": _suggested_queues(databases.selected_alias(request)) if verb is operations.CHANGE_QUEUE else (),
+            "action": current_url,
+            "back": _safe_return_url(request) or current_url,
             "reason_length": MAX_REASON_LENGTH,
             **context,
         }
-        return self.render_page(request, "admin/dhara/task/confirm.html", shown)
+        return self.render_page(request, "admin/dhara/task/confirm.html", full_context)
+
+    # Released under these names.
+    allowed = allowed_actions
+    posted = handle_list_action
 
 
 def _safe_return_url(request: HttpRequest) -> str:
-    """Return the posted URL to go back to, if any. URLs of other sites are ignored."""
-    given = request.POST.get("back", "")
-    is_ours = url_has_allowed_host_and_scheme(given, {request.get_host()}, require_https=request.is_secure())
-    return given if is_ours else ""
+    """Return the URL in the "back" form field, or "" if it is missing or points to another site."""
+    url = request.POST.get("back", "")
+    is_safe = url_has_allowed_host_and_scheme(url, {request.get_host()}, require_https=request.is_secure())
+    return url if is_safe else ""
 
 
 def parse_requested_change(
     request: HttpRequest, verb: TaskAction, *, confirmed: bool = False
 ) -> tuple[RequestedChange | None, list[str]]:
-    """Return the requested change, or None and any errors if it is unconfirmed or invalid."""
+    """Return the requested change and a list of errors. The change is None if it is unconfirmed or invalid."""
     if not (confirmed or "confirmed" in request.POST):
         return None, []
     try:
@@ -217,10 +221,10 @@ def _is_select_across(request: HttpRequest) -> bool:
 
 
 def _posted_ids(request: HttpRequest) -> list[UUID]:
-    """The selected ids, without duplicates.
+    """Return the ids of the selected tasks, without duplicates.
 
     Raises:
-        BadRequest: one of them is not an id.
+        BadRequest: a submitted id is not a valid UUID.
     """
     try:
         return list(dict.fromkeys(map(UUID, request.POST.getlist(ACTION_CHECKBOX_NAME))))

@@ -26,15 +26,15 @@ from django_dhara import search
 from django_dhara.admin import databases, links
 from django_dhara.admin.lists import DatabaseFilter
 from django_dhara.admin.readonly import ReadOnlyAdmin
-from django_dhara.admin.task_list import operations as wishes
+from django_dhara.admin.task_list import operations
 from django_dhara.admin.task_list.operations import VERBS, RequestedChange, TaskAction
-from django_dhara.admin.text import colored_label, exact_time, format_name, grouped, relative_time_html, visible
+from django_dhara.admin.text import colored_label, exact_time, format_name, format_number, relative_time_html, visible
 from django_dhara.database.times import to_utc
 from django_dhara.lifecycle import Tally
 from django_dhara.models import BulkChange
 from django_dhara.operate import bulk
 
-#: Seconds after which counting is canceled.
+#: The timeout for counting the tasks that match a search.
 TIMEOUT_SECONDS = 2.0
 #: The maximum number of remaining tasks to count.
 MAX_REMAINING = 100_000
@@ -43,12 +43,12 @@ _ACTIONS_BY_CHANGE = {verb.change: verb for verb in VERBS.values()}
 
 
 def has_action_permission(request: HttpRequest, verb: TaskAction) -> bool:
-    """Does this user have the permission for `verb`?"""
+    """Return whether the user has the permission that the action `verb` requires."""
     return bool(request.user.has_perm(f"dhara.{verb.permission}"))
 
 
 def is_available(site: str) -> bool:
-    """Whether this admin site has the bulk change pages. Without them, a bulk change could never run."""
+    """Return whether this admin site has the bulk change pages, which are needed to run a bulk change."""
     return bool(links.admin_url(site, "bulkchange_changelist"))
 
 
@@ -58,18 +58,18 @@ def detail_url(site: str, change: BulkChange) -> str:
 
 
 def format_match_count(found: search.MatchCount) -> str:
-    """A number of tasks as text: "12", "about 5,012,345", "more than 10,000", "at least 7"."""
+    """Format a number of matches, such as "12", "about 5,012,345", "more than 10,000" or "at least 7"."""
     if not found.more:
-        return grouped(found.number)
+        return format_number(found.number)
     if found.estimate and found.estimate > found.number:
-        return _("about %s") % grouped(found.estimate)
+        return _("about %s") % format_number(found.estimate)
     if found.number >= search.MAX_COUNTED:
-        return _("more than %s") % grouped(found.number)
-    return _("at least %s") % grouped(found.number) if found.number else _("an unknown number")
+        return _("more than %s") % format_number(found.number)
+    return _("at least %s") % format_number(found.number) if found.number else _("an unknown number")
 
 
 def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, asked: search.Search) -> BulkChange:
-    """Create a bulk change for this user, and log it."""
+    """Create and log a bulk change that applies the change `wish` to all tasks that match the search `asked`."""
     user = request.user
     change = bulk.create(
         alias,
@@ -87,7 +87,7 @@ def start_bulk_change(request: HttpRequest, alias: str, wish: RequestedChange, a
 
 
 def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Callable[[], str]) -> None:
-    """Write a log entry. It is stored, so it is in English whatever the user's language."""
+    """Write an admin log entry. Entries are stored, so they are in English regardless of the user's language."""
     change.search = visible(change.search)[:150]
     with override("en"):
         LogEntry.objects.log_actions(user_id, [change], flag, message().strip())
@@ -95,7 +95,7 @@ def _write_log_entry(user_id: Any, change: BulkChange, flag: int, message: Calla
 
 def _log_user_id(request: HttpRequest, change: BulkChange) -> Any:
     """Return the user for log entries: the creator of the change, or the current user if the creator was deleted."""
-    users = get_user_model()._default_manager  # noqa: SLF001 - it has no public name
+    users = get_user_model()._default_manager  # noqa: SLF001 - Django documents this attribute
     try:
         author = users.filter(pk=change.user_id).first()
     except (ValueError, ValidationError):
@@ -135,13 +135,13 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     def get_urls(self) -> list[Any]:
         views = {"step": self.step_view, "stop": self.stop_view}
-        ours = [
+        urls = [
             path(f"<uuid:change_id>/{key}/", self.admin_site.admin_view(view), name=f"dhara_bulkchange_{key}")
             for key, view in views.items()
         ]
-        return [*ours, *super().get_urls()]
+        return [*urls, *super().get_urls()]
 
-    # The list
+    # Columns of the list page
 
     @admin.display(description=gettext_lazy("status"))
     def status_(self, change: Any) -> SafeString:
@@ -149,7 +149,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("action"))
     def verb_(self, change: Any) -> SafeString:
-        return format_html('<a href="{}">{}</a>', self.page_of(change.pk), action_label(change))
+        return format_html('<a href="{}">{}</a>', self.object_url(change.pk), action_label(change))
 
     @admin.display(description=gettext_lazy("search"))
     def search_(self, change: Any) -> SafeString:
@@ -176,7 +176,7 @@ class BulkChangeAdmin(ReadOnlyAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a bulk change. POST requests are refused."""
+        """Show the detail page of a bulk change. Only GET and HEAD requests are allowed."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         change = self.get_object(request, object_id)
@@ -197,63 +197,66 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return f"{reverse('admin:dhara_task_changelist', current_app=self.admin_site.name)}?{urlencode(parameters)}"
 
     def _changed_tasks_url(self, change: Any) -> str:
-        """Return the URL that lists the changed tasks, or "" if no search can find them."""
-        asked = search_after_change(change)
-        return self._task_list_url(change, str(asked)) if asked else ""
+        """Return the URL that lists the changed tasks, or "" if they cannot be identified by a search."""
+        query = search_after_change(change)
+        return self._task_list_url(change, str(query)) if query else ""
 
     def _progress_context(self, request: HttpRequest, change: Any) -> dict[str, Any]:
         """Return the context for the progress section of the page."""
-        verb, goes_on = _ACTIONS_BY_CHANGE.get(change.verb), is_in_progress(change)
-        addresses = {key: self._address(key, change.pk) for key in ("step", "stop")}
-        done, known = change.looked_at, request.POST.get("all", "")
-        if known.isdecimal() and len(known) < 12:
-            # The page sends the total with each step, so that the remaining tasks are not counted again.
-            left, shown = max(int(known) - done, 0), grouped(max(int(known) - done, 0)) if int(known) else ""
+        verb, in_progress = _ACTIONS_BY_CHANGE.get(change.verb), is_in_progress(change)
+        urls = {key: self._view_url(key, change.pk) for key in ("step", "stop")}
+        processed, posted_total = change.looked_at, request.POST.get("all", "")
+        if posted_total.isdecimal() and len(posted_total) < 12:
+            # The page posts the total with each step request, so the remaining tasks need not be counted again.
+            remaining, remaining_text = (
+                max(int(posted_total) - processed, 0),
+                format_number(max(int(posted_total) - processed, 0)) if int(posted_total) else "",
+            )
         else:
-            left, shown = self._count_remaining(change) if goes_on else (0, "")
+            remaining, remaining_text = self._count_remaining(change) if in_progress else (0, "")
         return {
             "change": change,
             "status": status_badge(change),
             "summary": result_summary(change),
-            "facts": [*detail_rows(change)],
+            "details": [*detail_rows(change)],
             "tasks": self._task_list_url(change, change.search),
-            "changed": "" if goes_on else self._changed_tasks_url(change),
-            "goes_on": goes_on,
-            "may_go_on": bool(verb and goes_on and has_action_permission(request, verb)),
-            "left": shown,
-            "done": done,
-            "done_shown": grouped(done),
-            "all": done + left if left else 0,
-            "percent": f"{done * 100 // (done + left)} %" if left else "",
-            **addresses,
+            "changed": "" if in_progress else self._changed_tasks_url(change),
+            "in_progress": in_progress,
+            "can_continue": bool(verb and in_progress and has_action_permission(request, verb)),
+            "left": remaining_text,
+            "done": processed,
+            "done_shown": format_number(processed),
+            "all": processed + remaining if remaining else 0,
+            "percent": f"{processed * 100 // (processed + remaining)} %" if remaining else "",
+            **urls,
         }
 
     def _count_remaining(self, change: Any) -> tuple[int, str]:
         """Return the number of remaining tasks, both as an integer (0 if unknown) and as text."""
         try:
             with databases.time_limit(change.database, TIMEOUT_SECONDS):
-                found = bulk.count_remaining(change.database, change, most=MAX_REMAINING)
+                matches = bulk.count_remaining(change.database, change, most=MAX_REMAINING)
         except (databases.TooSlow, search.SearchError):
             return 0, ""
-        return (0 if found.more else found.number), format_match_count(found)
+        return (0 if matches.more else matches.number), format_match_count(matches)
 
     def step_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
-        """Continue the change for half a second."""
+        """Run the bulk change for about half a second. The detail page posts to this view repeatedly."""
         change = self._get_change_for_post(request, change_id)
         if isinstance(change, HttpResponse):
             return change
         alias, author = change.database, _log_user_id(request, change)
         try:
-            after: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
+            updated: Any = bulk.step(alias, change.pk, on_changed=_make_log_callback(alias, author))
         except databases.TooSlow:
             return self._cannot_continue(
                 request, change, _("This bulk change cannot continue, because its search takes too long.")
             )
-        except search.SearchError as error:  # redaction was enabled after the change started
+        except search.SearchError as error:  # for example, redaction was enabled after the change started
             reason = _("This bulk change cannot continue, because its search is no longer allowed: %s") % visible(error)
             return self._cannot_continue(request, change, reason)
-        if change.finished_at is None and after.finished_at is not None:
-            _write_log_entry(author, after, CHANGE, lambda: f"Ended: {result_summary(after)}")
+        if change.finished_at is None and updated.finished_at is not None:
+            _write_log_entry(author, updated, CHANGE, lambda: f"Ended: {result_summary(updated)}")
         return self._progress_response(request, change.pk)
 
     def _cannot_continue(self, request: HttpRequest, change: Any, reason: str) -> HttpResponse:
@@ -262,10 +265,10 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         if _wants_json(request):
             return JsonResponse({"told": message}, status=HTTPStatus.CONFLICT)
         self.message_user(request, message, messages.ERROR)
-        return HttpResponseRedirect(self.page_of(change.pk))
+        return HttpResponseRedirect(self.object_url(change.pk))
 
     def stop_view(self, request: HttpRequest, change_id: UUID) -> HttpResponse:
-        """Stop the change."""
+        """Stop the bulk change."""
         change = self._get_change_for_post(request, change_id)
         if isinstance(change, HttpResponse):
             return change
@@ -275,9 +278,9 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return self._progress_response(request, change.pk)
 
     def _get_change_for_post(self, request: HttpRequest, change_id: UUID) -> Any:
-        """Return the bulk change, or a response if the request is not a POST. Raise 403 without permission."""
+        """Return the bulk change, or a response for a non-POST request. Raise `PermissionDenied` if not allowed."""
         if request.method != "POST":
-            return self.not_pressed(request, self.page_of(change_id))
+            return self.handle_non_post(request, self.object_url(change_id))
         change = self.get_object(request, str(change_id)) if self.has_view_permission(request) else None
         verb = _ACTIONS_BY_CHANGE.get(change.verb) if change else None
         if verb is None or not has_action_permission(request, verb):
@@ -285,16 +288,17 @@ class BulkChangeAdmin(ReadOnlyAdmin):
         return change
 
     def _progress_response(self, request: HttpRequest, id_: UUID) -> HttpResponse:
-        """Redirect to the page, or return just the progress section if the page's script sent the request."""
+        """Return the progress section as JSON to the page's JavaScript, or else redirect to the detail page."""
         if not _wants_json(request):
-            return HttpResponseRedirect(self.page_of(id_))
+            return HttpResponseRedirect(self.object_url(id_))
         change = self.get_object(request, str(id_))
         context = self._progress_context(request, change)
         html = render_to_string("admin/dhara/bulkchange/progress.html", context, request)
-        stand = to_utc(change.changed_at).isoformat()
-        return JsonResponse({"goes_on": context["goes_on"], "html": html, "stand": stand})
+        # The script compares "stand", the time of the last update, between responses to detect a lack of progress.
+        changed_at = to_utc(change.changed_at).isoformat()
+        return JsonResponse({"goes_on": context["in_progress"], "html": html, "stand": changed_at})
 
-    def _address(self, view: str, id_: UUID) -> str:
+    def _view_url(self, view: str, id_: UUID) -> str:
         return reverse(f"admin:dhara_bulkchange_{view}", args=[id_], current_app=self.admin_site.name)
 
 
@@ -304,10 +308,10 @@ def _wants_json(request: HttpRequest) -> bool:
 
 
 def _make_log_callback(alias: str, author: Any) -> Callable[[BulkChange, Tally], None]:
-    return lambda change, tally: wishes.log_changes(_to_requested_change(change, author), alias, tally)
+    return lambda change, tally: operations.log_changes(_to_requested_change(change, author), alias, tally)
 
 
-#: For each verb, the search fields whose values it changes.
+#: For each action, the search fields whose values the action changes.
 _CHANGED_FIELDS = {
     "cancel": ("state", "is", "finished_after", "finished_before"),
     "change_queue": ("queue",),
@@ -316,21 +320,21 @@ _CHANGED_FIELDS = {
 
 
 def search_after_change(change: Any) -> search.Search | None:
-    """Return the search that finds the tasks after the change, or None if no search can identify them."""
+    """Return a search that finds the changed tasks afterwards, or None if no search can identify them."""
     try:
-        asked = search.parse(change.search, is_kept=True)
+        query = search.parse(change.search, is_kept=True)
     except search.SearchError:
         return None
     if change.verb not in _CHANGED_FIELDS:
         return None
     for field in _CHANGED_FIELDS[change.verb]:
-        asked = asked.replaced(field)
+        query = query.replaced(field)
     if change.verb == "cancel":
-        asked = asked.replaced("state", search.Value("canceled"))
-        return asked.replaced("finished_after", search.Value(to_utc(change.created_at).isoformat(), exact=True))
+        query = query.replaced("state", search.Value("canceled"))
+        return query.replaced("finished_after", search.Value(to_utc(change.created_at).isoformat(), exact=True))
     [argument] = _CHANGED_FIELDS[change.verb]
     value = str(change.arguments.get(argument, ""))
-    return asked.replaced(argument, search.Value(value) if argument == "priority" else search.Value.of(value))
+    return query.replaced(argument, search.Value(value) if argument == "priority" else search.Value.of(value))
 
 
 def is_in_progress(change: Any) -> bool:
@@ -346,7 +350,7 @@ def status_badge(change: Any) -> SafeString:
 
 
 def action_label(change: Any) -> str:
-    """The name of the action, with its argument."""
+    """Return the label of a bulk change's action, followed by its argument if it has one."""
     verb = _ACTIONS_BY_CHANGE.get(change.verb)
     if verb is None:
         return visible(change.verb)
@@ -356,7 +360,7 @@ def action_label(change: Any) -> str:
 
 def result_summary(change: Any) -> str:
     verb = _ACTIONS_BY_CHANGE.get(change.verb)
-    return wishes.format_summary(verb, change.counts) if verb else str(change.counts)
+    return operations.format_summary(verb, change.counts) if verb else str(change.counts)
 
 
 def detail_rows(change: Any) -> Any:

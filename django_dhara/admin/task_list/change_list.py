@@ -1,4 +1,4 @@
-"""The list of tasks: a search, its filters, and a page of results."""
+"""The task list page, with its search box, filters and paginated results."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from django_dhara.admin.text import (
     exact_time,
     first_line,
     format_name,
-    grouped,
+    format_number,
     relative_time_html,
     state_badge,
     visible,
@@ -49,7 +49,7 @@ _PARAMETERS = {"q", "cursor", "field", "value", "p", "o", "e", "all", "_popup", 
 
 
 class MarkedProblem(NamedTuple):
-    """A problem in the search text, with the text around it."""
+    """An error in the search text. The text is split around the offending word, so that it can be highlighted."""
 
     before: str
     word: str
@@ -58,7 +58,7 @@ class MarkedProblem(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A row of the list."""
+    """A row of the task list, formatted for the template."""
 
     id: UUID
     label: str
@@ -77,7 +77,7 @@ class TaskChangeList(BoundedChangeList):
     """Django's change list, with the search language and cursor pagination."""
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Parse the search. `get_results` finds the rows."""
+        """Parse the search text, but do not filter. `get_results()` runs the search."""
         for parameter in request.GET:
             if parameter not in {*_PARAMETERS, *filters.PARAMETERS, databases.PARAMETER}:
                 raise DisallowedModelAdminLookup(f"Filtering by {parameter} not allowed")
@@ -99,8 +99,8 @@ class TaskChangeList(BoundedChangeList):
             except search.CursorError as error:
                 raise IncorrectLookupParameters("cursor") from error
         rows: Any = self.queryset.filter(pk__in=self.page.ids).order_by()
-        found = {task.pk: task for task in reasons.fetch_tasks(rows, *task_data.LARGE_COLUMNS)}
-        self.result_list = [found[id_] for id_ in self.page.ids if id_ in found]
+        tasks_by_id = {task.pk: task for task in reasons.fetch_tasks(rows, *task_data.LARGE_COLUMNS)}
+        self.result_list = [tasks_by_id[id_] for id_ in self.page.ids if id_ in tasks_by_id]
         self.result_count = len(self.result_list)
         self.full_result_count, self.show_full_result_count, self.show_admin_actions = None, False, False
         self.can_show_all = self.multi_page = False
@@ -109,10 +109,11 @@ class TaskChangeList(BoundedChangeList):
     # URLs
 
     def address(self, asked: search.Search, **more: str) -> str:
-        """Return the URL of a search in the same database."""
+        """Return the URL of the task list for the search `asked`, in the current database."""
         return self.address_of(str(asked), **more)
 
     def address_of(self, text: str, **more: str) -> str:
+        """Return the URL of the task list for a search text, in the current database."""
         parameters = {"q": text, **more}
         if databases.PARAMETER in self.request.GET:
             parameters[databases.PARAMETER] = self.alias
@@ -132,9 +133,10 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def all(self) -> str:
+        """The URL of the unfiltered task list."""
         return self.address(search.Search())
 
-    # What the template shows
+    # Properties used by the templates
 
     @property
     def corrected(self) -> tuple[str, str] | None:
@@ -145,11 +147,12 @@ class TaskChangeList(BoundedChangeList):
     @property
     def hint(self) -> tuple[str, str] | None:
         """A similar search to suggest if this one found nothing, and its URL."""
-        near = hints.suggest_search(self.asked, self.known)
-        return (visible(near), self.address(near)) if near else None
+        suggestion = hints.suggest_search(self.asked, self.known)
+        return (visible(suggestion), self.address(suggestion)) if suggestion else None
 
     @property
     def marked(self) -> Iterator[MarkedProblem]:
+        """The errors in the search text, for highlighting."""
         for problem in self.problem.problems if self.problem else ():
             end = problem.position + len(problem.word)
             before, after = self.text[: problem.position], self.text[end:]
@@ -165,6 +168,7 @@ class TaskChangeList(BoundedChangeList):
 
     @cached_property
     def known(self) -> filters.FilterNames:
+        """The queue, function, error and worker names that the filters offer as choices."""
         return filters.load_filter_names(self.alias)
 
     @property
@@ -174,7 +178,7 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def fields(self) -> Iterator[tuple[str, str, Any]]:
-        """An example of each search field, with its URL and meaning, for the search help."""
+        """An example, its URL and a description for each search field. These are shown in the search help."""
         for key, field in search.FIELDS.items():
             if key.startswith("payload.") and redaction.is_redacting():
                 continue
@@ -182,17 +186,17 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def databases(self) -> list[tuple[str, str, bool]]:
-        """Each database with its URL and whether it is the current one. Empty if there is only one."""
-        known = databases.database_aliases()
-        query = [(each, urlencode({"q": self.text, databases.PARAMETER: each})) for each in known]
-        return [(each, f"?{text}", each == self.alias) for each, text in query] if len(known) > 1 else []
+        """The alias and URL of each database, and whether it is selected. Empty if there is only one database."""
+        aliases = databases.database_aliases()
+        query = [(alias, urlencode({"q": self.text, databases.PARAMETER: alias})) for alias in aliases]
+        return [(alias, f"?{text}", alias == self.alias) for alias, text in query] if len(aliases) > 1 else []
 
     @property
     def found(self) -> search.MatchCount:
-        """The number of tasks that match. They are counted only once."""
-        if not hasattr(self, "_found"):
-            self._found = self._count()
-        return self._found
+        """The number of tasks that match the search. The result is cached."""
+        if not hasattr(self, "_match_count"):
+            self._match_count = self._count()
+        return self._match_count
 
     def _count(self) -> search.MatchCount:
         if self.page.looked.complete and not self.page.newer:
@@ -206,19 +210,19 @@ class TaskChangeList(BoundedChangeList):
 
     @property
     def window(self) -> str:
-        """A sentence that says which tasks were searched, or "" if all of them were."""
-        looked = self.page.looked
-        if self.problem or looked.complete or len(self.result_list) >= SIZE:
+        """A sentence that says how far back the search scanned, or "" if there is no need to say so."""
+        extent = self.page.looked
+        if self.problem or extent.complete or len(self.result_list) >= SIZE:
             return ""
-        if looked.until is None:
-            return _("Up to %s tasks were searched.") % grouped(looked.rows)
+        if extent.until is None:
+            return _("Up to %s tasks were searched.") % format_number(extent.rows)
         if self._is_sorted_by_finish_time:
             text = _("The %(rows)s most recently finished tasks were searched, back to %(until)s.")
         else:
             text = _("The newest %(rows)s tasks were searched, back to %(until)s.")
         if "cursor" in self.request.GET:
             text = _("The next %(rows)s tasks were searched, back to %(until)s.")
-        return text % {"rows": grouped(looked.rows), "until": exact_time(looked.until)}
+        return text % {"rows": format_number(extent.rows), "until": exact_time(extent.until)}
 
     @property
     def _is_sorted_by_finish_time(self) -> bool:
@@ -232,7 +236,7 @@ class TaskChangeList(BoundedChangeList):
 
 
 def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
-    """The first line of the error message of the last failed run, by task."""
+    """Map the id of each task that has failed to the first line of its most recent error message."""
     failed = [task.pk for task in tasks if task.error_class]
     runs = Attempt.objects.using(alias).filter(task_id__in=failed).order_by("task_id", "-id").distinct("task_id")
     return {
@@ -241,16 +245,16 @@ def _last_error_messages(alias: str, tasks: Sequence[Any]) -> dict[UUID, str]:
 
 
 def _build_row(task: Any, message: str, site: str) -> Row:
-    address = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
-    link = format_html('<a href="{}" title="{}">{}</a>', address, task.pk, format_name(task.function))
+    url = reverse("admin:dhara_task_change", args=[task.pk], current_app=site)
+    link = format_html('<a href="{}" title="{}">{}</a>', url, task.pk, format_name(task.function))
     error = visible(task.error_class or "")
-    short = error.rpartition(".")[2]
+    short_error = error.rpartition(".")[2]
     return Row(
         id=task.pk,
         label=_("Select %s") % visible(task.function),
         state=_state_cell(task),
         function=link,
-        error=f"{short}: {message}" if message else short,
+        error=f"{short_error}: {message}" if message else short_error,
         error_title=f"{error}: {message}" if message else error,
         queue=format_name(task.queue, MAX_QUEUE_LENGTH),
         priority=task.priority,
@@ -267,12 +271,12 @@ def _state_cell(task: Any) -> SafeString:
 
 
 def _timing_cell(task: Any) -> SafeString | str:
-    """When the task will run, how long it has been running, or when it ended."""
+    """Return the "When" cell: when the task will run, how long it has been running, or when it ended."""
     if task.state == State.HELD and task.awaits:
         return format_html('<span class="dhara-quiet">{}</span>', _("after other tasks"))
     if task.state in QUEUED:
-        word = _("due") if task.run_at <= task.now else _("runs")
-        return format_html('<span class="dhara-quiet">{}</span> {}', word, relative_time_html(task.run_at, task.now))
+        label = _("due") if task.run_at <= task.now else _("runs")
+        return format_html('<span class="dhara-quiet">{}</span> {}', label, relative_time_html(task.run_at, task.now))
     if task.state == State.RUNNING:
         since = task.attempted_at or task.now
         return format_html('<span class="dhara-quiet">{}</span> {}', _("for"), age_html(since, task.now))
@@ -285,7 +289,7 @@ class TaskListAdmin(TaskActionsAdmin):
     """The list of tasks in Django's admin."""
 
     names = (gettext_lazy("task"), gettext_lazy("tasks"))
-    # The column is only for Django's checks. The template uses `cl.rows`.
+    # This column exists only to satisfy Django's system checks. The template renders `cl.rows` instead.
     list_display = ("function",)
     list_display_links = None
     list_filter = ()
@@ -306,8 +310,8 @@ class TaskListAdmin(TaskActionsAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
         if request.method == "POST":
-            return self.posted(request)
-        return super().changelist_view(request, {"verbs": self.allowed(request), **(extra_context or {})})
+            return self.handle_list_action(request)
+        return super().changelist_view(request, {"verbs": self.allowed_actions(request), **(extra_context or {})})
 
 
 __all__ = ["SIZE", "TaskChangeList", "TaskListAdmin"]

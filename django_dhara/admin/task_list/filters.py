@@ -1,4 +1,4 @@
-"""The filters beside the list of tasks. Each is a link that changes the search, so filters and search always agree."""
+"""The sidebar filters of the task list. Each choice links to a modified search, so the two are always in sync."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Address = Callable[[Search], str]
 
 @dataclass(slots=True)
 class FilterNames:
-    """Names for the filters, found without reading the whole table."""
+    """The names that the filters offer as choices. They are found without scanning the whole task table."""
 
     queue: list[str] = field(default_factory=list)
     function: list[str] = field(default_factory=list)
@@ -34,9 +34,10 @@ class FilterNames:
     worker: list[str] = field(default_factory=list)
 
 
-# A skip scan reads one index entry for each queue with pending tasks. The other names come from the newest tasks and
-# those that died last. The ORM does not support WITH RECURSIVE.
-_KNOWN = f"""/* dhara:admin_known */
+# The recursive CTE emulates a skip scan: it reads one index entry for each queue with pending tasks. The other names
+# are taken from the newest tasks and the most recent dead tasks. This is raw SQL because the ORM does not support WITH
+# RECURSIVE.
+_FILTER_NAMES_SQL = f"""/* dhara:admin_known */
 WITH RECURSIVE waiting AS (
     (SELECT backend, queue FROM dhara_task WHERE {WAITING} ORDER BY backend, queue LIMIT 1)
     UNION ALL
@@ -67,17 +68,17 @@ SELECT 'worker', name FROM (
 
 
 def load_filter_names(alias: str) -> FilterNames:
-    """Names to offer as choices."""
-    found = FilterNames()
+    """Return the queue, function, error and worker names to offer in the filters."""
+    names = FilterNames()
     with connections[alias].cursor() as cursor:
-        cursor.execute(_KNOWN, {"choices": MAX_CHOICES})
+        cursor.execute(_FILTER_NAMES_SQL, {"choices": MAX_CHOICES})
         for kind, text in cursor.fetchall():
-            getattr(found, kind).append(text)
-    return found
+            getattr(names, kind).append(text)
+    return names
 
 
 class Choice(NamedTuple):
-    """A link in a filter."""
+    """One choice in a sidebar filter. `address` is the URL that it links to."""
 
     label: str
     address: str
@@ -89,7 +90,7 @@ class Choice(NamedTuple):
 
 
 class Group(NamedTuple):
-    """A filter."""
+    """A sidebar filter and its choices."""
 
     title: str
     choices: list[Choice]
@@ -105,39 +106,41 @@ class Group(NamedTuple):
 
 
 def build_filters(asked: Search, names: FilterNames, address: Address) -> Iterator[Group]:
-    """Yield the sidebar filters for the current search."""
+    """Yield the sidebar filters for the current search, `asked`. `address` returns the URL of a search."""
     yield _build_filter(
         asked, address, _("State"), "state", [(str(state.label), Value(state.lower())) for state in State]
     )
-    yield _build_filter(asked, address, _("Queue"), "queue", _name_options(names.queue), entry="email")
+    yield _build_filter(asked, address, _("Queue"), "queue", _name_options(names.queue), example="email")
     yield _build_filter(
-        asked, address, _("Function"), "function", _exact_name_options(names.function), entry="send_receipt"
+        asked, address, _("Function"), "function", _exact_name_options(names.function), example="send_receipt"
     )
     errors = [(_("any"), Value("any")), (_("none"), Value("none")), *_exact_name_options(names.error)]
-    yield _build_filter(asked, address, _("Error"), "error", errors, entry="Timeout")
-    yield _build_filter(asked, address, _("Enqueued"), "after", _time_options(), entry="2026-11-30")
-    yield _build_filter(asked, address, _("Priority"), "priority", _number_options((">0", "0", "<0")), entry=">=10")
+    yield _build_filter(asked, address, _("Error"), "error", errors, example="Timeout")
+    yield _build_filter(asked, address, _("Enqueued"), "after", _time_options(), example="2026-11-30")
+    yield _build_filter(asked, address, _("Priority"), "priority", _number_options((">0", "0", "<0")), example=">=10")
     yield _build_filter(
-        asked, address, _("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), entry="2..4"
+        asked, address, _("Attempts"), "attempts", _number_options(("0", "1", ">1", ">4")), example="2..4"
     )
-    yield _build_filter(asked, address, _("Worker"), "worker", _name_options(names.worker), entry="box7:4711")
-    yield _build_filter(asked, address, _("Idempotency key"), "key", [], entry="receipt-7")
+    yield _build_filter(asked, address, _("Worker"), "worker", _name_options(names.worker), example="box7:4711")
+    yield _build_filter(asked, address, _("Idempotency key"), "key", [], example="receipt-7")
 
 
 _Options = Iterable[tuple[str, Value]]
 
 
-def _build_filter(asked: Search, address: Address, title: str, name: str, offered: _Options, entry: str = "") -> Group:
-    """Build a filter with "All", the offered choices, and the current value if it is not among them."""
-    chosen = [term for term in asked.terms if term.field == name]
-    choices = [Choice(_("All"), address(asked.replaced(name)), not chosen)]
-    for label, value in offered:
+def _build_filter(
+    query: Search, build_url: Address, title: str, name: str, options: _Options, example: str = ""
+) -> Group:
+    """Build a filter whose choices are "All", the given options, and the current value if it is not one of them."""
+    active_terms = [term for term in query.terms if term.field == name]
+    choices = [Choice(_("All"), build_url(query.replaced(name)), not active_terms)]
+    for label, value in options:
         term = Term(name, (value,))
-        choices.append(Choice(label, address(asked.replaced(name, value)), chosen == [term]))
-    if chosen and not any(choice.selected for choice in choices):
-        label = " ".join(str(term).replace(f"{name}:", "", 1) for term in chosen)
-        choices.append(Choice(_truncate_label(label), address(asked), selected=True))
-    return Group(title, choices, name if entry else "", entry, str(asked.replaced(name)))
+        choices.append(Choice(label, build_url(query.replaced(name, value)), active_terms == [term]))
+    if active_terms and not any(choice.selected for choice in choices):
+        label = " ".join(str(term).replace(f"{name}:", "", 1) for term in active_terms)
+        choices.append(Choice(_truncate_label(label), build_url(query), selected=True))
+    return Group(title, choices, name if example else "", example, str(query.replaced(name)))
 
 
 def _name_options(names: Iterable[str]) -> _Options:
@@ -149,7 +152,7 @@ def _truncate_label(name: str) -> str:
 
 
 def _exact_name_options(names: Iterable[str]) -> _Options:
-    """Return choices that match these names exactly, so that they do not match the suffix of a longer name."""
+    """Return options that match these names exactly, rather than also matching the end of a longer name."""
     return [(_truncate_label(name), Value(name, exact=True)) for name in names]
 
 
@@ -167,7 +170,7 @@ def _time_options() -> _Options:
 
 
 class Chip(NamedTuple):
-    """A search term, and the URL of the same search without it."""
+    """A removable search term shown below the search box. `address` is the URL of the search without that term."""
 
     label: str
     address: str
@@ -177,7 +180,7 @@ def build_chips(asked: Search, address: Address) -> list[Chip]:
     return [Chip(visible(term), address(asked.without(term))) for term in asked.terms]
 
 
-#: Parameters in links from other pages, as terms of the search language.
+#: Maps each query parameter that links from other pages use to a function that converts it to a search term.
 PARAMETERS: dict[str, Callable[[str], Any]] = {
     "state": lambda text: f"state:{Value(text.lower())}",
     "is": lambda text: str(Term("is", (Value.of(text),))),
@@ -190,7 +193,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
 
 
 def search_text_from_query(parameters: Any) -> str:
-    """The search text for a query string. It combines `q`, the parameters of other pages, and the form of a filter."""
+    """Build the search text from a query string: `q`, any of `PARAMETERS`, and the input of a filter's form."""
     parts = [parameters.get("q", "").strip()]
     parts += [term(text) for name, term in PARAMETERS.items() if (text := parameters.get(name, ""))]
     if (name := parameters.get("field", "")) and (text := parameters.get("value", "").strip()):

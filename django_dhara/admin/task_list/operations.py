@@ -13,7 +13,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
-from django_dhara.admin.text import grouped, visible
+from django_dhara.admin.text import format_number, visible
 from django_dhara.lifecycle import Tally
 from django_dhara.models import Task
 from django_dhara.operate import bulk
@@ -29,30 +29,31 @@ _MISSING = ngettext_lazy("%(count)s no longer exists", "%(count)s no longer exis
 
 
 class TaskAction(NamedTuple):
-    """An action on tasks."""
+    """An action that users can apply to tasks, such as cancel or retry."""
 
     #: Used in URLs, and as the name of the admin action.
     name: str
-    #: The text of its button.
+    #: The label of the action's button.
     label: Promise | str
-    #: One of `models.Task.Meta.permissions`.
+    #: The required permission, from `models.Task.Meta.permissions`.
     permission: str
-    #: Its name in `operations.change`.
+    #: The name of the operation to pass to `operations.change()`.
     change: operations.Verb
-    #: The summary text and log message for each result. If nothing changed, the first text is shown with a count of 0.
+    #: Maps each possible result to its summary text and log message. If no task was changed, the first summary text is
+    #: shown with a count of 0.
     answers: Mapping[str, tuple[Any, str]]
-    #: The text of the summary for tasks that are not in a suitable state.
+    #: The summary text for tasks that were skipped because the action does not apply to them.
     refused: Any
     #: The explanation on the confirmation page.
     explanation: Promise | str
-    #: The name of its argument, if it has one.
+    #: The name of the action's argument, if it takes one.
     argument: str = ""
-    #: The text of the button for one task, if it differs.
+    #: The button label for a single task, if it differs from `label`.
     label_of_one: Promise | str = ""
 
     @property
     def button(self) -> Promise | str:
-        """The text of the button for one task."""
+        """The button label for a single task."""
         return self.label_of_one or self.label
 
 
@@ -83,7 +84,7 @@ RETRY = TaskAction(
         "%(count)s was neither dead nor canceled", "%(count)s were neither dead nor canceled", "count"
     ),
     explanation=_(
-        "Dead and canceled tasks run again and get all their attempts back. Their earlier attempts stay visible."
+        "Dead and canceled tasks run again, with their attempt count reset. Their earlier attempts stay visible."
     ),
 )
 RUN_NOW = TaskAction(
@@ -206,19 +207,20 @@ VERBS = {verb.name: verb for verb in (RETRY, COPY, CANCEL, RUN_NOW, SNOOZE, CHAN
 
 
 class Outcome(NamedTuple):
-    """The result as text, and whether all tasks were changed."""
+    """The result of an action: a summary for the user, and whether all tasks were changed."""
 
     summary: str
     complete: bool
-    #: For copies: the id of the new task, by the id of the original.
+    #: For "Retry as new tasks": maps the id of each original task to the id of its copy.
     copies: Mapping[UUID, UUID]
+    #: The number of tasks that were skipped because the action does not apply to them.
     refused: int = 0
     #: Whether a DEAD task was discarded but its row was kept.
     is_kept: bool = False
 
 
 class RequestedChange(NamedTuple):
-    """A change that a user has asked for."""
+    """An action that a user has requested, with its arguments and the reason that the user entered."""
 
     verb: TaskAction
     #: The user's primary key, whose type depends on the user model.
@@ -229,7 +231,7 @@ class RequestedChange(NamedTuple):
 
 
 def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, missing: int = 0) -> Outcome:
-    """Change tasks, in chunks. Each chunk is a transaction that includes its log entries.
+    """Apply the requested change, `wish`, to tasks in chunks. Each chunk and its log entries are one transaction.
 
     Args:
         missing: the number of selected tasks that no longer exist, for the summary.
@@ -239,14 +241,15 @@ def apply_change(wish: RequestedChange, alias: str, ids: Sequence[UUID], *, miss
     """
     total = Tally({}, missing=missing)
     for start in range(0, len(ids), CHUNK):
-        part = ids[start : start + CHUNK]
+        chunk = ids[start : start + CHUNK]
         with transaction.atomic(using=alias):
-            gone = _functions_to_log(wish, alias, part)
-            tally = operations.change(wish.verb.change, part, database=alias, **wish.arguments)
+            deleted_functions = _functions_to_log(wish, alias, chunk)
+            tally = operations.change(wish.verb.change, chunk, database=alias, **wish.arguments)
             _merge_tally(total, tally)
-            log_changes(wish, alias, tally, gone)
+            log_changes(wish, alias, tally, deleted_functions)
     summary_text = format_summary(
-        wish.verb, {answer: len(each) for answer, each in total.changed.items()} | _unchanged_counts(total)
+        wish.verb,
+        {result: len(changed_ids) for result, changed_ids in total.changed.items()} | _unchanged_counts(total),
     )
     is_complete = not (total.refused or total.busy or total.missing)
     return Outcome(summary_text, is_complete, total.copies, total.refused, "discarded" in total.changed)
@@ -256,16 +259,16 @@ def _unchanged_counts(tally: Tally) -> dict[str, int]:
     return {bulk.REFUSED: tally.refused, bulk.BUSY: tally.busy, bulk.MISSING: tally.missing}
 
 
-def _functions_to_log(wish: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
-    """Read the functions of tasks that are about to be deleted, because the log needs them afterwards."""
-    if wish.verb is not DELETE:
+def _functions_to_log(requested: RequestedChange, alias: str, ids: Sequence[UUID]) -> dict[UUID, str]:
+    """Return the function paths of tasks that are about to be deleted, for the log entries written afterwards."""
+    if requested.verb is not DELETE:
         return {}
     return dict(Task.objects.using(alias).filter(id__in=ids).values_list("id", "function"))
 
 
 def _merge_tally(total: Tally, part: Tally) -> None:
-    for answer, ids in part.changed.items():
-        total.changed.setdefault(answer, []).extend(ids)
+    for result, ids in part.changed.items():
+        total.changed.setdefault(result, []).extend(ids)
     total.copies |= part.copies
     total.refused += part.refused
     total.busy += part.busy
@@ -275,24 +278,24 @@ def _merge_tally(total: Tally, part: Tally) -> None:
 def log_changes(
     wish: RequestedChange, alias: str, tally: Tally, gone: Mapping[UUID, str] = MappingProxyType({})
 ) -> None:
-    """Write a log entry for each changed task.
+    """Write an admin log entry for each task that the requested change, `wish`, has changed.
 
     Args:
-        gone: the functions of deleted tasks, as far as they are known.
+        gone: the function paths of deleted tasks by id, where known.
     """
-    for answer, ids in tally.changed.items():
-        if answer == "deleted":
+    for result, ids in tally.changed.items():
+        if result == "deleted":
             tasks = [Task(id=id_, function=gone.get(id_, "")) for id_ in ids]
         else:
             tasks = list(Task.objects.using(alias).filter(id__in=ids).only("id", "function").order_by("id"))
         for task in tasks:
             task.function = visible(task.function)
-        flag = DELETION if answer == "deleted" else CHANGE
-        LogEntry.objects.log_actions(wish.user_id, tasks, flag, log_message(wish, answer))
+        flag = DELETION if result == "deleted" else CHANGE
+        LogEntry.objects.log_actions(wish.user_id, tasks, flag, log_message(wish, result))
 
 
 def log_message(wish: RequestedChange, answer: str) -> str:
-    """The log message for a change."""
+    """Return the log message for the requested change, `wish`. `answer` is a key of `TaskAction.answers`."""
     text = wish.verb.answers[answer][1]
     if wish.verb.argument:
         text %= visible(wish.arguments[wish.verb.argument])
@@ -300,32 +303,32 @@ def log_message(wish: RequestedChange, answer: str) -> str:
 
 
 def format_summary(verb: TaskAction, counts: Mapping[str, int]) -> str:
-    """The result as a sentence, such as "12 canceled, 3 had already finished, 2 no longer exist."."""
+    """Summarize a result in a sentence, such as "12 canceled, 3 had already finished, 2 no longer exist."."""
     return ", ".join(_summary_parts(verb, counts)) + "."
 
 
 def _summary_parts(verb: TaskAction, counts: Mapping[str, int]) -> Iterator[str]:
-    nothing = not any(counts.get(answer) for answer in verb.answers)
-    for position, (answer, (words, _logged)) in enumerate(verb.answers.items()):
-        if counts.get(answer) or (position == 0 and nothing):
-            yield _with_count(words, counts.get(answer, 0))
-    for words, name in ((verb.refused, bulk.REFUSED), (_BUSY, bulk.BUSY), (_MISSING, bulk.MISSING)):
+    nothing_changed = not any(counts.get(result) for result in verb.answers)
+    for position, (result, (template, _logged)) in enumerate(verb.answers.items()):
+        if counts.get(result) or (position == 0 and nothing_changed):
+            yield _with_count(template, counts.get(result, 0))
+    for template, name in ((verb.refused, bulk.REFUSED), (_BUSY, bulk.BUSY), (_MISSING, bulk.MISSING)):
         if counts.get(name):
-            yield _with_count(words, counts[name])
+            yield _with_count(template, counts[name])
 
 
-def _with_count(words: Any, count: int) -> str:
-    """A text with a count, in the user's number format."""
-    return str(words % {"count": count}).replace(str(count), grouped(count), 1)
+def _with_count(template: Any, count: int) -> str:
+    """Insert a count into a pluralized message, in the user's number format."""
+    return str(template % {"count": count}).replace(str(count), format_number(count), 1)
 
 
 def confirmation_question(verb: TaskAction, count: int, shown: str = "") -> str:
-    """The question on the confirmation page.
+    """Return the question to show on the confirmation page.
 
     Args:
         shown: the count as text, such as "about 50,000".
     """
-    asked = {
+    questions = {
         "cancel": ngettext("Cancel %(count)s task?", "Cancel %(count)s tasks?", count),
         "retry": ngettext("Retry %(count)s task?", "Retry %(count)s tasks?", count),
         "copy": ngettext("Retry %(count)s task as a new one?", "Retry %(count)s tasks as new ones?", count),
@@ -341,4 +344,4 @@ def confirmation_question(verb: TaskAction, count: int, shown: str = "") -> str:
             "Delete %(count)s task, if it has finished?", "Delete %(count)s tasks, if they have finished?", count
         ),
     }
-    return asked[verb.name] % {"count": shown or grouped(count)}
+    return questions[verb.name] % {"count": shown or format_number(count)}

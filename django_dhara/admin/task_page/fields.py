@@ -1,4 +1,4 @@
-"""Labels and values for the page of a task."""
+"""Builds the template context for a task's detail page."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from django_dhara.admin.text import (
     attempts_allowed,
     attempts_used,
     first_line,
+    format_duration,
     format_name,
-    grouped,
+    format_number,
     relative_time_html,
-    span,
     state_badge,
     visible,
     visible_lines,
@@ -37,9 +37,10 @@ class FormattedAttempt(NamedTuple):
     number: int
     #: Whether this is the first run after a manual retry.
     is_anew: bool
+    #: How the run ended, such as "Failed".
     ended: str
     error_class: SafeString
-    #: The first line of the message, and the whole message if it is longer.
+    #: The first line of the error message. `rest` holds the full message if it is longer than that.
     message: str
     rest: str
     when: SafeString | str
@@ -47,31 +48,32 @@ class FormattedAttempt(NamedTuple):
     worker: SafeString | str
     traceback: str
     pieces: list[tracebacks.TracebackSection]
+    #: The number of characters omitted from the start of the traceback.
     left_out: int
 
 
 def status_context(scene: TaskData) -> dict[str, Any]:
-    """Return the context for the part of the page that refreshes itself."""
+    """Return the context for the status section, which refreshes automatically. `scene` is the task's data."""
     task: Any = scene.task
-    runs = task.state == State.RUNNING
+    is_running = task.state == State.RUNNING
     return {
         "badge": state_badge(task.state),
-        "standing": [*timeline.describe_status(scene)],
-        "gauge": live.parse_progress(task.progress_text) if runs else None,
+        "status_sentences": [*timeline.describe_status(scene)],
+        "gauge": live.parse_progress(task.progress_text) if is_running else None,
     }
 
 
 def page_context(scene: TaskData) -> dict[str, Any]:
-    """The context of the template."""
+    """Return the template context for a task's detail page. `scene` is the data loaded for that task."""
     return {
-        "scene": scene,
+        "data": scene,
         "heading": format_name(scene.task.function),
         **status_context(scene),
         "timeline": timeline.build_timeline(scene),
-        "ways": transitions.next_states(scene.task),
-        "facts": [*_detail_rows(scene)],
+        "next_states": transitions.next_states(scene.task),
+        "details": [*_detail_rows(scene)],
         "documents": scene.documents,
-        "shown": grouped(MAX_TEXT_LENGTH),
+        "shown": format_number(MAX_TEXT_LENGTH),
         "attempts": [_format_attempt(scene, attempt) for attempt in reversed(scene.attempts)],
         "attempts_shown": MAX_ATTEMPTS_SHOWN,
         "children": [
@@ -81,35 +83,35 @@ def page_context(scene: TaskData) -> dict[str, Any]:
     }
 
 
-def _format_attempt(scene: TaskData, attempt: Any) -> FormattedAttempt:
-    message = first_line(attempt.told)
+def _format_attempt(data: TaskData, attempt: Any) -> FormattedAttempt:
+    message = first_line(attempt.message_text)
     trace = visible_lines(attempt.trace)
     return FormattedAttempt(
         number=attempt.number,
-        is_anew=attempt.pk in timeline.restarted_attempt_ids(scene),
+        is_anew=attempt.pk in timeline.restarted_attempt_ids(data),
         ended=timeline.outcome_label(attempt),
         error_class=format_name(attempt.error_class),
         message=message,
-        rest=visible_lines(attempt.told) if message != attempt.told.strip() else "",
-        when=relative_time_html(attempt.ended_at, scene.now),
-        seconds=span(max((attempt.ended_at - attempt.started_at).total_seconds(), 0)),
-        worker=timeline.worker_link(scene, attempt.worker_id),
+        rest=visible_lines(attempt.message_text) if message != attempt.message_text.strip() else "",
+        when=relative_time_html(attempt.ended_at, data.now),
+        seconds=format_duration(max((attempt.ended_at - attempt.started_at).total_seconds(), 0)),
+        worker=timeline.worker_link(data, attempt.worker_id),
         traceback=trace,
-        pieces=tracebacks.split_traceback(attempt.trace, scene.task.function),
+        pieces=tracebacks.split_traceback(attempt.trace, data.task.function),
         left_out=max(attempt.trace_size - len(attempt.trace), 0),
     )
 
 
-def _task_link(scene: TaskData, id_: Any, path: str) -> SafeString:
-    return format_html('<a href="{}">{}</a>', links.admin_url(scene.site, "task_change", id_), format_name(path))
+def _task_link(data: TaskData, id_: Any, path: str) -> SafeString:
+    return format_html('<a href="{}">{}</a>', links.admin_url(data.site, "task_change", id_), format_name(path))
 
 
-def _detail_rows(scene: TaskData) -> Iterator[tuple[str, Any]]:
+def _detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
     """Yield the label and value of each of a task's details, skipping empty ones."""
-    task, now = scene.task, scene.now
+    task, now = data.task, data.now
     yield _("Id"), format_html("<code>{}</code>", task.id)
-    yield _("Queue"), _filter_link(scene, queue=task.queue)
-    yield _("Function"), _filter_link(scene, function=task.function)
+    yield _("Queue"), _filter_link(data, queue=task.queue)
+    yield _("Function"), _filter_link(data, function=task.function)
     yield _("Priority"), task.priority
     yield _("Attempts"), f"{attempts_used(task)}/{attempts_allowed(task)}"
     for label, number in (
@@ -130,39 +132,39 @@ def _detail_rows(scene: TaskData) -> Iterator[tuple[str, Any]]:
         if when:
             yield label, relative_time_html(when, now)
     for limit, key in reasons.limit_keys(task):
-        yield _("Limit"), _limit_link(scene, limit, key)
-    yield from _extra_detail_rows(scene)
+        yield _("Limit"), _limit_link(data, limit, key)
+    yield from _extra_detail_rows(data)
 
 
-def _limit_link(scene: TaskData, limit: str, key: str) -> SafeString | str:
-    address = links.admin_url(scene.site, "limit_change", quote(queue_data.make_key(scene.task.backend, limit)))
-    shown = links.link_or_text(address, format_name(limit))
-    return format_html("{} <code>{}</code>", shown, format_name(key)) if key else shown
+def _limit_link(data: TaskData, limit: str, key: str) -> SafeString | str:
+    url = links.admin_url(data.site, "limit_change", quote(queue_data.make_key(data.task.backend, limit)))
+    link = links.link_or_text(url, format_name(limit))
+    return format_html("{} <code>{}</code>", link, format_name(key)) if key else link
 
 
-def _extra_detail_rows(scene: TaskData) -> Iterator[tuple[str, Any]]:
-    task = scene.task
+def _extra_detail_rows(data: TaskData) -> Iterator[tuple[str, Any]]:
+    task = data.task
     if task.worker_id:
-        yield _("Worker"), timeline.worker_link(scene, task.worker_id)
+        yield _("Worker"), timeline.worker_link(data, task.worker_id)
     if task.timeout is not None:
-        yield _("Timeout"), span(task.timeout)
+        yield _("Timeout"), format_duration(task.timeout)
     if task.idempotency_key is not None:
         yield _("Idempotency key"), format_html("<code>{}</code>", visible(task.idempotency_key))
     if task.error_class:
         yield _("Last error"), format_html("<code>{}</code>", format_name(task.error_class))
     yield _("Backend"), format_name(task.backend)
-    if scene.origin:
-        yield scene.origin.label, links.link_or_text(scene.origin.address, scene.origin.shown)
-    by = _("Triggered by") if task.ended else _("Enqueued by")
-    if scene.parent:
-        yield by, _task_link(scene, scene.parent.pk, scene.parent.function)
+    if data.origin:
+        yield data.origin.label, links.link_or_text(data.origin.address, data.origin.shown)
+    parent_label = _("Triggered by") if task.ended else _("Enqueued by")
+    if data.parent:
+        yield parent_label, _task_link(data, data.parent.pk, data.parent.function)
     elif task.parent_id:
-        yield by, format_html(_("{} (deleted)"), task.parent_id)
+        yield parent_label, format_html(_("{} (deleted)"), task.parent_id)
 
 
-def _filter_link(scene: TaskData, **parameters: str) -> SafeString:
-    """A value, linked to the list of all tasks that have it."""
+def _filter_link(data: TaskData, **parameters: str) -> SafeString:
+    """Return a queue or function name as a link to the task list, filtered by that name."""
     [value] = parameters.values()
-    query = urlencode({**parameters, **databases.query_params(scene.task.database)})
-    address = f"{links.admin_url(scene.site, 'task_changelist')}?{query}"
-    return format_html('<a href="{}">{}</a>', address, format_name(value))
+    query = urlencode({**parameters, **databases.query_params(data.task.database)})
+    url = f"{links.admin_url(data.site, 'task_changelist')}?{query}"
+    return format_html('<a href="{}">{}</a>', url, format_name(value))

@@ -12,30 +12,31 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_dhara.admin.text import grouped, visible
+from django_dhara.admin.text import format_number, visible
 
-#: The maximum number of values in a tree, items in a list or object, levels, and characters in a string and a key.
+#: Limits on a tree: the total number of values, the items per list or object, the nesting depth, and the length of
+#: strings and keys.
 MAX_VALUES, MAX_ITEMS, MAX_DEPTH, MAX_STRING_LENGTH, MAX_KEY_LENGTH = 500, 100, 12, 300, 100
-#: How many levels start expanded, provided that they have at most this many items.
+#: The first `OPEN_LEVELS` levels start out expanded, except for lists and objects with more than `OPEN_ITEMS` items.
 OPEN_LEVELS, OPEN_ITEMS = 2, 20
 
 
 class _Number(str):
-    """A number in its original notation. Python would round it, or refuse it if it is too long."""
+    """A JSON number kept as text, because Python would round it, or raise an error if it has too many digits."""
 
     __slots__ = ()
 
 
 def parse(text: str) -> Any:
-    """Parse JSON, but keep the notation of numbers.
+    """Parse JSON, keeping numbers exactly as they were written.
 
     Raises:
-        ValueError: it is invalid, or nested too deeply for Python.
+        ValueError: the JSON is invalid, or is nested too deeply for Python.
     """
     try:
         return json.loads(text, parse_int=_Number, parse_float=_Number, parse_constant=_Number)
     except RecursionError as error:
-        raise ValueError("too deep") from error
+        raise ValueError("The JSON is nested too deeply.") from error
 
 
 def render_tree(value: Any) -> SafeString:
@@ -49,36 +50,36 @@ def _is_branch(value: Any) -> bool:
     return isinstance(value, dict | list) and bool(value)
 
 
-def _render_children(value: dict[str, Any] | list[Any], level: int, room: int) -> SafeString:
-    """The content of a list or an object, with at most `room` values.
+def _render_children(value: dict[str, Any] | list[Any], level: int, budget: int) -> SafeString:
+    """Render the items of a list or object, showing at most `budget` values in total.
 
     The budget left after its direct items is divided evenly among nested lists and objects, so that a long one does not
     hide the others.
     """
     pairs: Iterable[tuple[Any, Any]] = value.items() if isinstance(value, dict) else enumerate(value)
-    shown = list(islice(pairs, min(MAX_ITEMS, room)))
-    branches = sum(_is_branch(inner) for _, inner in shown)
-    share = (room - len(shown)) // max(branches, 1)
-    rows = [(_render_item(key, inner, level, share),) for key, inner in shown]
-    if rest := len(value) - len(rows):
-        more = ngettext("%(count)s more", "%(count)s more", rest) % {"count": grouped(rest)}
+    items = list(islice(pairs, min(MAX_ITEMS, budget)))
+    branches = sum(_is_branch(child) for _, child in items)
+    child_budget = (budget - len(items)) // max(branches, 1)
+    rows = [(_render_item(key, child, level, child_budget),) for key, child in items]
+    if omitted := len(value) - len(rows):
+        more = ngettext("%(count)s more", "%(count)s more", omitted) % {"count": format_number(omitted)}
         rows.append((format_html('<li class="dhara-quiet">… {}</li>', more),))
     return format_html('<ul class="dhara-json">{}</ul>', format_html_join("", "{}", rows))
 
 
-def _render_item(key: Any, value: Any, level: int, room: int) -> SafeString:
-    shown = format_html('<bdi class="dhara-key">{}</bdi>', _truncate(str(key), MAX_KEY_LENGTH))
+def _render_item(key: Any, value: Any, level: int, budget: int) -> SafeString:
+    key_html = format_html('<bdi class="dhara-key">{}</bdi>', _truncate(str(key), MAX_KEY_LENGTH))
     if not _is_branch(value):
-        return format_html("<li>{} {}</li>", shown, _render_leaf(value))
-    if level >= MAX_DEPTH or room <= 0:
-        return format_html('<li>{} <span class="dhara-quiet">{} …</span></li>', shown, _describe_size(value))
+        return format_html("<li>{} {}</li>", key_html, _render_leaf(value))
+    if level >= MAX_DEPTH or budget <= 0:
+        return format_html('<li>{} <span class="dhara-quiet">{} …</span></li>', key_html, _describe_size(value))
     is_open = level < OPEN_LEVELS - 1 and len(value) <= OPEN_ITEMS
     return format_html(
         '<li><details{}><summary>{} <span class="dhara-quiet">{}</span></summary>{}</details></li>',
         mark_safe(" open") if is_open else "",
-        shown,
+        key_html,
         _describe_size(value),
-        _render_children(value, level + 1, room),
+        _render_children(value, level + 1, budget),
     )
 
 
@@ -95,11 +96,11 @@ def _render_leaf(value: Any) -> SafeString:
 
 
 def _render_string(value: str) -> SafeString:
-    shown = format_html('<bdi class="dhara-string">"{}"</bdi>', _truncate(value, MAX_STRING_LENGTH))
+    html = format_html('<bdi class="dhara-string">"{}"</bdi>', _truncate(value, MAX_STRING_LENGTH))
     if len(value) <= MAX_STRING_LENGTH:
-        return shown
-    size = _("text of %s characters") % grouped(len(value))
-    return format_html('{} <span class="dhara-quiet">{}</span>', shown, size)
+        return html
+    size = _("text of %s characters") % format_number(len(value))
+    return format_html('{} <span class="dhara-quiet">{}</span>', html, size)
 
 
 def _describe_size(value: dict[str, Any] | list[Any]) -> str:
@@ -108,7 +109,7 @@ def _describe_size(value: dict[str, Any] | list[Any]) -> str:
         size = ngettext("object with %(count)s key", "object with %(count)s keys", count)
     else:
         size = ngettext("list of %(count)s item", "list of %(count)s items", count)
-    return size % {"count": grouped(count)}
+    return size % {"count": format_number(count)}
 
 
 def _truncate(text: str, length: int) -> str:

@@ -1,4 +1,4 @@
-"""The parts of a task's page that change: progress, and the stack of the running function."""
+"""The parts of a task's page that refresh automatically: its progress, and the stack of the running function."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django.db.models.functions import Cast, Left, Length, Now
 from django.utils.translation import gettext as _
 
 from django_dhara.admin.task_page import tracebacks
-from django_dhara.admin.text import first_line, grouped, visible
+from django_dhara.admin.text import first_line, format_number, visible
 from django_dhara.models import Command, Task
 from django_dhara.states import QUEUED, State
 from django_dhara.tasks.backends import wake_at_commit
@@ -22,24 +22,25 @@ from django_dhara.tasks.backends import wake_at_commit
 PROGRESS_SECONDS, STACK_SECONDS = 2.0, 0.3
 #: Seconds between refreshes for a task that is not due.
 SCHEDULED_SECONDS = 30.0
-#: Seconds between refreshes for a held task. Counting its upstream tasks can be slow.
+#: Seconds between refreshes for a held task. This is longer because counting its upstream tasks can be slow.
 HELD_SECONDS = 5.0
-#: Seconds after which the page says that the worker does not answer.
+#: How long to wait for a stack before the page reports that the worker has not responded.
 STACK_TIMEOUT_SECONDS = 3.0
-#: The maximum number of characters of a progress value that are read for the progress bar.
+#: The maximum number of characters to load from a task's progress value for the progress bar.
 MAX_PROGRESS_LENGTH = 2000
 
 
 class Gauge(NamedTuple):
-    """The progress that a function has reported."""
+    """The progress that a task has reported, for display as a progress bar."""
 
     #: From 0 to 100, or None if unknown.
     percent: float | None
+    #: The text that is shown next to the progress bar.
     said: str
 
 
 def parse_progress(text: str | None) -> Gauge | None:
-    """The value of `context.progress()`, if it can be shown as a bar or a sentence."""
+    """Parse the JSON saved by `context.progress()`. Return None if it cannot be shown as a bar or a message."""
     if text is None or len(text) > MAX_PROGRESS_LENGTH:
         return None
     try:
@@ -56,19 +57,22 @@ def parse_progress(text: str | None) -> Gauge | None:
 
 def _parse_progress_dict(value: dict[str, Any]) -> Gauge | None:
     message = next((first_line(value[key]) for key in ("message", "step") if isinstance(value.get(key), str)), "")
-    for done, of in (("done", "of"), ("done", "total"), ("current", "total")):
-        share = _ratio_as_percent(value.get(done), value.get(of))
-        if share is not None:
-            counted = _("%(done)s of %(of)s") % {"done": grouped(value[done]), "of": grouped(value[of])}
-            return Gauge(share, f"{counted}, {message}" if message else counted)
+    for done_key, total_key in (("done", "of"), ("done", "total"), ("current", "total")):
+        ratio_percent = _ratio_as_percent(value.get(done_key), value.get(total_key))
+        if ratio_percent is not None:
+            count_text = _("%(done)s of %(of)s") % {
+                "done": format_number(value[done_key]),
+                "of": format_number(value[total_key]),
+            }
+            return Gauge(ratio_percent, f"{count_text}, {message}" if message else count_text)
     percent = _to_percent(value.get("percent"))
     return Gauge(percent, message) if message or percent is not None else None
 
 
-def _ratio_as_percent(done: Any, of: Any) -> float | None:
-    if not (_is_number(done) and _is_number(of)) or of <= 0:
+def _ratio_as_percent(done: Any, total: Any) -> float | None:
+    if not (_is_number(done) and _is_number(total)) or total <= 0:
         return None
-    return float(min(max(done / of, 0.0), 1.0)) * 100
+    return float(min(max(done / total, 0.0), 1.0)) * 100
 
 
 def _to_percent(value: Any) -> float | None:
@@ -93,9 +97,9 @@ def refresh_interval(task: Any) -> float | None:
 
 
 def reload_marker(task: Any) -> str:
-    """Return a value that changes when the whole page must be reloaded, rather than just its live part."""
-    waits = task.state in QUEUED and task.run_at > task.now
-    return f"{task.state} {task.lease} {waits} {task.awaits} {task.cancel_requested_at is not None}"
+    """Return a value that changes whenever the whole page needs reloading, rather than just its status section."""
+    is_scheduled = task.state in QUEUED and task.run_at > task.now
+    return f"{task.state} {task.lease} {is_scheduled} {task.awaits} {task.cancel_requested_at is not None}"
 
 
 def with_progress(queryset: Any) -> Any:
@@ -108,25 +112,25 @@ def with_progress(queryset: Any) -> Any:
 
 
 class Stack(NamedTuple):
-    """A request for a stack, and its answer."""
+    """A request for the stack of a running task, and the worker's response."""
 
     command: int
     asked_at: datetime
-    #: Whether the request is still waiting for the worker's answer.
+    #: Whether the page should keep waiting for the worker's response.
     waits: bool
-    #: Where the worker reports that the function is running, and the frames of its stack.
+    #: Where the function is running, as reported by the worker, and the frames of its stack.
     where: str = ""
     pieces: tuple[tracebacks.TracebackSection, ...] = ()
-    #: Why there is no stack.
+    #: The reason why no stack is available, if there is none.
     problem: str = ""
 
 
 def request_stack(alias: str, task: Any) -> int | None:
-    """Ask the task's worker for its stack. Return the command's id, or None if the task is not running."""
+    """Request a task's stack from its worker. Return the id of the command, or None if the task is not running."""
     with transaction.atomic(using=alias):
         running = Task.objects.using(alias).filter(pk=task.pk, state=State.RUNNING)
-        found = running.values_list("worker_id", "lease", "backend", "queue").first()
-        worker, lease, backend, queue = found or (None, 0, "", "")
+        row = running.values_list("worker_id", "lease", "backend", "queue").first()
+        worker, lease, backend, queue = row or (None, 0, "", "")
         if worker is None:
             return None
         argument = {"task": str(task.pk), "lease": lease}
@@ -138,25 +142,25 @@ def request_stack(alias: str, task: Any) -> int | None:
 
 
 def get_stack(alias: str, task_id: UUID, command: int, function: str) -> Stack | None:
-    """Return the answer to a command from `request_stack()`, or None if this task has no such command."""
-    asked = Command.objects.using(alias).filter(pk=command, verb=Command.Verb.STACKS, argument__task=str(task_id))
-    found = asked.annotate(now=Now()).first()
-    if found is None:
+    """Return the response to a command sent by `request_stack()`, or None if this task has no such command."""
+    commands = Command.objects.using(alias).filter(pk=command, verb=Command.Verb.STACKS, argument__task=str(task_id))
+    row = commands.annotate(now=Now()).first()
+    if row is None:
         return None
-    if found.answered_at is None:
-        waits = (found.now - found.created_at).total_seconds() < STACK_TIMEOUT_SECONDS
-        return Stack(command, found.created_at, waits, problem="" if waits else _no_answer_message())
-    return _parse_stack_answer(found, function)
+    if row.answered_at is None:
+        is_waiting = (row.now - row.created_at).total_seconds() < STACK_TIMEOUT_SECONDS
+        return Stack(command, row.created_at, is_waiting, problem="" if is_waiting else _no_response_message())
+    return _parse_stack_response(row, function)
 
 
-def _parse_stack_answer(command: Any, function: str) -> Stack:
+def _parse_stack_response(command: Any, function: str) -> Stack:
     match command.answer:
         case {"stack": str(text), "where": str(where)}:
             frames = tuple(tracebacks.split_traceback(text, function))
             return Stack(command.pk, command.created_at, waits=False, where=visible(where), pieces=frames)
         case {"problem": str(problem)}:
             return Stack(command.pk, command.created_at, waits=False, problem=_describe_problem(problem))
-        case dict(threads):  # older workers answer with the stacks of all threads
+        case dict(threads):  # older workers respond with the stacks of all threads
             text = "\n".join(f"{name}:\n{stack}" for name, stack in threads.items())
             where = _("all threads of its worker")
             frames = tuple(tracebacks.split_traceback(text, function))
@@ -165,19 +169,19 @@ def _parse_stack_answer(command: Any, function: str) -> Stack:
 
 
 def _describe_problem(problem: str) -> str:
-    known = {
+    descriptions = {
         "not running here": _("The worker is no longer running this task."),
         "not started": _("The worker has claimed this task, but has not started the function yet."),
         "ended": _("The function has just ended."),
         "silent": _(
-            "The worker is alive, but the function does not respond. It is probably in C code that holds the GIL."
+            "The worker is alive, but the function is not responding. It is probably in C code that holds the GIL."
         ),
     }
-    return known.get(problem, visible(problem))
+    return descriptions.get(problem, visible(problem))
 
 
-def _no_answer_message() -> str:
+def _no_response_message() -> str:
     return _(
-        "The worker has not answered. It may have died, lost its database connection, or be running a "
+        "The worker has not responded. It may have died or lost its database connection, or it may be running a "
         "version without this feature."
     )

@@ -1,4 +1,4 @@
-"""Finds the schedule slot or the event that started a task."""
+"""Finds the schedule or event that created a task."""
 
 from __future__ import annotations
 
@@ -23,19 +23,21 @@ from django_dhara.schedules.slots import parse_slot
 
 #: The annotations that `find_origin()` needs on a task. `ended` is the id of the task that triggered this one.
 COLUMNS = {"slot": KeyTransform(SLOT_KEY, "metadata"), "ended": KeyTextTransform("ended", "payload")}
-#: The maximum time between generating the id of an event's first task and the id of the event itself.
+#: The maximum expected time between generating the id of an event's first task and generating the event's own id.
 PUBLISHED_WITHIN = timedelta(seconds=5)
 
 
 class Origin(NamedTuple):
+    """The schedule or event that created a task. `shown` is the HTML that describes it."""
+
     label: str
-    #: The page of the schedule or the topic; empty if there is none.
+    #: The URL of the schedule's or topic's admin page, or "" if there is none.
     address: str
     shown: SafeString
 
 
 def find_origin(alias: str, task: Any, site: str) -> Origin | None:
-    """Return the schedule or event that started a task, if it can be found cheaply."""
+    """Return the schedule or event that created a task, if it can be found with a cheap query."""
     if task.slot:
         return _schedule_origin(alias, task, site)
     return None if task.ended or task.pk.version != 7 else _event_origin(alias, task, site)
@@ -46,20 +48,23 @@ def _schedule_origin(alias: str, task: Any, site: str) -> Origin | None:
     if slot is None:
         return None
     rows = Schedule.objects.using(alias).filter(backend=task.backend, name=slot.schedule) if has_tables(alias) else None
-    found = rows.values_list("pk", flat=True).first() if rows is not None else None
-    address = links.admin_url(site, "schedule_change", quote(schedule_key(alias, found))) if found else ""
-    return Origin(_("Schedule"), address, format_html("{}, {}", format_name(slot.schedule), exact_time(slot.slot)))
+    schedule_id = rows.values_list("pk", flat=True).first() if rows is not None else None
+    url = links.admin_url(site, "schedule_change", quote(schedule_key(alias, schedule_id))) if schedule_id else ""
+    return Origin(_("Schedule"), url, format_html("{}, {}", format_name(slot.schedule), exact_time(slot.slot)))
 
 
 def _event_origin(alias: str, task: Any, site: str) -> Origin | None:
-    """Look for an event whose id was generated just after the task's. This misses replayed events, which are older."""
+    """Find the event that created a task, among the events whose ids were generated just after the task's id.
+
+    This does not find replayed events, because they are older than their tasks.
+    """
     if not has_tables(alias):
         return None
     milliseconds = task.pk.int >> 80
     until = milliseconds + round(PUBLISHED_WITHIN.total_seconds() * 1000)
-    near = Event.objects.using(alias).filter(pk__gte=UUID(int=milliseconds << 80), pk__lt=UUID(int=until << 80))
-    mine = near.annotate(mine=KeyTextTransform(task.function, "tasks")).filter(mine=str(task.pk))
-    found = mine.values_list("backend", "topic").first()
-    if found is None:
+    candidates = Event.objects.using(alias).filter(pk__gte=UUID(int=milliseconds << 80), pk__lt=UUID(int=until << 80))
+    matches = candidates.annotate(task_id=KeyTextTransform(task.function, "tasks")).filter(task_id=str(task.pk))
+    row = matches.values_list("backend", "topic").first()
+    if row is None:
         return None
-    return Origin(_("Event"), links.admin_url(site, "event_change", quote(topic_key(*found))), format_name(found[1]))
+    return Origin(_("Event"), links.admin_url(site, "event_change", quote(topic_key(*row))), format_name(row[1]))

@@ -1,4 +1,4 @@
-"""`TaskAdmin`: tasks in Django's admin. The page of a task is here; the base classes have the other pages."""
+"""`TaskAdmin` and the detail page of a task. The other task pages are implemented in its base classes."""
 
 from __future__ import annotations
 
@@ -45,42 +45,42 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
         super().__init__(model, admin_site)
         entries.register_entries(admin_site)
 
-    # The page of one task
+    # The detail page of a task
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """Show a task. POST requests are refused."""
+        """Show the detail page of a task. Only GET and HEAD requests are allowed."""
         if object_id is None or request.method not in ("GET", "HEAD") or not self.has_view_permission(request):
             raise PermissionDenied
         task = self.get_object(request, object_id)
         if task is None:
-            return self.gone(request, missing_task_message(object_id))
+            return self.redirect_with_warning(request, missing_task_message(object_id))
         return self._render_task_page(request, task, extra_context)
 
     def _render_task_page(self, request: HttpRequest, task: Any, extra_context: Any) -> HttpResponse:
-        full = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
-        if full is None:
+        full_task = task_data.first_task(task_data.with_documents(Task.objects.using(task.database)).filter(pk=task.pk))
+        if full_task is None:
             raise Http404
-        full.database = task.database
+        full_task.database = task.database
         context = {
-            "title": visible(full.function),
+            "title": visible(full_task.function),
             "original": task,
             "change": True,
             "has_view_permission": True,
-            "buttons": [*self._buttons(request, full)],
+            "buttons": [*self._buttons(request, full_task)],
             "flow": self._reverse("flow", task.pk),
             "history": self._reverse("history", task.pk),
-            **fields.page_context(task_data.load_page_data(task.database, full, self.admin_site.name)),
-            **self.live_context(request, full),
+            **fields.page_context(task_data.load_page_data(task.database, full_task, self.admin_site.name)),
+            **self.live_context(request, full_task),
             **(extra_context or {}),
         }
         return self.render_page(request, self.change_form_template, context)
 
     def _buttons(self, request: HttpRequest, task: Any) -> Iterator[Button]:
-        """Yield the buttons that the user may press and that would have an effect, most likely first."""
-        for verb, is_useful in _action_applicability(task):
-            if is_useful and self.may(request, verb):
+        """Yield the buttons that the user has permission for and that apply to the task, most commonly used first."""
+        for verb, is_applicable in _action_applicability(task):
+            if is_applicable and self.may(request, verb):
                 yield Button(verb, self._reverse(verb.name, task.pk), _BUTTON_CLASSES.get(verb.name, "dhara-second"))
 
     def _reverse(self, view: str, *arguments: Any) -> str:
@@ -88,11 +88,11 @@ class TaskAdmin(TaskPageAdmin, FlowAdmin, DeadLettersAdmin, TaskListAdmin):
 
 
 class Button(NamedTuple):
-    """A button on the page of a task."""
+    """An action button on a task's detail page. `address` is the URL that it posts to."""
 
     verb: TaskAction
     address: str
-    #: Its CSS class.
+    #: The button's CSS classes.
     look: str
 
 
@@ -105,13 +105,13 @@ _BUTTON_CLASSES = {
 
 
 def _action_applicability(task: Any) -> Iterator[tuple[TaskAction, bool]]:
-    """All verbs, and whether each applies to the task in its current state."""
-    waits, runs, has_failed = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
-    yield RETRY, has_failed
-    yield RUN_NOW, waits and task.run_at > task.now
-    yield CANCEL, waits or (runs and not task.cancel_requested_at)
-    yield COPY, has_failed
-    yield SNOOZE, waits
-    yield CHANGE_PRIORITY, waits
-    yield CHANGE_QUEUE, waits
+    """Yield each action, and whether it applies to the task in its current state."""
+    is_queued, is_running, can_retry = task.state in QUEUED, task.state == State.RUNNING, task.state in REVIVABLE
+    yield RETRY, can_retry
+    yield RUN_NOW, is_queued and task.run_at > task.now
+    yield CANCEL, is_queued or (is_running and not task.cancel_requested_at)
+    yield COPY, can_retry
+    yield SNOOZE, is_queued
+    yield CHANGE_PRIORITY, is_queued
+    yield CHANGE_QUEUE, is_queued
     yield DELETE, task.state in FINAL

@@ -1,4 +1,4 @@
-"""Data for a task's page, read with a few bounded queries. No task functions are imported."""
+"""Loads the data for a task's detail page with a few bounded queries, without importing any task functions."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from django_dhara.access import reasons, redaction
 from django_dhara.admin import audit, databases
 from django_dhara.admin.queue_pages.queue_data import make_key
 from django_dhara.admin.task_page import json_tree, origins
-from django_dhara.admin.text import grouped, indent_json
+from django_dhara.admin.text import format_number, indent_json
 from django_dhara.models import Attempt, Queue, Task, TaskQuerySet, Worker
 from django_dhara.operate import fleet
 from django_dhara.search import flow
 from django_dhara.states import QUEUED
 
-#: Columns that can be large. Lists do not read them, and pages read only their beginning, as text.
+#: Columns that can be large. List pages do not load them, and detail pages load only their beginning, as text.
 LARGE_COLUMNS = ("payload", "payload_hash", "result", "progress", "checkpoint", "metadata")
 _TITLES = {
     "payload": gettext_lazy("Payload"),
@@ -34,8 +34,9 @@ _TITLES = {
     "metadata": gettext_lazy("Metadata"),
 }
 DOCUMENTS = tuple(_TITLES)
-#: How many characters of such a column are shown as text, and the largest value that is shown as a tree.
-MAX_TEXT_LENGTH, WHOLE = 20_000, 2_000_000
+#: The number of characters of a JSON column that are shown as text, and the maximum length of a value that is also
+#: shown as a tree.
+MAX_TEXT_LENGTH, MAX_TREE_LENGTH = 20_000, 2_000_000
 #: How many characters of a traceback are shown. They are taken from the end, where the error is.
 MAX_TRACEBACK_LENGTH = 16_000
 MAX_ATTEMPTS_SHOWN, MAX_CHILDREN, MAX_LOG_ENTRIES = 20, 50, 30
@@ -45,7 +46,8 @@ class Document(NamedTuple):
     """A JSON column, formatted for the template."""
 
     name: str
-    #: Its beginning as text, and all of it as a tree. The tree is empty if the value is too large or too deep.
+    #: The beginning of the value as text, and the whole value as an HTML tree. The tree is empty if the value is too
+    #: large or too deeply nested.
     body: str
     tree: str
     #: The length of the column in characters, and whether `body` is truncated.
@@ -61,37 +63,37 @@ class Document(NamedTuple):
 
     @property
     def size_shown(self) -> str:
-        return grouped(self.size)
+        return format_number(self.size)
 
 
 @dataclass(slots=True, kw_only=True)
 class TaskData:
     """A task, and everything that its page shows."""
 
-    #: The row, with `database` as an additional attribute.
+    #: The `Task` instance, with an extra `database` attribute that holds its database alias.
     task: Any
     #: The name of the admin site, for links.
     site: str
-    #: The database's time, for relative times.
+    #: The current time on the database server, used to format relative times.
     now: datetime
     #: The most recent attempts, oldest first. `more_attempts` counts the older ones that are left out.
     attempts: Sequence[Attempt]
     more_attempts: int
     workers: Mapping[UUID, Worker]
-    #: The admin log entries, or None if they took too long to read.
+    #: The admin log entries, or None if they took too long to load.
     entries: Sequence[LogEntry] | None
     children: Sequence[tuple[UUID, str, str]]
     parent: Task | None
-    #: Is it part of a flow?
+    #: Whether the task is part of a flow.
     is_linked: bool = False
-    #: The schedule or the event that has started it.
+    #: The schedule or event that created the task.
     origin: origins.Origin | None = None
     paused_at: datetime | None
-    #: Who paused its queue, if this was done in the admin.
+    #: The user who paused the task's queue, if it was paused in the admin.
     paused_by: str = ""
-    #: Does a live worker serve its queue?
+    #: Whether a live worker serves the task's queue.
     served: bool
-    #: What it waits for, if it is held.
+    #: For a held task, a description of what it is waiting for.
     waits_for: str | None = None
     documents: Sequence[Document]
     #: Whether the task's backend is in this project's TASKS setting.
@@ -101,9 +103,9 @@ class TaskData:
 def with_documents(queryset: TaskQuerySet) -> Any:
     """Annotate tasks with the length of each large column, and with its beginning as text."""
     texts = {name: Cast(name, TextField()) for name in DOCUMENTS}
-    beginnings = {f"{name}_text": Left(text, WHOLE) for name, text in texts.items()}
+    truncated_texts = {f"{name}_text": Left(text, MAX_TREE_LENGTH) for name, text in texts.items()}
     return queryset.defer(*LARGE_COLUMNS).annotate(
-        **beginnings,
+        **truncated_texts,
         **{f"{name}_size": Length(text) for name, text in texts.items()},
         **origins.COLUMNS,
         now=Now(),
@@ -111,19 +113,19 @@ def with_documents(queryset: TaskQuerySet) -> Any:
 
 
 def first_task(queryset: TaskQuerySet) -> Any:
-    """Return the queryset's task without its large columns, or None if it no longer exists."""
+    """Return the first task of the queryset without its large columns, or None if the queryset is empty."""
     return next(iter(reasons.fetch_tasks(queryset, *LARGE_COLUMNS)), None)
 
 
 def load_page_data(alias: str, task: Any, site: str) -> TaskData:
-    """The data for the page of `task`, a row of `with_documents()`."""
+    """Load the data for a task's detail page. `task` must have the annotations from `with_documents()`."""
     attempts = list(_load_attempts(alias, task.id))
     return TaskData(
         task=task,
         site=site,
         now=task.now,
         attempts=attempts[:MAX_ATTEMPTS_SHOWN][::-1],
-        more_attempts=attempts[0].number_of_all - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
+        more_attempts=attempts[0].total_count - MAX_ATTEMPTS_SHOWN if len(attempts) > MAX_ATTEMPTS_SHOWN else 0,
         workers=_load_workers(alias, task, attempts),
         entries=_load_log_entries(task.id),
         children=_load_children(alias, task),
@@ -139,7 +141,7 @@ def load_page_data(alias: str, task: Any, site: str) -> TaskData:
 
 
 def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
-    """Read the data for a refresh of the page, which takes only a few small queries."""
+    """Load only the data that is needed to refresh the status section, which takes a few small queries."""
     return TaskData(
         task=task,
         site=site,
@@ -157,7 +159,7 @@ def load_refresh_data(alias: str, task: Any, site: str) -> TaskData:
 
 
 def _waiting_reasons(alias: str, task: Any) -> dict[str, Any]:
-    """The reasons why a pending or held task waits."""
+    """Return the `TaskData` fields that explain why a pending or held task is waiting."""
     if task.state not in QUEUED:
         return {"paused_at": None, "served": True}
     paused_at = _paused_at(alias, task)
@@ -193,7 +195,7 @@ def _build_document(name: str, text: str, size: int, *, is_redacted: bool = Fals
 
 
 def _render_tree_or_empty(text: str, size: int) -> str:
-    if size > WHOLE:
+    if size > MAX_TREE_LENGTH:
         return ""
     try:
         return json_tree.render_tree(json_tree.parse(text))
@@ -202,10 +204,10 @@ def _render_tree_or_empty(text: str, size: int) -> str:
 
 
 def _redacted_payload(function: str, text: str, size: int) -> Document:
-    """Redact arguments. If they are too large to be read in full, hide them."""
+    """Return the task's arguments with redaction applied. Hide them if they are too large to load in full."""
     redacted = (
         redaction.redact_arguments(function, text)
-        if size <= WHOLE
+        if size <= MAX_TREE_LENGTH
         else redaction.DisplayedArguments("", is_hidden=True)
     )
     if redacted.is_hidden:
@@ -215,12 +217,12 @@ def _redacted_payload(function: str, text: str, size: int) -> Document:
 
 def load_document_text(alias: str, task: Any, name: str) -> str | None:
     """Return a whole JSON column as redacted text, or None if it is empty or must not be shown."""
-    found = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
-    if found is None or found[0] is None:
+    row = Task.objects.using(alias).filter(pk=task.pk).values_list(Cast(name, TextField()), "function").first()
+    if row is None or row[0] is None:
         return None
     if name != "payload":
-        return str(found[0])
-    redacted = redaction.redact_arguments(found[1], found[0])
+        return str(row[0])
+    redacted = redaction.redact_arguments(row[1], row[0])
     return None if redacted.is_hidden else redacted.text
 
 
@@ -231,8 +233,8 @@ def _load_attempts(alias: str, id_: UUID) -> Any:
         .filter(task_id=id_)
         .defer("traceback", "message")
         .annotate(
-            number_of_all=total,
-            told=Left("message", 2000),
+            total_count=total,
+            message_text=Left("message", 2000),
             trace=Right("traceback", MAX_TRACEBACK_LENGTH),
             trace_size=Length("traceback"),
         )
@@ -246,7 +248,7 @@ def _load_workers(alias: str, task: Task, attempts: Iterable[Attempt]) -> Mappin
 
 
 def _load_log_entries(id_: UUID) -> Sequence[LogEntry] | None:
-    """Return a task's log entries, oldest first, or None if they take too long to read."""
+    """Return a task's log entries, oldest first, or None if they take too long to load."""
     try:
         return audit.get_log_entries(Task, str(id_), MAX_LOG_ENTRIES)[::-1]
     except databases.TooSlow:

@@ -1,4 +1,7 @@
-"""The status of a task in sentences, and its timeline."""
+"""Describes a task's status in sentences, and builds its timeline.
+
+The `scene` parameter of these functions is the `TaskData` that was loaded for the task's page.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from django.contrib.admin.utils import quote
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_dhara.access import reasons
 from django_dhara.admin import audit, links
@@ -22,9 +26,9 @@ from django_dhara.admin.text import (
     age_html,
     attempts_allowed,
     first_line,
+    format_duration,
     format_name,
     relative_time_html,
-    span,
     visible,
     worker_name,
 )
@@ -36,7 +40,7 @@ _WORKER_LOST = f"{WorkerLost.__module__}.{WorkerLost.__qualname__}"
 
 
 class Event(NamedTuple):
-    """An event of the timeline; `kind` names its color."""
+    """An event on a task's timeline. `shown` is its formatted time, and `kind` selects its color."""
 
     when: datetime
     shown: SafeString | str
@@ -46,7 +50,7 @@ class Event(NamedTuple):
 
 
 def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
-    """The status of a task, and what it waits for, in sentences."""
+    """Yield sentences that describe a task's status and what it is waiting for."""
     match scene.task.state:
         case State.PENDING:
             yield _describe_pending(scene)
@@ -69,116 +73,121 @@ def describe_status(scene: TaskData) -> Iterator[SafeString | str]:
         yield format_html(text, format_name(scene.task.backend))
 
 
-def _describe_pending(scene: TaskData) -> SafeString:
-    task, used = scene.task, scene.task.failures + scene.task.lost
-    due = task.run_at <= scene.now
-    if due and not used:
+def _describe_pending(data: TaskData) -> SafeString:
+    task, attempts_used = data.task, data.task.failures + data.task.lost
+    is_due = task.run_at <= data.now
+    if is_due and not attempts_used:
         return format_html(_("Ready: waiting for a worker on queue {}."), format_name(task.queue))
-    if due:
+    if is_due:
         text = _("Ready for attempt {} of {}: waiting for a worker on queue {}.")
-        return format_html(text, used + 1, attempts_allowed(task), format_name(task.queue))
-    when = relative_time_html(task.run_at, scene.now)
-    if used:
+        return format_html(text, attempts_used + 1, attempts_allowed(task), format_name(task.queue))
+    when = relative_time_html(task.run_at, data.now)
+    if attempts_used:
         return format_html(
-            _("Waiting for a retry: attempt {} of {} is due {}."), used + 1, attempts_allowed(task), when
+            _("Waiting for a retry: attempt {} of {} is due {}."), attempts_used + 1, attempts_allowed(task), when
         )
     if task.snoozed:
         return format_html(_("Snoozed: runs again {}."), when)
     return format_html(_("Scheduled: runs {}."), when)
 
 
-def _describe_held(scene: TaskData) -> Iterator[SafeString | str]:
-    task, used = scene.task, scene.task.failures + scene.task.lost
+def _describe_held(data: TaskData) -> Iterator[SafeString | str]:
+    task, attempts_used = data.task, data.task.failures + data.task.lost
     text = {
         "succeeded": _("Waiting for other tasks to succeed: {}."),
         "ended": _("Waiting for other tasks to finish: {}."),
         "dead": _("Starts only if an upstream task dies: {}."),
     }.get(task.awaits, _("Held by a limit or pause: {}."))
-    yield format_html(text, sentence_to_html(scene.waits_for or _("the details took too long to read")))
-    if used:
-        yield format_html(_("Its next run is attempt {} of {}."), used + 1, attempts_allowed(task))
+    yield format_html(text, sentence_to_html(data.waits_for or _("the details took too long to load")))
+    if attempts_used:
+        yield format_html(_("Its next run is attempt {} of {}."), attempts_used + 1, attempts_allowed(task))
 
 
-def _describe_end_reason(scene: TaskData) -> Iterator[SafeString | str]:
-    known = {
+def _describe_end_reason(data: TaskData) -> Iterator[SafeString | str]:
+    descriptions = {
         EXPIRED: _("It expired before it could start."),
         REPLACED: _("It was replaced by a newer call, which has already started."),
         NOT_NEEDED: _("It was not needed, because none of its upstream tasks died."),
         DISCARDED: _("It was discarded, but kept because other tasks still needed it."),
         reasons.HIDDEN: _("The task canceled itself. The reason is hidden, because arguments are redacted."),
     }
-    reason = reasons.visible_reason(scene.task)
+    reason = reasons.visible_reason(data.task)
     if reason and reason.startswith(NOT_STORED):
         yield format_html(_("Its result could not be stored: {}"), format_name(reason.removeprefix(NOT_STORED)))
     elif reason:
-        yield known.get(reason) or format_name(reason)
+        yield descriptions.get(reason) or format_name(reason)
 
 
-def _describe_obstacles(scene: TaskData) -> Iterator[SafeString | str]:
-    if scene.paused_at:
-        yield _describe_paused_queue(scene, scene.paused_at)
-    elif not scene.served:
+def _describe_obstacles(data: TaskData) -> Iterator[SafeString | str]:
+    if data.paused_at:
+        yield _describe_paused_queue(data, data.paused_at)
+    elif not data.served:
         message = _("No live worker serves this queue.")
-        due = scene.task.run_at <= scene.now and not scene.task.awaits
-        yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if due else message
-    if scene.task.lost:
-        yield _("It was running when a worker died. Until a run ends normally, it runs in a child process.")
+        is_due = data.task.run_at <= data.now and not data.task.awaits
+        yield format_html('<strong class="dhara-alert dhara-dead">{}</strong>', message) if is_due else message
+    if data.task.lost:
+        yield _("A worker died while running this task. It will run in a child process until a run ends normally.")
 
 
-def _describe_paused_queue(scene: TaskData, since: datetime) -> SafeString:
-    address = links.admin_url(scene.site, "queue_change", quote(make_key(scene.task.backend, scene.task.queue)))
-    link = links.link_or_text(address, format_html("{}", _("the queue's page")))
-    pause = audit.format_pause(since, scene.now, scene.paused_by)
+def _describe_paused_queue(data: TaskData, since: datetime) -> SafeString:
+    url = links.admin_url(data.site, "queue_change", quote(make_key(data.task.backend, data.task.queue)))
+    link = links.link_or_text(url, format_html("{}", _("the queue's page")))
+    pause = audit.format_pause(since, data.now, data.paused_by)
     text = _("Its queue has been paused for {}. The task will wait until someone resumes the queue on {}.")
     return format_html('<strong class="dhara-alert dhara-pending">{}</strong>', format_html(text, pause, link))
 
 
-def _describe_running(scene: TaskData) -> Iterator[SafeString]:
-    task = scene.task
+def _describe_running(data: TaskData) -> Iterator[SafeString]:
+    task = data.task
     text = _("Running on {} for {}, attempt {} of {}.")
-    since = age_html(task.attempted_at or scene.now, scene.now)
+    since = age_html(task.attempted_at or data.now, data.now)
     yield format_html(
-        text, worker_link(scene, task.worker_id), since, task.failures + task.lost + 1, attempts_allowed(task)
+        text, worker_link(data, task.worker_id), since, task.failures + task.lost + 1, attempts_allowed(task)
     )
-    if task.lease_until and task.lease_until <= scene.now:
+    if task.lease_until and task.lease_until <= data.now:
         text = _(
             "Its lease expired {}. Its worker has died or lost its connection, and another worker will take "
             "over the task."
         )
     else:
-        text = _("Its lease ends {}. Its worker renews it as long as it is alive.")
-    yield format_html(text, relative_time_html(task.lease_until, scene.now))
+        text = _("Its lease expires {}. A live worker renews the lease automatically.")
+    yield format_html(text, relative_time_html(task.lease_until, data.now))
     if task.cancel_requested_at:
-        yield format_html(_("Asked to stop {}."), relative_time_html(task.cancel_requested_at, scene.now))
+        yield format_html(_("Asked to stop {}."), relative_time_html(task.cancel_requested_at, data.now))
 
 
-def _describe_dead(scene: TaskData) -> Iterator[SafeString]:
-    task, used = scene.task, scene.task.failures + scene.task.lost
-    when = age_html(task.finished_at or scene.now, scene.now)
+def _describe_dead(data: TaskData) -> Iterator[SafeString]:
+    task, attempts_used = data.task, data.task.failures + data.task.lost
+    when = age_html(task.finished_at or data.now, data.now)
     if task.error_class == _WORKER_LOST and task.max_attempts > 1:
-        yield format_html(_("Dead for {}: {} workers died while running it."), when, task.lost)
+        text = ngettext(
+            "Dead for {}: {} worker died while running it.", "Dead for {}: {} workers died while running it.", task.lost
+        )
+        yield format_html(text, when, task.lost)
     else:
-        yield format_html(_("Dead for {}: {} of {} attempts were used."), when, used, attempts_allowed(task))
+        yield format_html(_("Dead for {}: {} of {} attempts were used."), when, attempts_used, attempts_allowed(task))
     if task.error_class:
         yield format_html(_("Its last error was {}."), format_name(task.error_class))
 
 
-def _describe_ended(scene: TaskData) -> SafeString:
-    task = scene.task
-    when = relative_time_html(task.finished_at, scene.now)
+def _describe_ended(data: TaskData) -> SafeString:
+    task = data.task
+    when = relative_time_html(task.finished_at, data.now)
     if task.state == State.CANCELED:
         return format_html(_("Canceled {}."), when)
     if task.attempted_at is None or task.finished_at is None:
         return format_html(_("Completed {}."), when)
-    return format_html(_("Completed {}, after {}."), when, span((task.finished_at - task.attempted_at).total_seconds()))
+    return format_html(
+        _("Completed {}, after {}."), when, format_duration((task.finished_at - task.attempted_at).total_seconds())
+    )
 
 
 def worker_link(scene: TaskData, id_: UUID | None) -> SafeString | str:
-    """The name of a worker, linked if its row still exists."""
-    known = scene.workers.get(id_) if id_ else None
-    if known is None:
+    """Return a worker's name as a link to its page, or just its id if the worker's record no longer exists."""
+    worker = scene.workers.get(id_) if id_ else None
+    if worker is None:
         return format_html(_("worker {}"), str(id_)[:8]) if id_ else "–"
-    return worker_name(known, links.admin_url(scene.site, "worker_change", known.pk))
+    return worker_name(worker, links.admin_url(scene.site, "worker_change", worker.pk))
 
 
 def build_timeline(scene: TaskData) -> list[Event]:
@@ -193,17 +202,17 @@ def build_timeline(scene: TaskData) -> list[Event]:
     return sorted(events, key=lambda event: event.when)
 
 
-def _make_event(scene: TaskData, when: datetime, kind: str, title: Any, detail: Any = "") -> Event:
-    return Event(when, relative_time_html(when, scene.now), kind, title, detail)
+def _make_event(data: TaskData, when: datetime, kind: str, title: Any, detail: Any = "") -> Event:
+    return Event(when, relative_time_html(when, data.now), kind, title, detail)
 
 
-def _enqueue_events(scene: TaskData) -> Iterator[Event]:
-    task = scene.task
+def _enqueue_events(data: TaskData) -> Iterator[Event]:
+    task = data.task
     detail: SafeString | str = ""
-    is_released = scene.is_linked and task.run_at <= scene.now  # releasing a held task changes `run_at`
-    if not (scene.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
-        detail = _("to run %s later") % span((task.run_at - task.enqueued_at).total_seconds())
-    yield _make_event(scene, task.enqueued_at, "pending", _("Enqueued"), detail)
+    is_released = data.is_linked and task.run_at <= data.now  # a flow resets `run_at` when it releases a held task
+    if not (data.attempts or task.started_at or is_released) and task.run_at > task.enqueued_at:
+        detail = _("to run %s later") % format_duration((task.run_at - task.enqueued_at).total_seconds())
+    yield _make_event(data, task.enqueued_at, "pending", _("Enqueued"), detail)
 
 
 def restarted_attempt_ids(scene: TaskData) -> set[int]:
@@ -212,51 +221,51 @@ def restarted_attempt_ids(scene: TaskData) -> set[int]:
     return {later.pk for earlier, later in pairs if later.number <= earlier.number}
 
 
-def _attempt_events(scene: TaskData) -> Iterator[Event]:
-    for attempt in scene.attempts:
+def _attempt_events(data: TaskData) -> Iterator[Event]:
+    for attempt in data.attempts:
         seconds = (attempt.ended_at - attempt.started_at).total_seconds()
-        is_anew = attempt.pk in restarted_attempt_ids(scene)
+        is_restarted = attempt.pk in restarted_attempt_ids(data)
         text = _("Attempt {}: {} after {}")
-        if is_anew:
-            text = _("Attempt {}, counted from 1 again after a retry: {} after {}")
-        title = format_html(text, attempt.number, outcome_label(attempt).lower(), span(max(seconds, 0)))
+        if is_restarted:
+            text = _("Attempt {}, numbered from 1 again after a manual retry: {} after {}")
+        title = format_html(text, attempt.number, outcome_label(attempt).lower(), format_duration(max(seconds, 0)))
         error = format_html("<code>{}</code> {}", format_name(attempt.error_class), first_line(_error_message(attempt)))
-        detail = format_html(_("{} on {}"), error, worker_link(scene, attempt.worker_id))
-        yield _make_event(scene, attempt.ended_at, "dead", title, detail)
+        detail = format_html(_("{} on {}"), error, worker_link(data, attempt.worker_id))
+        yield _make_event(data, attempt.ended_at, "dead", title, detail)
 
 
 def _error_message(attempt: Attempt) -> str:
-    return str(attempt.told)  # type: ignore[attr-defined]
+    return str(attempt.message_text)  # type: ignore[attr-defined]
 
 
 def outcome_label(attempt: Attempt) -> str:
-    """How a run ended, as text."""
-    known = attempt.ended in Attempt.Ended.values
-    return str(Attempt.Ended(attempt.ended).label) if known else visible(attempt.ended)
+    """Return a label that says how an attempt ended."""
+    is_known = attempt.ended in Attempt.Ended.values
+    return str(Attempt.Ended(attempt.ended).label) if is_known else visible(attempt.ended)
 
 
-def _current_run_events(scene: TaskData) -> Iterator[Event]:
-    """Yield the start of the last run, if it is running or has succeeded. `_attempt_events()` covers failed runs."""
-    task = scene.task
+def _current_run_events(data: TaskData) -> Iterator[Event]:
+    """Yield an event for the start of the current or successful run. `_attempt_events()` covers failed runs."""
+    task = data.task
     if task.state in (State.RUNNING, State.COMPLETED) and task.attempted_at:
         title = format_html(_("Attempt {} started"), task.failures + task.lost + 1)
-        yield _make_event(scene, task.attempted_at, "running", title, worker_link(scene, task.worker_id))
+        yield _make_event(data, task.attempted_at, "running", title, worker_link(data, task.worker_id))
 
 
-def _user_action_events(scene: TaskData) -> Iterator[Event]:
-    """Yield user actions. Some are timed by a web server's clock, so they can be slightly out of order."""
-    for entry in scene.entries or ():
+def _user_action_events(data: TaskData) -> Iterator[Event]:
+    """Yield an event for each user action. Some use the web server's clock, so they may be slightly out of order."""
+    for entry in data.entries or ():
         detail = format_html(_("by {}"), format_name(entry.user.get_username()))
-        yield _make_event(scene, entry.action_time, "person", visible(entry.get_change_message()), detail)
-    if scene.task.cancel_requested_at:
-        yield _make_event(scene, scene.task.cancel_requested_at, "canceled", _("Cancel requested"))
+        yield _make_event(data, entry.action_time, "person", visible(entry.get_change_message()), detail)
+    if data.task.cancel_requested_at:
+        yield _make_event(data, data.task.cancel_requested_at, "canceled", _("Cancel requested"))
 
 
-def _final_events(scene: TaskData) -> Iterator[Event]:
-    task = scene.task
+def _final_events(data: TaskData) -> Iterator[Event]:
+    task = data.task
     if task.finished_at:
-        yield _make_event(scene, task.finished_at, task.state.lower(), State(task.state).label)
-    elif task.state in QUEUED and task.run_at > scene.now:
-        yield _make_event(scene, task.run_at, "next", _("Due"))
+        yield _make_event(data, task.finished_at, task.state.lower(), State(task.state).label)
+    elif task.state in QUEUED and task.run_at > data.now:
+        yield _make_event(data, task.run_at, "next", _("Due"))
     if task.state in QUEUED and task.expires_at and not task.started_at:
-        yield _make_event(scene, task.expires_at, "next", _("Expires"))
+        yield _make_event(data, task.expires_at, "next", _("Expires"))

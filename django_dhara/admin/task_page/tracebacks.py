@@ -26,11 +26,11 @@ MAX_PACKAGES_NAMED = 4
 
 
 class TracebackSection(NamedTuple):
-    """A frame of the project, several frames of libraries, or other lines."""
+    """A section of a traceback: one frame of project code, consecutive library frames, or other lines of text."""
 
     kind: Kind
     text: str
-    #: For folded frames: their number and packages.
+    #: For collapsed library frames: a summary with the number of frames and the names of their packages.
     summary: str = ""
     #: Library frames start expanded if there are no project frames.
     is_open: bool = False
@@ -43,29 +43,32 @@ class _Frame(NamedTuple):
 
 
 def split_traceback(text: str, function: str) -> list[TracebackSection]:
-    """Split a traceback or a stack into pieces.
+    """Split a traceback or stack into sections.
 
     Args:
-        function: the path of the task's function. Its top package belongs to the project, wherever it is installed.
+        function: the dotted path of the task's function. Its top-level package counts as project code, even if it
+            is installed in site-packages.
     """
-    top = function.partition(".")[0]
-    parts = [*_group_adjacent(_parse_frames(visible_lines(text).splitlines(), top))]
-    alone = not any(_is_project_frame(part) for group in parts for part in group)
-    return [_build_section(group, alone=alone) for group in parts]
+    project_package = function.partition(".")[0]
+    parts = [*_group_adjacent(_parse_frames(visible_lines(text).splitlines(), project_package))]
+    no_project_frames = not any(_is_project_frame(part) for group in parts for part in group)
+    return [_build_section(group, no_project_frames=no_project_frames) for group in parts]
 
 
 def error_location(text: str, function: str) -> str:
     """Return where an error was raised: the innermost project frame, or else the innermost frame."""
-    top = function.partition(".")[0]
-    frames = [part for part in _parse_frames(visible_lines(text).splitlines(), top) if isinstance(part, _Frame)]
-    own = [frame for frame in frames if frame.package is None]
+    project_package = function.partition(".")[0]
+    frames = [
+        part for part in _parse_frames(visible_lines(text).splitlines(), project_package) if isinstance(part, _Frame)
+    ]
+    project_frames = [frame for frame in frames if frame.package is None]
     if not frames:
         return ""
-    found = _FRAME.match((own or frames)[-1].lines[0])
-    assert found is not None
-    _, path, line, name = found.groups()
-    short = "/".join(re.split(r"[\\/]", path)[-3:])
-    return f"{short}:{line}, {name}" if name else f"{short}:{line}"
+    match = _FRAME.match((project_frames or frames)[-1].lines[0])
+    assert match is not None
+    _, path, line, name = match.groups()
+    short_path = "/".join(re.split(r"[\\/]", path)[-3:])
+    return f"{short_path}:{line}, {name}" if name else f"{short_path}:{line}"
 
 
 def has_project_frame(text: str) -> bool:
@@ -73,14 +76,14 @@ def has_project_frame(text: str) -> bool:
     return any(_is_project_frame(part) for part in _parse_frames(text.splitlines(), ""))
 
 
-def _parse_frames(lines: list[str], top: str) -> Iterator[_Frame | str]:
+def _parse_frames(lines: list[str], project_package: str) -> Iterator[_Frame | str]:
     """Group the lines of each frame into a `_Frame`, and yield all other lines as strings."""
     frame, indent = None, 0
     for line in lines:
-        if found := _FRAME.match(line):
+        if match := _FRAME.match(line):
             if frame:
                 yield frame
-            frame, indent = _Frame([line], _library_package(found[2], top)), len(found[1])
+            frame, indent = _Frame([line], _library_package(match[2], project_package)), len(match[1])
         elif frame and line.startswith(" " * (indent + 1)):
             frame.lines.append(line)
         else:
@@ -92,11 +95,11 @@ def _parse_frames(lines: list[str], top: str) -> Iterator[_Frame | str]:
         yield frame
 
 
-def _library_package(path: str, top: str) -> str | None:
+def _library_package(path: str, project_package: str) -> str | None:
     for pattern in _LIBRARY_PATHS:
-        if found := pattern.search(path):
-            package = found[1].removesuffix(".py")
-            return None if package == top else package
+        if match := pattern.search(path):
+            package = match[1].removesuffix(".py")
+            return None if package == project_package else package
     return None
 
 
@@ -111,7 +114,7 @@ def _section_kind(part: _Frame | str) -> Kind:
 
 
 def _group_adjacent(parts: Iterator[_Frame | str]) -> Iterator[list[_Frame | str]]:
-    """Join adjacent parts of the same kind, except frames of the project."""
+    """Group adjacent parts of the same kind. Each frame of project code gets a group of its own."""
     group: list[_Frame | str] = []
     for part in parts:
         if group and (_section_kind(part) != _section_kind(group[0]) or _is_project_frame(part)):
@@ -122,12 +125,14 @@ def _group_adjacent(parts: Iterator[_Frame | str]) -> Iterator[list[_Frame | str
         yield group
 
 
-def _build_section(group: list[_Frame | str], *, alone: bool) -> TracebackSection:
+def _build_section(group: list[_Frame | str], *, no_project_frames: bool) -> TracebackSection:
     kind = _section_kind(group[0])
     text = "\n".join("\n".join(part.lines) if isinstance(part, _Frame) else part for part in group)
     if kind != "foreign":
         return TracebackSection(kind, text)
     packages = list(dict.fromkeys(part.package for part in group if isinstance(part, _Frame) and part.package))
-    named = ", ".join(packages[:MAX_PACKAGES_NAMED]) + (" …" if len(packages) > MAX_PACKAGES_NAMED else "")
+    package_names = ", ".join(packages[:MAX_PACKAGES_NAMED]) + (" …" if len(packages) > MAX_PACKAGES_NAMED else "")
     summary = ngettext("%(count)s frame in %(packages)s", "%(count)s frames in %(packages)s", len(group))
-    return TracebackSection(kind, text, summary % {"count": len(group), "packages": named}, is_open=alone)
+    return TracebackSection(
+        kind, text, summary % {"count": len(group), "packages": package_names}, is_open=no_project_frames
+    )

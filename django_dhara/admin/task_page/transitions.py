@@ -1,4 +1,4 @@
-"""The possible next states of a task, from the transitions in `states.py`."""
+"""Lists the possible next states of a task, based on the transitions (`ARROWS`) in `states.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_dhara.states import ARROWS, QUEUED, Arrow, State
 _FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
 _STOPS, _LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
 
-#: The cause of each transition.
+#: A description of what causes each transition, keyed by the transition's name and target state.
 CAUSES = {
     ("claim", State.RUNNING): _("a worker claims it"),
     ("cancel", State.CANCELED): _("someone cancels it"),
@@ -38,55 +38,60 @@ CAUSES = {
     ("rescue", State.CANCELED): _LOST,
     ("revive", State.PENDING): _("someone retries it"),
     ("expire", State.CANCELED): _("it expires before it starts"),
-    ("hold", State.HELD): _("its function is paused, or gets a limit"),
+    ("hold", State.HELD): _("its function is paused, or a limit is added to it"),
     ("take", State.RUNNING): _("its limits allow it to start, and a worker claims it"),
     ("release", State.PENDING): _("it no longer has to wait for other tasks"),
     ("release", State.CANCELED): _("the outcome it is waiting for can no longer happen"),
     ("call off", State.CANCELED): _("the function raises Cancel"),
 }
-# A task with limits goes to HELD instead of PENDING, for the same causes.
+# A task with limits becomes HELD instead of PENDING, so those transitions reuse the descriptions for PENDING.
 CAUSES |= {
     (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in CAUSES
 }
 _UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
-#: Verbs that lead to DEAD if no attempt is left.
+#: The transitions that make a task DEAD if it has no attempts left.
 _ATTEMPT_USING_VERBS = ("fail", "time out", "rescue")
 
 
 def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
-    """The possible next states as labels, each with its causes."""
-    found: dict[State, list[Any]] = {}
-    for arrow in ARROWS:
-        if arrow.source == task.state and _matches_wait_conditions(arrow, task) and _is_possible(arrow, task):
-            found.setdefault(arrow.target, []).append(CAUSES[arrow.verb, arrow.target])
+    """Return a badge for each possible next state of a task, with the causes that would lead to that state."""
+    causes_by_state: dict[State, list[Any]] = {}
+    for transition in ARROWS:
+        if (
+            transition.source == task.state
+            and _matches_wait_conditions(transition, task)
+            and _is_possible(transition, task)
+        ):
+            causes_by_state.setdefault(transition.target, []).append(CAUSES[transition.verb, transition.target])
     if task.state == State.RUNNING and not task.cancel_requested_at:
-        found[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, CAUSES["call off", State.CANCELED]]
-    return [(state_badge(state), reasons) for state, reasons in found.items()]
+        causes_by_state[State.CANCELED] = [_UNLESS_IT_SUCCEEDS, CAUSES["call off", State.CANCELED]]
+    return [(state_badge(state), reasons) for state, reasons in causes_by_state.items()]
 
 
-def _matches_wait_conditions(arrow: Arrow, task: Any) -> bool:
+def _matches_wait_conditions(transition: Arrow, task: Any) -> bool:
     """Whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
-    match arrow.verb:
+    # `task.line` is set only for tasks that are subject to a limit or pause.
+    match transition.verb:
         case "expire":
             return bool(task.expires_at and not task.started_at)
         case "release":
-            return bool(task.awaits) and (arrow.target == State.CANCELED or task.line is None)
+            return bool(task.awaits) and (transition.target == State.CANCELED or task.line is None)
         case "take":
             return task.line is not None
         case "hold":
             return True
-    waits_as = State.PENDING if task.line is None and not task.awaits else State.HELD
-    return arrow.target not in QUEUED or arrow.target == waits_as
+    waiting_state = State.PENDING if task.line is None and not task.awaits else State.HELD
+    return transition.target not in QUEUED or transition.target == waiting_state
 
 
-def _is_possible(arrow: Arrow, task: Any) -> bool:
-    """Is a transition possible for this row? After a cancel request, a run can only succeed or be canceled."""
-    if arrow.source != State.RUNNING or arrow.target == State.COMPLETED:
+def _is_possible(transition: Arrow, task: Any) -> bool:
+    """Return whether a transition is possible. After a cancel request, a task can only succeed or be canceled."""
+    if transition.source != State.RUNNING or transition.target == State.COMPLETED:
         return True
     if task.cancel_requested_at:
-        return arrow.target == State.CANCELED
-    if arrow.verb == "rescue" and task.max_attempts > 1:
-        return arrow.target != State.CANCELED  # a setting of the workers limits the number of lost runs
-    if arrow.verb in _ATTEMPT_USING_VERBS:
-        return arrow.target in ((State.DEAD,) if task.failures + 1 >= task.max_attempts else QUEUED)
-    return arrow.target != State.CANCELED
+        return transition.target == State.CANCELED
+    if transition.verb == "rescue" and task.max_attempts > 1:
+        return transition.target != State.CANCELED  # a worker setting, not `max_attempts`, limits lost runs
+    if transition.verb in _ATTEMPT_USING_VERBS:
+        return transition.target in ((State.DEAD,) if task.failures + 1 >= task.max_attempts else QUEUED)
+    return transition.target != State.CANCELED

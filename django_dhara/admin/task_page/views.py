@@ -18,7 +18,7 @@ from django_dhara.admin.text import missing_task_message
 from django_dhara.models import Task
 from django_dhara.states import State
 
-#: The query parameter for the command whose answer the page shows.
+#: The name of the query parameter that holds the id of the stack request to show.
 STACK = "stack"
 
 
@@ -32,22 +32,22 @@ class TaskPageAdmin(ReadOnlyAdmin):
             ("stack/", self.stack_view, "stack"),
             ("stack/<int:command>/", self.answer_view, "answer"),
         ]
-        ours = [
+        urls = [
             path(f"<uuid:task_id>/{route}", self.admin_site.admin_view(view), name=f"dhara_task_{name}")
             for route, view, name in views
         ]
-        return [*ours, *super().get_urls()]
+        return [*urls, *super().get_urls()]
 
     def may_see_stacks(self, request: HttpRequest) -> bool:
-        own = request.user.has_perm("dhara.view_stacks")
-        return own and self.has_view_permission(request)
+        has_permission = request.user.has_perm("dhara.view_stacks")
+        return has_permission and self.has_view_permission(request)
 
     def live_context(self, request: HttpRequest, task: Any) -> dict[str, Any]:
-        """The context for the part of the page that changes, and for the stack."""
-        asked = request.GET.get(STACK, "")
+        """Return the context for the sections that refresh automatically: the status and the stack."""
+        command_id = request.GET.get(STACK, "")
         stack = None
-        if asked.isdecimal() and len(asked) < 19 and self.may_see_stacks(request):
-            stack = live.get_stack(task.database, task.pk, int(asked), task.function)
+        if command_id.isdecimal() and len(command_id) < 19 and self.may_see_stacks(request):
+            stack = live.get_stack(task.database, task.pk, int(command_id), task.function)
         return {
             "is_running": task.state == State.RUNNING,
             "may_see_stacks": self.may_see_stacks(request),
@@ -58,7 +58,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         }
 
     def document_view(self, request: HttpRequest, task_id: UUID, document: str) -> HttpResponse:
-        """A whole JSON column as a file."""
+        """Serve the full value of a JSON column as a file download."""
         task = self._get_viewable_task(request, task_id)
         if document not in task_data.DOCUMENTS:
             raise Http404
@@ -72,36 +72,36 @@ class TaskPageAdmin(ReadOnlyAdmin):
         return response
 
     def live_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """The part of the page that changes while the task is running."""
+        """Render only the status section of a task's page. The page polls this view until the task has finished."""
         task = self._get_viewable_task(request, task_id)
         row = task_data.first_task(live.with_progress(Task.objects.using(task.database).filter(pk=task.pk)))
         if row is None:
             raise Http404
         row.database = task.database
-        seen = task_data.load_refresh_data(task.database, row, self.admin_site.name)
-        context = {**fields.status_context(seen), **self.live_context(request, row)}
+        data = task_data.load_refresh_data(task.database, row, self.admin_site.name)
+        context = {**fields.status_context(data), **self.live_context(request, row)}
         return self._render_fragment(request, "live", row, context)
 
     def stack_view(self, request: HttpRequest, task_id: UUID) -> HttpResponse:
-        """Ask the worker of a running task for its stack. The page then shows the answer."""
+        """Request the stack of a running task from its worker, and redirect to the page that shows the response."""
         if request.method != "POST":
-            return self.not_pressed(request, self.page_of(task_id))
+            return self.handle_non_post(request, self.object_url(task_id))
         if not self.may_see_stacks(request):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
         if task is None:
-            return self.gone(request, missing_task_message(task_id))
+            return self.redirect_with_warning(request, missing_task_message(task_id))
         command = live.request_stack(task.database, task)
-        address = self.page_of(task.pk)
+        url = self.object_url(task.pk)
         if command is None:
             self.message_user(request, _("The task is no longer running."))
-            return HttpResponseRedirect(address)
+            return HttpResponseRedirect(url)
         user: Any = request.user
         LogEntry.objects.log_actions(user.pk, [task], CHANGE, "Asked for its stack.")
-        return HttpResponseRedirect(f"{address}?{STACK}={command}#dhara-stack")
+        return HttpResponseRedirect(f"{url}?{STACK}={command}#dhara-stack")
 
     def answer_view(self, request: HttpRequest, task_id: UUID, command: int) -> HttpResponse:
-        """Show the worker's answer, or say that it has not answered yet."""
+        """Render the stack that the worker sent, or a notice that it has not responded yet."""
         if not self.may_see_stacks(request):
             raise PermissionDenied
         task = self._get_viewable_task(request, task_id)
@@ -111,7 +111,7 @@ class TaskPageAdmin(ReadOnlyAdmin):
         return self._render_fragment(request, "stack", task, {"stack": stack, "stack_seconds": live.STACK_SECONDS})
 
     def _get_viewable_task(self, request: HttpRequest, task_id: UUID) -> Any:
-        """The task. Raises 403 if the user may not view it."""
+        """Return the task. Raise `PermissionDenied` if the user may not view it, or `Http404` if it does not exist."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         task = self.get_object(request, str(task_id))
