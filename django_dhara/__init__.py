@@ -48,9 +48,9 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-#: Where the public names come from. They are imported when first used: the pytest plugin lives in this package, and
-#: every run of pytest where it is installed would otherwise import Django.
-_HOME = {
+#: The module of each public name. The names are imported on first use. Otherwise every pytest run would import Django,
+#: because pytest loads this package for its plugin.
+_MODULES = {
     **dict.fromkeys(("Cancel", "Discard", "Retry", "Snooze"), "errors"),
     **dict.fromkeys(("Flow", "batch", "chain"), "flows"),
     **dict.fromkeys(("Limit", "Rate"), "limits"),
@@ -69,7 +69,7 @@ _moved.install()
 def __getattr__(name: str) -> Any:
     if name in _moved.MOVED or name in _moved.REPLACED:
         return import_module(f"{__name__}.{name}")
-    if name not in _HOME:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(import_module(f"{__name__}.{_HOME[name]}"), name)
+    value = globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
     return value

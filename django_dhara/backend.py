@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from django_dhara.results import TaskResult
 
 
-#: Size of the cache of valid tasks in `validate_task`.
+#: How many successful validations `validate_task()` remembers.
 VALIDATION_CACHE_SIZE = 10_000
 
 
@@ -120,7 +120,7 @@ class QueueBackend(BaseTaskBackend):
                 "use one of these, add this one, or set it to [] to allow any name."
             )
 
-    def enqueue(  # type: ignore[override]  # in the stubs a result is generic
+    def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
         """Enqueue one call; see `enqueue_many()`."""
@@ -163,7 +163,7 @@ class QueueBackend(BaseTaskBackend):
         raise NotImplementedError
 
     def watch(self, task: str, seconds: float) -> Any:
-        """An object whose `wait()` and `await_()` return when the task has ended; see `TaskResult.wait`."""
+        """Return an object whose `wait()` and `await_()` return when the task has ended; see `TaskResult.wait`."""
         raise NotImplementedError
 
     async def aget_result(self, result_id: str) -> TaskResult:
@@ -172,9 +172,9 @@ class QueueBackend(BaseTaskBackend):
 
 
 class DharaBackend(QueueBackend):
-    """`{"BACKEND": "django_dhara.backend.DharaBackend", "QUEUES": [], "OPTIONS": {...}}`; see `conf.Options`."""
+    """The backend that stores tasks in PostgreSQL. `conf.Options` lists the keys of its OPTIONS."""
 
-    def enqueue(  # type: ignore[override]  # in the stubs a result is generic
+    def enqueue(  # type: ignore[override]  # django-stubs declares a generic result
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> TaskResult:
         """Enqueue one call. In a subclass every call goes through `enqueue_many()`, so overriding that is enough."""

@@ -14,10 +14,10 @@ DharaError
 ├── NotCommitted                       a wait for a task inside the transaction that has enqueued it
 ├── WaitTimeout (TimeoutError)         a task has not ended within the timeout of `wait()`
 ├── TaskFailed                         the task of a `wait()` is DEAD or CANCELED
-├── Cancel                             raise it in a task: nothing to do, the task and those after it are CANCELED
-├── Discard                            raise it in a task: no retry, the task is DEAD
-├── Retry                              raise it in a task: a failure that chooses the delay of the retry
-├── Snooze                             raise it in a task: run again later, without using an attempt
+├── Cancel                             raise it in a task to cancel it, and the tasks that depend on it
+├── Discard                            raise it in a task to make it DEAD without a retry
+├── Retry                              raise it in a task to retry after a given delay
+├── Snooze                             raise it in a task to run again later, without using an attempt
 ├── SoftTimeout                        raised in a function that has exceeded its `soft_timeout`
 └── Recorded                           in the history, for runs that did not return or raise
     ├── WorkerLost                     the worker died or lost its lease
@@ -92,9 +92,9 @@ class IdempotencyConflict(DharaError, ValueError):
 
     Args:
         message: names the key and the task or the call that has it.
-        task_id: the task that has the key; None if another call of the same bulk has it.
+        task_id: the task that has the key; None if another call in the same bulk enqueue has it.
         function, key: the function's path and the key.
-        position: the position in the bulk of the call that has the key; None if a task has it.
+        position: the index of that other call; None if an existing task has the key.
     """
 
     def __init__(
@@ -136,8 +136,8 @@ class TaskFailed(DharaError):
 
 
 class Cancel(DharaError):
-    """Raise it in a task that has nothing to do. The task is CANCELED with the message as its reason, and so are those
-    that wait for its success. It is not a failure."""
+    """Raise it in a task that has nothing to do. The task is CANCELED with the message as its reason, and so are the
+    tasks that depend on its success. This does not count as a failure."""
 
 
 class Discard(DharaError):
@@ -146,8 +146,8 @@ class Discard(DharaError):
 
 class _Later(DharaError):
     def __init__(self, delay: float | timedelta = 0, message: str = "") -> None:
-        given: object = delay  # may also be a string, such as the value of a Retry-After header
-        self.delay = float(given) if isinstance(given, str | bytes) else to_seconds(given)
+        value: object = delay  # may also be a string, such as the value of a Retry-After header
+        self.delay = float(value) if isinstance(value, str | bytes) else to_seconds(value)
         if not 0 <= self.delay < float("inf"):
             raise ValueError(f"{type(self).__name__} needs a delay of zero or more seconds, not {delay!r}")
         super().__init__(message or f"again in {self.delay:g} s")

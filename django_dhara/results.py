@@ -1,4 +1,4 @@
-"""`TaskResult`: a task as its callers see it, built from its row."""
+"""`TaskResult`, which `enqueue()` and `get_result()` return, and the functions that build it from a row."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ STATUS = {
     State.CANCELED: TaskResultStatus.FAILED,
 }
 
-#: What `TaskResult.refresh()` updates.
+#: The fields that `TaskResult.refresh()` updates.
 _REFRESHED_FIELDS = (
     "errors",
     "_return_value",
@@ -73,7 +73,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
     committed: bool = field(default=True, compare=False)
     #: The last value that the function passed to `context.progress()`.
     progress: Any = field(default=None, compare=False)
-    #: The number of attempts: failed and lost runs, and the current or successful one.
+    #: The value of `attempts`. It counts failed and lost runs, plus the current or successful run.
     counted: int = field(default=0, compare=False)
     #: Why the task is CANCELED: it expired, raised `Cancel`, or its `when` cannot be met. None if canceled on request.
     #: A COMPLETED task has a reason if its result could not be stored, and a DEAD task if it was discarded.
@@ -143,7 +143,7 @@ class TaskResult(DjangoTaskResult):  # type: ignore[misc]  # Django's class is f
         return await sync_to_async(self._return_or_raise)(watch)
 
     def _start_watch(self, timeout: object) -> tuple[Any, bool]:
-        """The backend's watch, and whether the task is known to have ended already."""
+        """Return an object that waits for the task, and whether the task is already known to have ended."""
         watch = backend_of(self.task).watch(self.id, _timeout_to_seconds(timeout))
         if not watch.is_in_transaction:
             return watch, False
@@ -198,12 +198,12 @@ def _describe_failure(result: TaskResult) -> str:
     """Describe a DEAD or CANCELED task: its id, its function, and the cause."""
     last = result.errors[-1] if result.errors else None
     error = last and (last.traceback.strip().rpartition("\n")[2] or last.exception_class_path)
-    why = (result.is_canceled and result.reason) or error
-    return f"{result.id} of {result.task.module_path} is {result.state}: {why}"
+    cause = (result.is_canceled and result.reason) or error
+    return f"{result.id} of {result.task.module_path} is {result.state}: {cause}"
 
 
 def _timeout_to_seconds(timeout: object) -> float:
-    """A timeout in seconds; infinite for None.
+    """Convert a timeout to seconds. None becomes infinity.
 
     Raises:
         ValueError: the value is negative or is not a duration.

@@ -14,7 +14,7 @@ later:
 - jsonb cannot store NUL characters, lone surrogates, NaN and infinities. It can store integers of more than
   `MAX_DIGITS` digits, but Python does not read them back.
 
-A comparison with PostgreSQL 15 and 18 on 300,000 random floats found no difference.
+These rules for floats match PostgreSQL 15 and 18 on 300,000 random values.
 """
 
 import re
@@ -91,8 +91,8 @@ def normalised(value: object, root: str, walk: "Walk") -> Any:
         return _any(value, walk, 1)
     except _Refused as refused:
         raise refused.under(root) from refused.__cause__
-    except Exception as problem:  # for example a list that another thread changes, or a stack that is nearly full
-        raise PayloadError(f"{root}: could not be read: {type(problem).__name__}") from problem
+    except Exception as error:  # for example a list that another thread changes, or a stack that is nearly full
+        raise PayloadError(f"{root}: could not be read: {type(error).__name__}") from error
 
 
 def fitting(text: str, root: str, max_bytes: int) -> str:
@@ -209,22 +209,22 @@ def _collision(value: Mapping[Any, Any], walk: Walk, depth: int) -> str:
         if name in first:
             return f"the keys {_show(first[name])} and {_show(key)} both become {_show(name)}; rename one of them"
         first[name] = key
-    return "its keys changed while they were read"  # pragma: no cover - needs another thread
+    return "its keys changed while they were read"  # pragma: no cover - only if another thread changes the dict
 
 
 def _str(value: str, walk: Walk, depth: int) -> str:
     walk.left -= len(value)
     if walk.left < 0:
         walk.charge(0)
-    return value if value.isascii() and "\0" not in value else _odd_str(value, walk)
+    return value if value.isascii() and "\0" not in value else _non_ascii_str(value, walk)
 
 
-def _odd_str(value: str, walk: Walk) -> Any:
-    unfit = UNSTORABLE_CHARACTERS.search(value)
-    if unfit is None:
+def _non_ascii_str(value: str, walk: Walk) -> Any:
+    match = UNSTORABLE_CHARACTERS.search(value)
+    if match is None:
         return value
-    what = "a NUL character" if unfit[0] == "\0" else f"a lone surrogate ({unfit[0]!a})"
-    reason = f"a str with {what} at index {unfit.start()}; PostgreSQL cannot store it, remove it or send base64"
+    what = "a NUL character" if match[0] == "\0" else f"a lone surrogate ({match[0]!a})"
+    reason = f"a str with {what} at index {match.start()}; PostgreSQL cannot store it, remove it or send base64"
     return walk.mended(storable(value), reason)
 
 
@@ -243,20 +243,20 @@ def _big_int(value: int, walk: Walk) -> int:
 
 
 def _float(value: float, walk: Walk, depth: int) -> Any:
-    return value if 0.0 < value < 1e16 or -1e16 < value < 0.0 else _odd_float(value, walk)
+    return value if 0.0 < value < 1e16 or -1e16 < value < 0.0 else _special_float(value, walk)
 
 
-def _odd_float(value: float, walk: Walk) -> Any:
+def _special_float(value: float, walk: Walk) -> Any:
     if not isfinite(value):
         return walk.mended(None, f"{value} (float), which JSON does not have; send None or a str")
     if value:
-        return _pointless_float(value, walk)
+        return _large_float(value, walk)
     if copysign(1.0, value) < 0:
         walk.converts("-0.0 comes back as 0.0")
     return 0.0
 
 
-def _pointless_float(value: float, walk: Walk) -> int:
+def _large_float(value: float, walk: Walk) -> int:
     plain = int(Decimal(repr(value)))
     walk.converts(f"{value} (float) comes back as int")
     walk.charge(len(str(abs(plain))) - 1)
@@ -278,7 +278,7 @@ def _tuple(value: tuple[Any, ...], walk: Walk, depth: int) -> list[Any]:
     return _list(value, walk, depth)
 
 
-def _same(value: Any, walk: Walk, depth: int) -> Any:
+def _unchanged(value: Any, walk: Walk, depth: int) -> Any:
     return value
 
 
@@ -296,8 +296,8 @@ def _other(value: Any, walk: Walk, depth: int) -> Any:
 def _read(plain: Callable[[Any, int], Any], value: Any, walk: Walk) -> Any:
     try:
         return plain(value, max(walk.left, 0) + 1)
-    except Exception as problem:
-        raise _Refused(f"{_name(type(value))} could not be read: {type(problem).__name__}") from problem
+    except Exception as error:
+        raise _Refused(f"{_name(type(value))} could not be read: {type(error).__name__}") from error
 
 
 _Rule = Callable[[Any, Walk, int], Any]
@@ -305,8 +305,8 @@ _Rule = Callable[[Any, Walk, int], Any]
 _RULES: dict[type, _Rule] = {
     str: _str,
     int: _int,
-    bool: _same,
-    type(None): _same,
+    bool: _unchanged,
+    type(None): _unchanged,
     float: _float,
     list: _list,
     dict: _dict,
@@ -316,12 +316,12 @@ _RULES: dict[type, _Rule] = {
 
 #: For subclasses, in Django's order: how to get the plain value without calling methods that the subclass may override.
 _BY_BASE: tuple[tuple[type, Callable[[Any, int], Any], _Rule], ...] = (
-    (Mapping, lambda value, most: dict(islice(value.items(), most)), _dict),
-    (bytes, lambda value, most: value, _bytes),
-    (str, lambda value, most: str.__str__(value), _str),
-    (int, lambda value, most: int.__index__(value), _int),
-    (float, lambda value, most: float.__float__(value), _float),
-    (Sequence, lambda value, most: list(islice(value, most)), _list),
+    (Mapping, lambda value, limit: dict(islice(value.items(), limit)), _dict),
+    (bytes, lambda value, limit: value, _bytes),
+    (str, lambda value, limit: str.__str__(value), _str),
+    (int, lambda value, limit: int.__index__(value), _int),
+    (float, lambda value, limit: float.__float__(value), _float),
+    (Sequence, lambda value, limit: list(islice(value, limit)), _list),
 )
 
 #: Advice on what to pass instead, keyed by the name of a class or base class. Using names avoids importing the classes.
@@ -360,7 +360,7 @@ def _name(kind: type) -> str:
 def _show(key: object) -> str:
     try:
         return repr(key[:40] if type(key) is str else key)[:60]
-    except Exception:  # noqa: BLE001 - a user's __repr__
+    except Exception:  # noqa: BLE001 - the key's own __repr__ may raise anything
         return f"<{_name(type(key))}>"
 
 

@@ -44,10 +44,10 @@ EXCEPTIONS_SHOWN = 20
 NOTES_SHOWN = 10
 OUTER_FRAMES_SHOWN = 15
 INNER_FRAMES_SHOWN = 35
-#: The line before the frames.
+#: The first line of a traceback.
 TRACEBACK = "Traceback (most recent call last):\n"
 
-#: The longest class path, in characters. Only generated classes have longer ones.
+#: The dotted path of an exception class is truncated to this many characters.
 MAX_CLASS_PATH = 255
 
 _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode
@@ -55,7 +55,7 @@ _canonical = JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", "
 #: Path prefixes of code that does not belong to the project: the standard library, frozen modules, and this package.
 _LIBRARIES = (os.path.dirname(os.__file__) + os.sep, "<frozen ", os.path.dirname(django_dhara.__file__) + os.sep)
 
-# This descriptor ignores a `__name__` that a metaclass defines, which may raise.
+# Reads the name of a class without going through its metaclass, whose own `__name__` could raise an exception.
 _class_name = type.__dict__["__name__"].__get__
 
 
@@ -83,7 +83,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
         PayloadError: a value cannot be stored or read back (see `jsonb`), two keys have the same text, or the nesting
             exceeds `MAX_DEPTH`. Each message begins with the path of the value, such as `kwargs.order.lines[2]`.
     """
-    if (text := _of_scalars(args, kwargs)) and len(text) <= max_bytes:
+    if (text := _encode_scalars(args, kwargs)) and len(text) <= max_bytes:
         return Encoded(list(args), dict(kwargs), text)
     walk = Walk(max_bytes, strict=strict)
     plain_args = normalised(list(args), "args", walk)
@@ -92,7 +92,7 @@ def encode(args: Sequence[Any], kwargs: Mapping[str, Any], *, max_bytes: int, st
     return Encoded(plain_args, plain_kwargs, fitting(text, "the arguments", max_bytes))
 
 
-def _of_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def _encode_scalars(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """Encode a call whose arguments are all small scalars, as most are. Returns None for any other call."""
     texts: list[Any] = [*map(scalar, args)]
     named = [(type(name) is str and scalar(name), scalar(value)) for name, value in kwargs.items()] if kwargs else ()
@@ -116,8 +116,8 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
         row = _loaded(text)
     except RecursionError:
         raise PayloadError(f"the arguments are nested more than {MAX_DEPTH} levels deep") from None
-    except (TypeError, ValueError) as problem:
-        raise PayloadError(f"the arguments cannot be read: {problem}") from problem
+    except (TypeError, ValueError) as error:
+        raise PayloadError(f"the arguments cannot be read: {error}") from error
     args, kwargs = _parts(row)
     # Counting brackets is much faster than measuring the depth, and almost every text has fewer than the limit.
     if len(text) > MAX_DEPTH and text.count("[") + text.count("{") > MAX_DEPTH and _depth(args, kwargs) > MAX_DEPTH:
@@ -126,8 +126,7 @@ def decode(text: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def followed(text: str) -> str | None:
-    """For `@on(task)`: the id of the triggering task, as stored in this payload, or None; see
-    `lifecycle/followers.py`."""
+    """Return the id of the task whose end triggered this one through `@on(task)`, or None for any other task."""
     return _DECODER.decode(text).get("ended") if '"ended"' in text else None
 
 
@@ -195,13 +194,13 @@ def storable_result(value: object, *, max_bytes: int) -> tuple[str, str | None]:
         return "null", None
     try:
         return encode_result(value, max_bytes=max_bytes), None
-    except BaseException as problem:  # noqa: BLE001 - it may run user code; see the docstring
-        first = _message(problem)
+    except BaseException as error:  # noqa: BLE001 - it may run user code; see the docstring
+        first = _message(error)
     try:
         plain = normalised(value, "result", Walk(max_bytes, mend=True))
         return fitting(compact(plain), "result", max_bytes), _one_line(f"changed to be storable: {first}")
-    except BaseException as problem:  # noqa: BLE001 - see above
-        return "null", _one_line(STORED_AS_NULL + _message(problem))
+    except BaseException as error:  # noqa: BLE001 - this may also run user code
+        return "null", _one_line(STORED_AS_NULL + _message(error))
 
 
 def clean_text(text: str, *, max_bytes: int) -> str:
@@ -220,7 +219,7 @@ def clean_text(text: str, *, max_bytes: int) -> str:
     if len(text) * 4 <= max_bytes:
         return text
     data = text.encode()
-    return text if len(data) <= max_bytes else _both_ends(data, max_bytes)
+    return text if len(data) <= max_bytes else _truncate_middle(data, max_bytes)
 
 
 def describe_exception(exc: BaseException, *, max_bytes: int) -> Error:
@@ -327,24 +326,24 @@ def _one_line(text: str) -> str:
     return plain(" ".join(clean_text(text, max_bytes=1000).split()))
 
 
-def _both_ends(data: bytes, max_bytes: int) -> str:
-    room = max_bytes - len(_left_out(len(data)))
-    if room <= 0:
+def _truncate_middle(data: bytes, max_bytes: int) -> str:
+    available = max_bytes - len(_omission_notice(len(data)))
+    if available <= 0:
         return data[:max_bytes].decode("utf-8", "ignore")
-    head = data[: room // 2].decode("utf-8", "ignore")
-    tail = data[len(data) - (room - room // 2) :].decode("utf-8", "ignore")
-    return head + _left_out(len(data) - len(head.encode()) - len(tail.encode())) + tail
+    head = data[: available // 2].decode("utf-8", "ignore")
+    tail = data[len(data) - (available - available // 2) :].decode("utf-8", "ignore")
+    return head + _omission_notice(len(data) - len(head.encode()) - len(tail.encode())) + tail
 
 
-def _left_out(size: int) -> str:
+def _omission_notice(size: int) -> str:
     return f"\n[... {size} bytes left out ...]\n"
 
 
 def _attempt(call: Callable[[], str], what: str) -> str:
     try:
         return str.__str__(call())
-    except BaseException as problem:  # noqa: BLE001 - the failure must be recorded whatever the user's class does
-        return f"<{what} could not be read: {_class_name(type(problem))}>"
+    except BaseException as error:  # noqa: BLE001 - the failure must be recorded whatever the user's class does
+        return f"<{what} could not be read: {_class_name(type(error))}>"
 
 
 def _class_path(exc: BaseException) -> str:
@@ -379,11 +378,11 @@ def _report(exc: BaseException, budget: _Budget) -> str:
     # expand to 15 ** 10 entries.
     if not budget.spend(exc):
         return "[exception omitted: shown elsewhere, or too many]\n"
-    parts = (_before, _stack, _last_lines, _members)
+    parts = (_format_cause, _stack, _last_lines, _members)
     return "".join(_attempt(partial(part, exc, budget), "this part of the traceback") for part in parts)
 
 
-def _before(exc: BaseException, budget: _Budget) -> str:
+def _format_cause(exc: BaseException, budget: _Budget) -> str:
     if exc.__cause__ is not None:
         return _report(exc.__cause__, budget) + "\nThe exception above is the direct cause of the one below:\n\n"
     if exc.__context__ is not None and not exc.__suppress_context__:
@@ -438,8 +437,8 @@ def _fingerprint(exc: BaseException, class_path: str) -> str:
 
 def _place(stack: TracebackType | None) -> str:
     frames = [frame for frame, _ in walk_tb(stack)]
-    ours = [frame for frame in frames if not _is_library(frame.f_code.co_filename)]
-    innermost = (ours or frames)[-1]
+    in_project = [frame for frame in frames if not _is_library(frame.f_code.co_filename)]
+    innermost = (in_project or frames)[-1]
     function = innermost.f_code.co_qualname
     return f"{released_name(str(innermost.f_globals.get('__name__')), function)}:{function}"
 

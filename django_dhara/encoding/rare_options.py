@@ -22,13 +22,13 @@ def added(metadata: str | None, task: object) -> str | None:
 
 
 def with_options(metadata: str | None, options: Mapping[str, Any]) -> str:
-    """The JSON text of a task's metadata, with further options."""
-    known = json.loads(metadata).get(OPTIONS_KEY, {}) if metadata else {}
-    return merged(metadata, {OPTIONS_KEY: {**known, **options}})
+    """Add options to a task's metadata (JSON text), and return the new text."""
+    existing = json.loads(metadata).get(OPTIONS_KEY, {}) if metadata else {}
+    return merged(metadata, {OPTIONS_KEY: {**existing, **options}})
 
 
 def merged(metadata: str | None, entries: Mapping[str, Any]) -> str:
-    """The JSON text of a task's metadata, with further entries."""
+    """Add entries to a task's metadata (JSON text), and return the new text."""
     return json.dumps({**json.loads(metadata or "{}"), **entries}, ensure_ascii=False)
 
 
@@ -39,7 +39,13 @@ def read(metadata: str | None, name: str) -> float | None:
     try:
         value: Any = json.loads(metadata)[OPTIONS_KEY][name]
         return float(value) if value > 0 else None
-    except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError):  # any program may write rows
+    except (
+        ArithmeticError,
+        LookupError,
+        RecursionError,
+        TypeError,
+        ValueError,
+    ):  # another program may have written the row
         return None
 
 

@@ -272,14 +272,14 @@ def _insert_fresh(
 ) -> None:
     """Insert the rows whose keys are not taken. Sets `enqueued_at` on those rows, and resets it to None on the rest."""
     execute = partial(sql.run, connection, prepare=backend.settings.prepared_enqueues and len(rows) == 1)
-    place = execute, backend.alias, current_task.get()
+    target = execute, backend.alias, current_task.get()
     times: Mapping[str, datetime]
     try:
         if len(rows) > 1 and now is None and _differ_only_in_payload(rows):
             payloads = {row.id: row.encoded.text for row in rows}
-            times = dict.fromkeys(payloads, insert_similar(*place, new_task(rows[0]), payloads))
+            times = dict.fromkeys(payloads, insert_similar(*target, new_task(rows[0]), payloads))
         else:
-            times = insert(*place, [new_task(row) for row in rows], now=now)
+            times = insert(*target, [new_task(row) for row in rows], now=now)
     except OperationalError:
         with explain_isolation_errors():
             raise
@@ -299,9 +299,9 @@ def _read_taken(connection: BaseDatabaseWrapper, rows: list[Row]) -> None:
         keys[row.function].append(row.key)
     if not keys:
         return
-    wanted = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
+    condition = reduce(or_, (Q(function=path, idempotency_key__in=taken) for path, taken in keys.items()))
     with explain_isolation_errors():
-        found = list(read_results(TaskRow.objects.using(connection.alias).filter(wanted)))
+        found = list(read_results(TaskRow.objects.using(connection.alias).filter(condition)))
     existing = {(row.function, row.idempotency_key): (row, result) for row, result in found}
     for row in rows:
         if (row.function, row.key) in existing:
@@ -347,7 +347,7 @@ def _announce_enqueued(connection: BaseDatabaseWrapper, backend: DharaBackend, r
     on_commit(connection, len(rows), partial(_after_commit, backend, rows))
 
 
-#: An attribute on Django's connection: the number of tasks enqueued since its last commit, including rolled-back ones.
+#: The name of an attribute that we set on Django's connection. It counts the tasks enqueued since the last commit.
 _COUNT = "dhara_enqueued"
 
 
@@ -360,9 +360,9 @@ def on_commit(connection: BaseDatabaseWrapper, tasks: int, committed: Callable[[
         # Django runs no `on_commit` callbacks when the caller commits manually. The result's `committed` stays False,
         # and workers find the task by polling.
         return
-    notes = vars(connection)
-    notes[_COUNT] = notes.get(_COUNT, 0) + tasks
-    connection.on_commit(lambda: committed(notes.pop(_COUNT, 0) == 1), robust=True)
+    attributes = vars(connection)
+    attributes[_COUNT] = attributes.get(_COUNT, 0) + tasks
+    connection.on_commit(lambda: committed(attributes.pop(_COUNT, 0) == 1), robust=True)
 
 
 _QUEUE_AND_FUNCTION = attrgetter("task.queue_name", "function")
@@ -378,8 +378,8 @@ def _after_commit(backend: DharaBackend, rows: list[Row], is_alone: bool) -> Non
         if row.result is not None:
             object.__setattr__(row.result, "committed", True)
     new = [row for row in rows if row.enqueued_at is not None]
-    for (queue, function), alike in groupby(new, _QUEUE_AND_FUNCTION):
-        counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(alike)))
+    for (queue, function), group in groupby(new, _QUEUE_AND_FUNCTION):
+        counters.ENQUEUED.add(backend.alias, queue, function, amount=len(list(group)))
     if task_committed.receivers:
         for result in Enqueued(backend, new):
             send_signal(task_committed, type(backend), task_result=result)

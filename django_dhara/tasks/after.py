@@ -32,7 +32,7 @@ class After:
     sets: tuple[TaskSet, ...] = ()
 
     def ids(self) -> Iterator[str]:
-        """The ids of all tasks."""
+        """Yield the id of every upstream task, including the members of sets."""
         yield from self.tasks
         for each in self.sets:
             yield from each.members
@@ -68,25 +68,28 @@ def after_from_ids(ids: Iterable[str]) -> After:
     return After(tasks) if len(tasks) <= MAX_DIRECT else After(sets=(TaskSet(tasks),))
 
 
-def _flatten_upstreams(given: Any) -> Iterator[str | TaskSet]:
-    if isinstance(given, (TaskResult, str, UUID)):  # type: ignore[misc]  # a plain class at run time
-        yield _parse_upstream_id(getattr(given, "id", given))
-    elif isinstance(known := getattr(given, "upstreams", given), After):
-        yield from known.tasks
-        yield from known.sets
-    elif isinstance(given, Iterable):
-        for each in given:
+def _flatten_upstreams(value: Any) -> Iterator[str | TaskSet]:
+    if isinstance(value, (TaskResult, str, UUID)):  # type: ignore[misc]  # a plain class at run time
+        yield _parse_upstream_id(getattr(value, "id", value))
+    elif isinstance(after := getattr(value, "upstreams", value), After):
+        yield from after.tasks
+        yield from after.sets
+    elif isinstance(value, Iterable):
+        for each in value:
             yield from _flatten_upstreams(each)
     else:
-        hint = " Enqueue it first, and pass the result." if type(given).__name__ in ("Task", "Call") else ""
-        raise InvalidTask(f"after takes results of enqueue(), their ids or lists, not {type(given).__name__}.{hint}")
+        hint = " Enqueue it first, and pass the result." if type(value).__name__ in ("Task", "Call") else ""
+        raise InvalidTask(
+            f"after must be a result of enqueue(), its id, or a list of these, not {type(value).__name__}.{hint}"
+        )
 
 
-def _parse_upstream_id(given: object) -> str:
+def _parse_upstream_id(value: object) -> str:
     try:
-        return str(UUID(str(given)))
+        return str(UUID(str(value)))
     except ValueError:
-        raise InvalidTask(f"after: {given!r} is not a django_dhara task id.") from None
+        raise InvalidTask(f"after: {value!r} is not a django_dhara task id.") from None
 
 
+#: The key of the placeholder `{"result of": id}`, which stands for another task's result in stored arguments.
 MARK = "result of"

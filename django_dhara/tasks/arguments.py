@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from django_dhara.compat import DjangoTask
 from django_dhara.errors import ArgumentsError
 
-#: The maximum number of argument forms cached per function. A function with `**kwargs` can have unlimited forms.
+#: The maximum size of `_CachedSignature.forms`. It would grow without limit for a function with `**kwargs`.
 MAX_FORMS = 100
 
 
@@ -18,7 +18,7 @@ class _CachedSignature(NamedTuple):
     """The arguments that a function accepts."""
 
     signature: Signature | None
-    #: The argument forms known to be valid. A form is the number of positional arguments, plus the keyword names.
+    #: The calls already found to be valid, each as the number of positional arguments followed by the keyword names.
     forms: set[tuple[object, ...]]
 
 
@@ -31,21 +31,21 @@ def bind_arguments(task: DjangoTask, args: tuple[Any, ...], kwargs: Mapping[str,
     Raises:
         ArgumentsError: names the function, its signature and the parameter.
     """
-    shape = _signature_cache.get(task.func)
-    if shape is None:
-        shape = _signature_cache[task.func] = _CachedSignature(_get_signature(task.func), set())
+    cached = _signature_cache.get(task.func)
+    if cached is None:
+        cached = _signature_cache[task.func] = _CachedSignature(_get_signature(task.func), set())
     form = (len(args) + bool(task.takes_context), *kwargs)
-    if form in shape.forms or shape.signature is None:
+    if form in cached.forms or cached.signature is None:
         return
     context = (None,) if task.takes_context else ()
     try:
-        shape.signature.bind(*context, *args, **kwargs)
+        cached.signature.bind(*context, *args, **kwargs)
     except TypeError as error:
-        shown = _without_context(shape.signature) if task.takes_context else shape.signature
+        shown = _without_context(cached.signature) if task.takes_context else cached.signature
         hint = " Pass options to using(), before enqueue()." if _has_options(kwargs, shown) else ""
         raise ArgumentsError(f"{task.module_path}{shown}: {error}.{hint}") from None
-    if len(shape.forms) < MAX_FORMS:
-        shape.forms.add(form)
+    if len(cached.forms) < MAX_FORMS:
+        cached.forms.add(form)
 
 
 #: Options of django_dhara and Celery that are often passed to `enqueue()` by mistake.
@@ -56,13 +56,13 @@ def _has_options(kwargs: Mapping[str, Any], function: Signature) -> bool:
     return not _OPTIONS.isdisjoint(kwargs.keys() - function.parameters.keys())
 
 
-def _without_context(found: Signature) -> Signature:
+def _without_context(full: Signature) -> Signature:
     """The signature without the `context` parameter, which the worker supplies."""
-    return found.replace(parameters=[*found.parameters.values()][1:])
+    return full.replace(parameters=[*full.parameters.values()][1:])
 
 
 def _get_signature(func: Callable[..., Any]) -> Signature | None:
     try:
         return signature(func)
     except ValueError:
-        return None  # a builtin
+        return None  # some built-in functions have no signature

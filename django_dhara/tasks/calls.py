@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None = None) -> Sequence[TaskResult]:
-    """Enqueue many calls, of one or several functions, with one statement for each thousand.
+    """Enqueue many calls, of one or several functions, with one SQL statement per thousand calls.
 
     Either all of them are enqueued or none: they share a transaction, the caller's if one is open.
 
@@ -50,12 +50,12 @@ def enqueue_many(calls: Iterable[Call], *, after: Any = None, when: When | None 
 
 def validate_calls(calls: Iterable[Call], place: str) -> list[Call]:
     """Return the calls as a list. Raises TypeError for any other item. `place` names the caller in the message."""
-    given: object = calls
-    found: list[Any] = list(given) if isinstance(given, Iterable) else [given]
-    for call in found:
+    value: object = calls
+    items: list[Any] = list(value) if isinstance(value, Iterable) else [value]
+    for call in items:
         if not isinstance(call, Call):
             raise TypeError(f"{place} takes calls created with task.bind(...), not {type(call).__name__}.")
-    return found
+    return items
 
 
 def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None) -> list[Call]:
@@ -63,7 +63,7 @@ def with_upstreams(calls: list[Call], upstreams: After | None, when: When | None
     copies: dict[int, Task] = {}
     for key, task in {id(call.task): call.task for call in calls}.items():
         if not isinstance(task, Task):
-            raise TypeError(f"{task.module_path} cannot wait for others: decorate it with django_dhara.task.")
+            raise TypeError(f"{task.module_path} cannot wait for other tasks: decorate it with django_dhara.task.")
         copies[key] = task.using(after=[task.after, upstreams] if task.after and upstreams else upstreams, when=when)
     return [Call(copies[id(call.task)], call.args, call.kwargs) for call in calls]
 

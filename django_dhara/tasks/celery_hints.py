@@ -86,10 +86,10 @@ def missing_attribute(thing: object, name: str) -> Never:
         AttributeError: always. For one of Celery's names, the message says what to use instead.
     """
     kind = type(thing).__name__
-    remedy = _ATTRIBUTES.get(kind, {}).get(name)
+    hint = _ATTRIBUTES.get(kind, {}).get(name)
     message = f"{kind!r} object has no attribute {name!r}"
-    if remedy is not None:
-        raise AttributeError(f"{message}. {remedy}")
+    if hint is not None:
+        raise AttributeError(f"{message}. {hint}")
     raise AttributeError(message, name=name, obj=thing)
 
 

@@ -1,4 +1,4 @@
-"""`@task`, which makes a function a task, and `Task`, Django's task with further options."""
+"""`@task`, which turns a function into a task, and `Task`, which adds options to Django's task class."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Task(DjangoTask):
     backoff: Backoff | None = field(default=None, compare=False)
     #: How long one run may take, in seconds.
     timeout: float | None = field(default=None, compare=False)
-    #: Seconds after which `SoftTimeout` is raised in the function. None: never.
+    #: Seconds after which `SoftTimeout` is raised in the function. None disables it.
     soft_timeout: float | None = field(default=None, compare=False)
     #: Number of lost runs after which the task is DEAD. With 1, an interrupted run is not repeated either.
     max_lost: int | None = field(default=None, compare=False)
@@ -60,17 +60,17 @@ class Task(DjangoTask):
     atomic: bool = field(default=False, compare=False)
     #: A JSON object for your own use. The context and the admin show it.
     metadata: Mapping[str, Any] | None = field(default=None, compare=False)
-    #: While a task of this function with this key exists, even a finished one, `enqueue` returns it and adds no task.
+    #: If this function already has a task with this key, even a finished one, `enqueue()` returns that task instead.
     idempotency_key: str | None = field(default=None, compare=False)
-    #: `run_after` as a timedelta. It counts from the enqueue, by the database's clock. Zero if there is none.
+    #: The time from the enqueue to the earliest start, if `run_after` was relative. It uses the database's clock.
     delay: timedelta | None = field(default=None, compare=False)
     #: Recurring schedules, from `cron()` or `every()`. If there are several, each needs a name.
     schedule: Sequence[Recurrence] = field(default=(), compare=False)
     #: If set, no new task is added while an equal one is waiting. See `Unique`.
     unique: Unique | None = field(default=None, compare=False)
-    #: How many of its tasks run at once, and how often they start; see `Limit` and `Rate`.
+    #: Limits on how many of the function's tasks run at once, and how often they start. See `Limit` and `Rate`.
     limits: Sequence[AnyLimit] = field(default=(), compare=False)
-    #: The tasks that it waits for.
+    #: The tasks that must end before this one starts.
     after: After | None = field(default=None, compare=False)
     #: How the tasks in `after` must end: "succeeded" (the same as None), "dead" or "ended".
     when: When | None = field(default=None, compare=False)
@@ -78,7 +78,7 @@ class Task(DjangoTask):
     expires: datetime | timedelta | None = field(default=None, compare=False)
     #: The `name` given to `@task`, which is stored in rows instead of the function's path.
     stored_name: str | None = field(default=None, compare=False)
-    #: Earlier names or paths. Rows that have one of them run this function.
+    #: Earlier names or paths of the function. Tasks that were enqueued under those names still run it.
     aliases: Sequence[str] = field(default=(), compare=False)
     # True once `ROUTES` has been applied. Copies inherit it, so that routing does not override `using()`.
     _is_routed: bool = field(default=False, compare=False, repr=False)
@@ -152,7 +152,7 @@ class Task(DjangoTask):
         Raises:
             InvalidTask: (Django's) the backend cannot accept a value; the message names it.
         """
-        given = {
+        options = {
             "priority": priority,
             "queue_name": queue_name,
             "backend": backend,
@@ -167,7 +167,7 @@ class Task(DjangoTask):
             "when": when,
             "expires": expires,
         }
-        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         if soft_timeout is None and self.soft_timeout and to_seconds(timeout) < self.soft_timeout:
             changes["soft_timeout"] = timeout
         if run_after is not None:
@@ -217,7 +217,7 @@ def _unpickled(path: str, options: dict[str, Any]) -> Task:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A task with the arguments of one call."""
+    """A task together with the arguments to enqueue it with. `Task.bind()` creates it."""
 
     task: DjangoTask
     args: tuple[Any, ...] = ()
@@ -270,7 +270,7 @@ def task(
     unique: Unique | None = None,
     limits: AnyLimit | Sequence[AnyLimit] = (),
 ) -> Task | Callable[[Callable[..., Any]], Task]:
-    """Make a module-level function a task, for any supported Django and any tasks backend.
+    """Turn a module-level function into a task. It works with any supported Django version and tasks backend.
 
     Args:
         priority: -100 to 100; larger runs sooner.
@@ -323,10 +323,10 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     """Return the task's validated schedules. Their arguments must fit the function, and several need distinct names."""
     from django_dhara.schedules.options import to_recurrence  # needed to parse a plain cron string
 
-    given: Any = task.schedule  # Django's own `@task` takes any value
-    is_several = isinstance(given, Iterable) and not isinstance(given, str | bytes | Mapping)
+    option: Any = task.schedule  # Django's own `@task` takes any value
+    is_list = isinstance(option, Iterable) and not isinstance(option, str | bytes | Mapping)
     try:
-        schedules = tuple(map(to_recurrence, given if is_several else [given]))
+        schedules = tuple(map(to_recurrence, option if is_list else [option]))
     except ScheduleError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None
     for each in schedules:
@@ -335,18 +335,18 @@ def _clean_schedules(task: Task) -> tuple[Recurrence, ...]:
     names = [each.name for each in schedules]
     if len(schedules) > 1 and ("" in names or len({*names}) < len(names)):
         raise InvalidTask(
-            f"{task.module_path} has several schedules: give each a name of its own, cron(..., name=...)."
+            f"{task.module_path} has several schedules: give each a different name, with cron(..., name=...)."
         )
     return schedules
 
 
 def _clean_limits(task: Task) -> TaskLimits:
-    given: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
-    for each in given:
+    limits: list[Any] = list(task.limits) if isinstance(task.limits, (list, tuple)) else [task.limits]
+    for each in limits:
         if not isinstance(each, LimitOption):
             raise InvalidTask(f"{task.module_path}: limits must be created with Limit(...) or Rate(...), not {each!r}.")
-    first: AnyLimit = given[0]
+    first: AnyLimit = limits[0]
     try:
-        return first.of_task(task, given)
+        return first.of_task(task, limits)
     except ValueError as error:
         raise InvalidTask(f"{task.module_path}: {error}") from None

@@ -1,4 +1,4 @@
-"""Converts and checks a task's options. A mistake is reported where the option is given, not when the task runs."""
+"""Converts and checks a task's options. A mistake is reported where the option is set, not when the task runs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Delay(timedelta):
 
 
 class NoDelay(Delay):
-    """The delay of a task whose `run_after` is not a timedelta."""
+    """The value of `Task.delay` if `run_after` was omitted or is a datetime."""
 
 
 def convert_options(task: Task) -> None:
@@ -142,10 +142,10 @@ def _check_attempts_and_timeouts(task: Task) -> None:
 def _check_names(task: Task) -> None:
     if task.stored_name is not None:
         _check_text(task.stored_name, "name")
-    given: object = task.aliases
-    if not isinstance(given, (list, tuple, set)):
-        raise InvalidTask(f"aliases must be a list of names, not {given!r}.")
-    for alias in given:
+    value: object = task.aliases
+    if not isinstance(value, (list, tuple, set)):
+        raise InvalidTask(f"aliases must be a list of names, not {value!r}.")
+    for alias in value:
         _check_text(alias, "each of aliases")
 
 
@@ -154,19 +154,19 @@ def _check_after_and_expires(task: Task) -> None:
         raise InvalidTask(f"when must be 'succeeded', 'dead' or 'ended', not {task.when!r}.")
     if task.after is not None and not hasattr(task.get_backend(), "enqueue_many"):
         raise InvalidTask(f"after needs a backend of django_dhara, but TASKS[{task.backend!r}] is not one.")
-    given: object = task.expires
-    is_time = isinstance(given, datetime) and 1900 <= given.year <= datetime.now(UTC).year + 100
-    if not (given is None or is_time or (isinstance(given, timedelta) and timedelta(0) < given <= MAX_DELAY)):
-        raise InvalidTask(f"expires must be a positive timedelta or a datetime within a hundred years, not {given!r}.")
-    if isinstance(given, datetime) and settings.USE_TZ and given.utcoffset() is None:
-        raise InvalidTask(f"expires must be an aware datetime, not {given!r}.")
-    if isinstance(given, timedelta) and task.delay and given <= task.delay:
-        raise InvalidTask(f"expires ({given}) counts from the enqueue: make it longer than run_after ({task.delay}).")
+    value: object = task.expires
+    is_time = isinstance(value, datetime) and 1900 <= value.year <= datetime.now(UTC).year + 100
+    if not (value is None or is_time or (isinstance(value, timedelta) and timedelta(0) < value <= MAX_DELAY)):
+        raise InvalidTask(f"expires must be a positive timedelta or a datetime within a hundred years, not {value!r}.")
+    if isinstance(value, datetime) and settings.USE_TZ and value.utcoffset() is None:
+        raise InvalidTask(f"expires must be an aware datetime, not {value!r}.")
+    if isinstance(value, timedelta) and task.delay and value <= task.delay:
+        raise InvalidTask(f"expires ({value}) counts from the enqueue: make it longer than run_after ({task.delay}).")
 
 
 def _check_priority(priority: object) -> None:
     """Reject values that Django's own range check cannot compare."""
-    if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - NaN is not itself
+    if not isinstance(priority, (int, float)) or priority != priority:  # noqa: PLR0124 - true only for NaN
         raise InvalidTask(f"priority must be a whole number between -100 and 100, not {priority!r}.")
 
 
@@ -205,7 +205,7 @@ def _is_integer(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-#: In characters. The index that a claim scans contains the name, and PostgreSQL limits the size of an index entry.
+#: The maximum length of a queue's name. The name is indexed, and PostgreSQL limits the size of an index entry.
 MAX_QUEUE_NAME_LENGTH = 255
 
 

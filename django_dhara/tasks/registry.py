@@ -1,4 +1,4 @@
-"""The registry of tasks. A worker calls only functions that are in it, whatever path a row holds."""
+"""The registry of tasks. A worker calls only registered functions, no matter which path is stored in a row."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ followers: dict[tuple[str, str], dict[str, Task]] = {}
 limited: dict[str, Task] = {}
 #: The current name for each alias.
 _aliases: dict[str, str] = {}
-#: Callbacks that create tasks which cannot be created at import time. They run repeatedly, so they must be idempotent.
+#: Callbacks that register tasks after their modules have been imported. They run repeatedly, and must be idempotent.
 loaders: list[Callable[[], None]] = []
 _discovery = Lock()
 _discovered = False
 #: The error message, if the `tasks` module of an app could not be imported.
-_problem = ""
+_import_error = ""
 
 
 def register(task: Task) -> None:
@@ -131,14 +131,14 @@ def aliases(backend: str) -> list[str]:
 
 def discover() -> None:
     """Import the `tasks` module of every installed app, once per process."""
-    global _discovered, _problem
+    global _discovered, _import_error
     with _discovery:
         if not _discovered:
             _discovered = True
             try:
                 autodiscover_modules("tasks")
             except Exception as error:
-                _problem = f"{type(error).__name__}: {error}"
+                _import_error = f"{type(error).__name__}: {error}"
                 raise
     _load()
 
@@ -149,14 +149,16 @@ def _load() -> None:
 
 
 def discover_all() -> None:
-    """Like `discover`, for callers that need every module.
+    """Like `discover()`, but also raise if an earlier call failed to import a module.
 
     Raises:
-        ImportError: one of them could not be imported, now or earlier.
+        ImportError: a `tasks` module could not be imported.
     """
     discover()
-    if _problem:
-        raise ImportError(f"The `tasks` module of an app could not be imported, so some tasks are missing: {_problem}")
+    if _import_error:
+        raise ImportError(
+            f"The `tasks` module of an app could not be imported, so some tasks are missing: {_import_error}"
+        )
 
 
 def resolve(path: str) -> DjangoTask:

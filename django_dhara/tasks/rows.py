@@ -43,10 +43,12 @@ class Row:
     unique: Unique | None = None
     #: The hash that identifies a unique task. Calls with the same hash are duplicates.
     twin_key: bytes | None = None
-    #: The tasks that it waits for: those of `after`, and those whose results are among its arguments.
+    #: The new task waits for the tasks in `after`, and for `inputs`: the tasks whose results are among its arguments.
     after: After | None = None
     inputs: tuple[str, ...] = ()
+    #: The `when` condition, if the task has to wait for other tasks.
     awaits: str | None = None
+    #: The task's limit keys, if it has limits.
     line: str | None = None
     expires: datetime | timedelta | None = None
     #: When the row was inserted. None until then, and it stays None if another task already has the key.
@@ -119,15 +121,17 @@ class RowBuilder:
 
 
 def _build_metadata(task: DjangoTask, options: Options, paths: tuple[str, ...]) -> str | None:
-    given = hooks.collect_metadata(task, paths) if paths else getattr(task, "metadata", None)
-    text = None if given is None else payload.encode_metadata(given, max_bytes=options.max_payload_bytes)
+    metadata = hooks.collect_metadata(task, paths) if paths else getattr(task, "metadata", None)
+    text = None if metadata is None else payload.encode_metadata(metadata, max_bytes=options.max_payload_bytes)
     return rare_options.added(text, task)
 
 
 def _add_conditions(row: Row, task: Task, input_ids: tuple[str, ...]) -> None:
     """Add the fields that determine whether the task is inserted, and when it may start."""
     if task.unique and (input_ids or task.after):
-        raise InvalidTask(f"{task.module_path}: a unique task cannot wait for others. Use an idempotency_key instead.")
+        raise InvalidTask(
+            f"{task.module_path}: a unique task cannot wait for other tasks. Use an idempotency_key instead."
+        )
     row.expires = task.expires
     if row.key is not None:
         row.hash = payload.canonical_hash(row.encoded)

@@ -109,6 +109,6 @@ def test_the_hook_applies_under_every_name_of_a_function(settings, known, stored
 
 def test_arguments_of_an_unknown_function_are_hidden_after_an_import_error(settings, monkeypatch):
     set_hook(settings, "only_of_one_name")
-    monkeypatch.setattr(registry, "_problem", "SyntaxError")
+    monkeypatch.setattr(registry, "_import_error", "SyntaxError")
     assert redaction.redact_arguments("shop.unknown", PAYLOAD).is_hidden
     assert not redaction.redact_arguments("shop.charge", PAYLOAD).is_hidden

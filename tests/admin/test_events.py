@@ -131,7 +131,7 @@ def test_pages_work_with_and_without_time_zones(client, settings, use_tz):
 
 def test_a_module_that_cannot_be_imported_is_named_and_the_events_are_shown(client, monkeypatch):
     publish("order.placed", name="x")
-    monkeypatch.setattr(registry, "_problem", "SyntaxError: odd")
+    monkeypatch.setattr(registry, "_import_error", "SyntaxError: odd")
     for address in LIST, page_of("order.placed"):
         body = shown(client.get(address))
         assert "a module cannot be imported" in body

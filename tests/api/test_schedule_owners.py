@@ -128,7 +128,7 @@ def test_a_fresh_process_imports_the_tasks_before_it_removes_a_schedule_of_the_c
 def test_a_schedule_of_the_code_stays_while_the_code_cannot_be_imported(api, monkeypatch):
     schedules.set(ADD, every(hours=1), add.bind(1))
     Schedule.objects.update(source="CODE")
-    monkeypatch.setattr(registry, "_problem", "SyntaxError: in shop/tasks.py")
+    monkeypatch.setattr(registry, "_import_error", "SyntaxError: in shop/tasks.py")
     assert "cannot be imported" in problem(api.delete(f"/schedules/{ADD}"), 409, "name")["detail"]
 
 

@@ -116,7 +116,7 @@ def test_reports_subscribers_with_incompatible_signatures():
 
 
 def test_reports_a_module_that_cannot_be_imported(monkeypatch):
-    monkeypatch.setattr(registry, "_problem", "ImportError: no\nsuch thing")
+    monkeypatch.setattr(registry, "_import_error", "ImportError: no\nsuch thing")
     [(id_, text)] = found()
     assert id_ == "dhara.W015"
     assert text.endswith("some tasks are missing: ImportError: no such thing")

@@ -119,7 +119,7 @@ def test_arguments_that_a_subscriber_does_not_take_publish_nothing(db):
 
 def test_publish_fails_if_a_task_module_cannot_be_imported(db, monkeypatch):
     """Its subscribers would miss the event, and nobody would notice."""
-    monkeypatch.setattr(registry, "_problem", "SyntaxError: shop/tasks.py")
+    monkeypatch.setattr(registry, "_import_error", "SyntaxError: shop/tasks.py")
     with pytest.raises(ImportError, match="SyntaxError"):
         publish("test.placed", order_id=7)
 
