@@ -1,4 +1,4 @@
-"""System checks of what the code declares: schedules, limits and subscribers. They need no database."""
+"""System checks for the schedules, limits and subscribers declared in code. They do not access the database."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from django_dhara.compat import DjangoTask, InvalidTask, task_backends
 from django_dhara.database.times import to_utc
 from django_dhara.errors import ArgumentsError, DharaError
 from django_dhara.events import topics
+from django_dhara.lifecycle.followers import ignored_options
 from django_dhara.limits.rules import Rule, make_rule
 from django_dhara.schedules.define import declared_definition
 from django_dhara.schedules.options import Recurrence
@@ -25,7 +26,7 @@ from django_dhara.tasks import Task, registry
 from django_dhara.tasks.arguments import bind_arguments
 
 _KEYWORD_KINDS = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
-#: A time this close to the check was probably read from the clock while its module was imported.
+#: A schedule's start or end this close to the current time was probably computed with `now()` at import time.
 _RECENT_WINDOW = timedelta(minutes=2)
 
 
@@ -35,10 +36,10 @@ def check_declared() -> Iterator[CheckMessage]:
         return
     try:
         registry.discover_all()
-    except Exception as error:  # noqa: BLE001 - whatever the import of a module raises
+    except Exception as error:  # noqa: BLE001 - importing a module can raise any exception
         yield Warning(
             f"Tasks, schedules and subscribers may be missing: {' '.join(str(error).split())}",
-            hint="Correct the module. Workers cannot run its tasks.",
+            hint="Fix the error in the module. Until then, workers cannot run its tasks.",
             id="dhara.W015",
         )
         return
@@ -59,7 +60,7 @@ def _scheduled_tasks() -> list[Task]:
 
 def _database_alias(task: DjangoTask | None) -> str | None:
     """Return the alias of the database that stores this function's tasks, or None for a non-Dhara backend."""
-    backend = next((each for each in task_backends.all() if task and each.alias == task.backend), None)
+    backend = next((candidate for candidate in task_backends.all() if task and candidate.alias == task.backend), None)
     # Avoid `backend.settings`, which raises if an option is invalid. Another check reports that.
     return (
         conf.read_with_fallbacks(backend.alias, backend.options).database if isinstance(backend, DharaBackend) else None
@@ -87,14 +88,16 @@ def _check_schedule_is_storable(task: Task, recurrence: Recurrence) -> Iterator[
     except (DharaError, InvalidTask) as error:
         yield Error(
             f"The schedule {conf.short_repr(name)} cannot be stored, so it never runs: {error}",
-            hint="Correct it on the function's @task. Its name is the function's name, a space, and its own name.",
+            hint="Fix the schedule in the function's @task. Its stored name is '<function name> <schedule name>'.",
             id="dhara.E016",
         )
 
 
 def _check_schedule_names() -> Iterator[CheckMessage]:
     names = Counter(
-        (task.backend, declared_name(task.module_path, each)) for task in _scheduled_tasks() for each in task.schedule
+        (task.backend, declared_name(task.module_path, recurrence))
+        for task in _scheduled_tasks()
+        for recurrence in task.schedule
     )
     for (_, name), count in names.items():
         if count > 1:
@@ -142,21 +145,21 @@ def _check_limits() -> Iterator[CheckMessage]:
 
 
 def _followers_by_path() -> dict[str, dict[str, Task]]:
-    """The followers (`@on(task)`) of each function, keyed by that function's path."""
-    found: dict[str, dict[str, Task]] = {}
+    """Map each function's path to its followers: the tasks that use `@on(task)` to run after it ends."""
+    by_path: dict[str, dict[str, Task]] = {}
     for (path, _), followers in registry.followers.items():
-        found.setdefault(path, {}).update(followers)
-    return found
+        by_path.setdefault(path, {}).update(followers)
+    return by_path
 
 
 def _check_followers() -> Iterator[CheckMessage]:
     for path, followers in sorted(_followers_by_path().items()):
-        home = _database_alias(registry.known(path))
+        database = _database_alias(registry.known(path))
         for follower in followers.values():
-            if home is not None and _database_alias(follower) != home:
+            if database is not None and _database_alias(follower) != database:
                 yield Error(
                     f"{follower.module_path} subscribes to the end of {path}, but its backend {follower.backend!r} "
-                    f"does not store its tasks in the same database, {home!r}.",
+                    f"does not store its tasks in the same database, {database!r}.",
                     hint="Subscriber tasks are inserted by the statement that ends the task. Give both functions "
                     "backends with the same DATABASE, and have the subscriber enqueue any work that belongs in "
                     "another database.",
@@ -165,16 +168,14 @@ def _check_followers() -> Iterator[CheckMessage]:
 
 
 def _check_follower_options() -> Iterator[CheckMessage]:
-    from django_dhara.lifecycle.followers import ignored_options
-
     followers = {name: task for each in registry.followers.values() for name, task in each.items()}
-    ours = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
+    dhara_aliases = {backend.alias for backend in task_backends.all() if isinstance(backend, QueueBackend)}
     for name, follower in sorted(followers.items()):
-        if follower.backend in ours and (ignored := ignored_options(follower)):
+        if follower.backend in dhara_aliases and (ignored := ignored_options(follower)):
             yield Warning(
-                f"{name} follows the end of a task, and is then enqueued without {' and '.join(ignored)}.",
-                hint="Each task that ends gets its own follower. Remove the option, or move it to a second task that "
-                "the follower enqueues.",
+                f"{name} subscribes to the end of a task, so it is enqueued without {' and '.join(ignored)}.",
+                hint="The subscriber is enqueued once for each task that ends. Remove the option, or move it to a "
+                "second task that the subscriber enqueues.",
                 id="dhara.W018",
             )
 
@@ -185,14 +186,14 @@ def _check_loops() -> Iterator[CheckMessage]:
         loop = _find_cycle(path, followers)
         if loop and path == min(loop):
             yield Warning(
-                f"Tasks follow each other in an endless loop: {' -> '.join([*loop, path])}.",
+                f"Tasks trigger each other in an endless loop: {' -> '.join([*loop, path])}.",
                 hint='Remove one of the subscriptions with @on, or subscribe only to one state, such as "dead".',
                 id="dhara.W014",
             )
 
 
 def _find_cycle(start: str, followers: dict[str, Any]) -> list[str]:
-    """The shortest cycle of followers that leads from `start` back to it, or an empty list if there is none."""
+    """Return the shortest chain of followers that leads from `start` back to itself, or [] if there is none."""
     chains, seen = [[start]], set[str]()
     for chain in chains:
         for path in followers.get(chain[-1], ()):
@@ -220,4 +221,8 @@ def _check_subscriber_arguments(topic: str, subscribers: list[Task]) -> Iterator
 
 def _required_parameters(task: Task) -> list[str]:
     parameters = list(signature(task.func).parameters.values())[bool(task.takes_context) :]
-    return [each.name for each in parameters if each.kind in _KEYWORD_KINDS and each.default is Parameter.empty]
+    return [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind in _KEYWORD_KINDS and parameter.default is Parameter.empty
+    ]

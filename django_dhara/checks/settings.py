@@ -3,11 +3,14 @@
 There are four check functions, divided so that no message appears twice:
 
 - `check_backend` checks one alias in TASKS. Django's own check for tasks calls it through `DharaBackend.check()`.
-- `check_project` checks what all aliases share.
+- `check_project` checks the settings that all aliases share.
 - `check_declared` checks schedules, limits and subscribers; see `declarations.py`.
 - `check_databases` checks the servers, in `manage.py check --database ALIAS` and before `migrate`.
 
-Each id has a section in docs/reference/checks.md. Models are imported only after the app is known to be installed.
+Each id has a section in docs/reference/checks.md.
+
+This module must be importable when the app is not installed (E001) and when the django-tasks backport is missing
+(E002). Anything that needs the models or `django.tasks` is therefore imported inside the function that uses it.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 
 #: The oldest PostgreSQL that Django 6.1 supports and that the tests run on.
 MIN_POSTGRESQL = 15
-#: Connections in psycopg_pool with `"pool": True`: its default `min_size`, which is also the default `max_size`.
+#: The size of the connection pool with `"pool": True`. This is psycopg_pool's default for `min_size` and `max_size`.
 DEFAULT_POOL_SIZE = 4
 
 _PROBLEM_IDS = {"shape": "dhara.E004", "unknown": "dhara.E003", "value": "dhara.E004", "conflict": "dhara.E005"}
@@ -81,7 +84,7 @@ def _check_backend_keys(backend: DharaBackend) -> Iterator[CheckMessage]:
         if key not in ("BACKEND", "QUEUES", "OPTIONS"):
             hint = "Django reads only BACKEND, QUEUES and OPTIONS. Options of django_dhara belong in OPTIONS."
             if key == "ENQUEUE_ON_COMMIT":
-                hint = "Remove it: a task is a row in the caller's transaction and commits with it."
+                hint = "Remove it. Tasks are inserted in the caller's transaction, so they commit with it."
             yield Warning(f"TASKS[{backend.alias!r}][{key!r}] is ignored.", hint=hint, id="dhara.W002")
 
 
@@ -119,8 +122,8 @@ def _queue_name_error(name: object) -> str:
 
 def _option_hint(problem: conf.Problem) -> str:
     if problem.kind == "unknown":
-        close = get_close_matches(problem.option.upper(), [name.upper() for name in conf.OPTIONS], 1)
-        return f"Did you mean {close[0]!r}?" if close else _OPTIONS_DOCS_HINT
+        matches = get_close_matches(problem.option.upper(), [name.upper() for name in conf.OPTIONS], 1)
+        return f"Did you mean {matches[0]!r}?" if matches else _OPTIONS_DOCS_HINT
     if problem.option.endswith("_seconds"):
         return f"The value is a number of seconds. {_OPTIONS_DOCS_HINT}"
     return _OPTIONS_DOCS_HINT
@@ -129,9 +132,9 @@ def _option_hint(problem: conf.Problem) -> str:
 def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessage]:
     where = f"TASKS[{backend.alias!r}]['OPTIONS']['DATABASE']"
     if database not in connections:
-        close = get_close_matches(database, list(connections), 1)
+        matches = get_close_matches(database, list(connections), 1)
         known = ", ".join(repr(alias) for alias in connections)
-        hint = f"Did you mean {close[0]!r}?" if close else f"DATABASES has {known}."
+        hint = f"Did you mean {matches[0]!r}?" if matches else f"DATABASES has {known}."
         yield Error(f"{where} is {database!r}, which is not in DATABASES.", hint=hint, id="dhara.E007")
     elif connections[database].vendor != "postgresql":
         engine = connections[database].settings_dict["ENGINE"]
@@ -150,10 +153,10 @@ def _check_database(backend: DharaBackend, database: str) -> Iterator[CheckMessa
 def _check_routers(where: str, database: str) -> Iterator[CheckMessage]:
     from django_dhara.models import Task
 
-    chosen = router.db_for_write(Task)
-    if chosen != database:
+    routed_database = router.db_for_write(Task)
+    if routed_database != database:
         yield Warning(
-            f"{where} is {database!r}, but the database routers send the app 'dhara' to {chosen!r}.",
+            f"{where} is {database!r}, but the database routers send the app 'dhara' to {routed_database!r}.",
             hint=f"django_dhara always uses {database!r}, but the admin and your own queries follow the router. Make "
             f"db_for_read and db_for_write return {database!r} for the app label 'dhara'.",
             id="dhara.W008",
@@ -182,7 +185,7 @@ def _check_atomic_functions(alias: str, where: str) -> Iterator[CheckMessage]:
         yield Error(
             f"{where} is above READ COMMITTED, where atomic=True does not work: {', '.join(paths)}.",
             hint="The worker renews the lease in the task's row while the function runs, so the function's "
-            "transaction cannot settle the task. Use another database alias for the data that needs this level, "
+            "transaction cannot store the outcome. Use another database alias for the data that needs this level, "
             "or remove atomic=True.",
             id="dhara.E009",
         )
@@ -194,7 +197,7 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
     if not _has_tasks_api():
         yield Error(
             f"Django {django.get_version()} has no django.tasks, and the backport is not installed.",
-            hint="Run `pip install django-tasks`.",
+            hint="Run `pip install 'django-dhara[django52]'`.",
             id="dhara.E002",
         )
         return
@@ -216,23 +219,23 @@ def check_project(app_configs: object = None, **kwargs: object) -> Iterator[Chec
 def _check_dhara_setting() -> Iterator[CheckMessage]:
     """Check the keys and values of `DHARA`, and that the functions in it can be imported."""
     for problem in project.find_problems():
-        close = get_close_matches(problem.option.upper(), [key.upper() for key in project.KEYS], 1)
-        hint = f"Did you mean {close[0]!r}?" if problem.kind == "unknown" and close else _OPTIONS_DOCS_HINT
+        matches = get_close_matches(problem.option.upper(), [key.upper() for key in project.KEYS], 1)
+        hint = f"Did you mean {matches[0]!r}?" if problem.kind == "unknown" and matches else _OPTIONS_DOCS_HINT
         yield Error(f"{problem.where} {problem.message}", hint=hint, id="dhara.E012")
-    chosen = project.read_with_fallbacks()
+    project_settings = project.read_with_fallbacks()
     for name in _IMPORT_PATH_SETTINGS:
-        if path := getattr(chosen, name):
+        if path := getattr(project_settings, name):
             yield from _check_import_path(f"DHARA[{name.upper()!r}]", path)
 
 
 def _check_import_path(where: str, path: str) -> Iterator[CheckMessage]:
     try:
-        found = import_string(path)
+        imported = import_string(path)
     except ImportError as error:
         yield Error(f"{where} is {path!r}, which cannot be imported: {error}.", id="dhara.E012")
         return
-    if not callable(found):
-        yield Error(f"{where} is {path!r}, which must be a function, not {type(found).__name__}.", id="dhara.E012")
+    if not callable(imported):
+        yield Error(f"{where} is {path!r}, which must be a function, not {type(imported).__name__}.", id="dhara.E012")
 
 
 def _check_backport() -> Iterator[CheckMessage]:
@@ -248,10 +251,10 @@ def _check_backport() -> Iterator[CheckMessage]:
 def _check_environment() -> Iterator[CheckMessage]:
     known = [f"DHARA_{name.upper()}" for name in conf.OPTIONS]
     for name in sorted(os.environ):
-        close = get_close_matches(name, known, 1, cutoff=0.9) if name.startswith("DHARA_") else []
-        if close and close[0] != name:
+        matches = get_close_matches(name, known, 1, cutoff=0.9) if name.startswith("DHARA_") else []
+        if matches and matches[0] != name:
             message = f"environment variable {name} is ignored."
-            yield Warning(message, hint=f"Did you mean {close[0]}?", id="dhara.W003")
+            yield Warning(message, hint=f"Did you mean {matches[0]}?", id="dhara.W003")
 
 
 def _check_time_zone() -> Iterator[CheckMessage]:
@@ -298,11 +301,11 @@ def check_declared(app_configs: object = None, **kwargs: object) -> Iterator[Che
 def check_databases(
     app_configs: object = None, databases: Collection[str] | None = None, **kwargs: object
 ) -> Iterator[CheckMessage]:
-    """Check the servers that hold queues, with one statement each."""
+    """Check each database server that holds a queue, using one query per server."""
     backends = list(_dhara_backends()) if _has_tasks_api() else []
     for database in _queue_databases(backends):
         if database in (databases or ()):
-            server = _ask(database)
+            server = _fetch_server_settings(database)
             for check in _SERVER_CHECKS:
                 yield from check(database, server)
             if server.isolation in ("repeatable read", "serializable"):
@@ -323,7 +326,7 @@ class ServerSettings(NamedTuple):
     not_durable: str
 
 
-def _ask(database: str) -> ServerSettings:
+def _fetch_server_settings(database: str) -> ServerSettings:
     with connections[database].cursor() as cursor:
         cursor.execute(
             """
@@ -401,7 +404,8 @@ def _has_tasks_api() -> bool:
 
 
 def _belongs_to_backport(backend: DharaBackend) -> bool:
-    # The backport creates its own backends from the same TASKS. They are checked in addition to Django's.
+    # If the django-tasks backport is loaded on Django 6, it creates a second set of backends from the same TASKS.
+    # Detect those, so that each problem is reported only once.
     backport: Any = sys.modules.get("django_tasks") if django.VERSION >= (6, 0) else None
     if backport is None:
         return False
@@ -416,10 +420,12 @@ def _dhara_backends() -> Iterator[DharaBackend]:
 
 
 def _queue_databases(backends: Iterable[DharaBackend]) -> dict[str, int]:
-    """The PostgreSQL aliases that hold queues, each with the largest CONCURRENCY of its backends."""
-    found: dict[str, int] = {}
+    """Map the alias of each PostgreSQL database that holds a queue to the largest CONCURRENCY of its backends."""
+    concurrency_by_database: dict[str, int] = {}
     for backend in backends:
         options = conf.read_with_fallbacks(backend.alias, backend.options)
         if options.database in connections and connections[options.database].vendor == "postgresql":
-            found[options.database] = max(options.concurrency, found.get(options.database, 0))
-    return found
+            concurrency_by_database[options.database] = max(
+                options.concurrency, concurrency_by_database.get(options.database, 0)
+            )
+    return concurrency_by_database

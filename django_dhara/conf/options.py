@@ -29,19 +29,19 @@ def number_field(default: float, *, at_least: float, at_most: float) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The validated options of one queue backend. `read_options` builds them, and `find_problems` lists invalid
-    settings.
+    """The validated options of one queue backend, as returned by `read_options`.
 
-    Durations are in seconds and sizes in bytes, as the names say. A duration may be given as a timedelta.
+    Durations are in seconds and sizes in bytes, as their names indicate. A duration may be given as a timedelta.
+    `find_problems` lists invalid settings.
     """
 
     #: The alias in DATABASES that holds the queue. To enqueue in your transaction, use `atomic(using=...)` with it.
     database: str = "default"
 
-    #: Number of threads that run plain functions. Ten threads that mostly wait for I/O keep one core busy.
+    #: Number of threads that run synchronous functions. Ten threads that mostly wait for I/O keep one core busy.
     concurrency: int = number_field(10, at_least=1, at_most=1000)
-    #: Number of child processes that run plain functions instead of threads; 0 means threads. Each runs one function at
-    #: a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
+    #: Number of child processes that run synchronous functions instead of threads; 0 means threads. Each runs one
+    #: function at a time. Use them for CPU-bound Python code, and for timeouts that must be able to stop any function.
     processes: int = number_field(0, at_least=0, at_most=1000)
     #: Number of runs after which a child process is replaced, which frees memory that it has leaked; 0 means never.
     max_tasks_per_child: int = number_field(0, at_least=0, at_most=1_000_000_000)
@@ -54,7 +54,7 @@ class Options:
     #: How long a run owns its task without renewing the lease. After a worker dies, its tasks wait this long.
     lease_seconds: float = number_field(30.0, at_least=0.5, at_most=3600)
     #: How often a worker rescues the tasks of runs whose lease has expired, cancels expired tasks, and releases any
-    #: tasks of flows that are still held although their wait is over.
+    #: tasks in flows that are still held although they have nothing left to wait for.
     sweep_seconds: float = number_field(5.0, at_least=0.1, at_most=3600)
     #: How often an idle worker polls for tasks. If a notification is lost, its task waits at most this long.
     poll_seconds: float = number_field(1.0, at_least=0.01, at_most=3600)
@@ -65,15 +65,16 @@ class Options:
     #: the process is killed.
     cancel_seconds: float = number_field(5.0, at_least=0, at_most=86_400)
 
-    #: Number of failed runs after which a task is DEAD. A lost run counts only if this is 1.
+    #: Number of failed runs after which a task is DEAD. A lost run (one whose worker died or lost its lease) counts as
+    #: a failure only if this is 1.
     max_attempts: int = number_field(5, at_least=1, at_most=10_000)
     #: Number of lost runs after which a task is DEAD, because the task itself may be killing its workers.
     max_lost: int = number_field(20, at_least=1, at_most=10_000)
-    #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) that a worker runs at once, each in a child
-    #: process. It starts fewer if memory is short.
+    #: Maximum number of [suspects](../workers.md#tasks-of-a-dead-worker) (tasks that were running when a worker died)
+    #: that a worker runs at once, each in a child process. It starts fewer if memory is short.
     max_suspects: int = number_field(5, at_least=1, at_most=100)
-    #: Number of interruptions by stopping workers after which a task is DEAD, because it may be too long to ever
-    #: finish.
+    #: Number of times that worker shutdowns may interrupt a task before it is DEAD, because it may take too long to
+    #: ever finish.
     max_interrupted: int = number_field(20, at_least=1, at_most=10_000)
     #: Upper limit of the random delay before the second attempt. It doubles with each further attempt (full jitter).
     backoff_base_seconds: float = number_field(1.0, at_least=0.001, at_most=86_400)
@@ -107,8 +108,8 @@ class Options:
     #: How often a worker deletes old rows.
     prune_seconds: float = number_field(60.0, at_least=1, at_most=86_400)
 
-    #: Wait until a claim is on disk before starting its functions. If this is off, tasks start one flush sooner, but a
-    #: task that has just started when the server crashes may also run on another worker; see
+    #: Wait until a claim is on disk before starting its functions. If this is off, tasks start without waiting for that
+    #: disk flush, but a task that has just started when the server crashes may also run on another worker; see
     #: [Database](../database.md#slow-disks).
     durable_claims: bool = True
     #: Use a prepared statement for enqueues on persistent connections, except through a pooler. Leave this off if
@@ -122,12 +123,13 @@ class Options:
 
     #: Assigns a queue and a priority to functions by pattern, such as `{"shop.tasks.send_*": {"queue_name": "mail"}}`.
     routes: tuple[Route, ...] = ()
-    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first one wraps all the others around a run.
+    #: Dotted paths of subclasses of `django_dhara.hooks.Hook`. The first hook is the outermost one, as with Django's
+    #: middleware.
     hooks: tuple[str, ...] = ()
 
     @property
     def slots(self) -> int:
-        """How many plain functions run at the same time."""
+        """The number of synchronous functions that can run at the same time."""
         return self.processes or self.concurrency
 
     @property
@@ -137,7 +139,7 @@ class Options:
 
     @property
     def deadline_seconds(self) -> float:
-        """The time limit for a control loop statement. Being under a third of the lease, it allows two retries."""
+        """The time limit for a control loop statement. It is under a third of the lease, to allow two retries."""
         return min(self.lease_seconds * 0.3, 10.0)
 
 
@@ -159,7 +161,7 @@ def read_options(
     """Read the options of the backend `alias`.
 
     Args:
-        given: its OPTIONS.
+        given: the backend's OPTIONS dict.
         environ: the environment; `os.environ` by default.
         flags: options from the command line; None means not given.
 
@@ -174,7 +176,7 @@ def read_options(
 def find_problems(
     alias: str, given: object, environ: Mapping[str, str] | None = None, **flags: Any
 ) -> Iterator[Problem]:
-    """List the mistakes in the options of the backend `alias`."""
+    """Yield the mistakes in the options of the backend `alias`. `given` is the backend's OPTIONS dict."""
     if not isinstance(given, Mapping):
         where = f"TASKS[{alias!r}]['OPTIONS']"
         yield Problem("shape", "", where, f"must be a dict, not {type(given).__name__}.")
@@ -201,7 +203,7 @@ def _find_conflicts(alias: str, values: Mapping[str, Any]) -> Iterator[Problem]:
 
 
 def read_with_fallbacks(alias: str, given: object, environ: Mapping[str, str] | None = None) -> Options:
-    """Read the options for the system checks, with the default in place of each invalid value."""
+    """Read the OPTIONS dict `given` for the system checks, using the default in place of each invalid value."""
     values = _defaults()
     for name, _, raw in _iter_raw_values(alias, given if isinstance(given, Mapping) else {}, environ, {}):
         with suppress(ValueError):
@@ -214,7 +216,7 @@ def _defaults() -> dict[str, Any]:
 
 
 def _iter_raw_values(
-    alias: str, given: Mapping[str, Any], environ: Mapping[str, str] | None, flags: Mapping[str, Any]
+    alias: str, configured: Mapping[str, Any], environ: Mapping[str, str] | None, flags: Mapping[str, Any]
 ) -> Iterator[tuple[str, str, Any]]:
     for name in OPTIONS:
         key = name.upper()
@@ -222,14 +224,14 @@ def _iter_raw_values(
             yield name, f"--{name.replace('_', '-')}", flags[name]
         elif value := get_env(f"DHARA_{key}", environ):
             yield name, f"environment variable DHARA_{key}", value
-        elif key in given:
-            yield name, f"TASKS[{alias!r}]['OPTIONS'][{key!r}]", given[key]
+        elif key in configured:
+            yield name, f"TASKS[{alias!r}]['OPTIONS'][{key!r}]", configured[key]
 
 
 def get_env(name: str, environ: Mapping[str, str] | None = None) -> str:
-    """The value of an environment variable without outer whitespace; empty if it is not set.
+    """Return the value of an environment variable, stripped of whitespace, or "" if it is not set.
 
-    Docker Compose and Helm pass an empty value for a variable that was not set, so the two cannot be told apart.
+    Docker Compose and Helm pass an empty value for a variable that was not set, so empty and unset are treated alike.
     """
     return (os.environ if environ is None else environ).get(name, "").strip()
 
@@ -247,7 +249,7 @@ def parse(name: str, raw: Any) -> Any:
     """Convert the value of option `name` from a setting, an environment variable or a flag.
 
     Raises:
-        ValueError: says what the value must be.
+        ValueError: the value is invalid. The message describes the valid values.
     """
     if name == "routes":
         return parse_routes(raw)
@@ -258,7 +260,7 @@ def parse_field_value(option: Field[Any], raw: Any) -> Any:
     """Convert a value to the type of the option's default.
 
     Raises:
-        ValueError: says what the value must be.
+        ValueError: the value is invalid. The message describes the valid values.
     """
     default = option.default
     if isinstance(default, bool):

@@ -1,4 +1,4 @@
-"""The settings of the whole project, in the dict `DHARA`: for the admin, the API, the metrics and the integrations.
+"""The project-wide `DHARA` setting, which configures the admin, the API, the metrics and the integrations.
 
 The options of each queue backend are in its OPTIONS; see `options.py`.
 """
@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_dhara.conf.options import Problem, number_field, parse_field_value, short_repr
 
-#: The minimum length of a secret that is set by hand.
+#: The minimum length of a secret in the settings, such as OBSERVE_TOKEN.
 MIN_SECRET_LENGTH = 16
 
 
@@ -24,7 +24,7 @@ def validate_secret(text: str) -> str:
     """Check that a secret is either empty or long enough.
 
     Raises:
-        ValueError: says what the secret must be.
+        ValueError: the secret is too short or contains invalid characters.
     """
     if text and (len(text) < MIN_SECRET_LENGTH or not text.isascii() or not text.isprintable() or " " in text):
         raise ValueError(f"must have at least {MIN_SECRET_LENGTH} printable ASCII characters, none of them a space")
@@ -35,45 +35,47 @@ def parse_networks(text: str) -> list[str]:
     """Split a comma-separated list of networks.
 
     Raises:
-        ValueError: says what the list must be.
+        ValueError: an entry is not a valid network.
     """
-    found = [part.strip() for part in text.split(",") if part.strip()]
-    for network in found:
+    networks = [part.strip() for part in text.split(",") if part.strip()]
+    for network in networks:
         try:
             ip_network(network)
         except ValueError as error:
             raise ValueError(f"must be networks separated by commas ({error})") from None
-    return found
+    return networks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectSettings:
-    """The settings in `DHARA`. A key is the name in capitals."""
+    """The settings in `DHARA`. Each key is the field's name in uppercase."""
 
     #: Dotted path of `redact(function: str, payload: dict) -> dict`. The admin and the API call it before they show
-    #: arguments. Empty: arguments are shown unchanged.
+    #: arguments. If this is empty, arguments are shown unchanged.
     redact: str = ""
 
     #: The largest request body that the API reads. The limit for each payload is `MAX_PAYLOAD_BYTES`.
     api_max_body_bytes: int = number_field(2_500_000, at_least=1000, at_most=100_000_000)
-    #: The most tasks in one bulk request to the API.
+    #: The maximum number of tasks in one bulk request to the API.
     api_max_bulk: int = number_field(1000, at_least=1, at_most=10_000)
-    #: How long a database statement of the API may take. After that the API answers 503.
+    #: How long a database statement of the API may take. After that the API responds with status 503.
     api_statement_seconds: float = number_field(3.0, at_least=0.1, at_most=60)
-    #: Number of wrong tokens from one address in a minute after which every token from it is refused until the minute
-    #: is over; 0 means no limit. Django's default cache counts them: a local-memory cache does so for each process.
+    #: Number of invalid tokens that one IP address may send per minute; 0 means no limit. After that, all its tokens
+    #: are refused until the minute is over. The counts are kept in Django's default cache, so with a local-memory cache
+    #: each process counts separately.
     api_failures_per_minute: int = number_field(20, at_least=0, at_most=1_000_000)
     #: Show the API's schema and its documentation page to everybody, without login or token.
     api_docs_open: bool = False
 
-    #: A secret for `/readyz` and `/metrics`, sent as `Authorization: Bearer …`, at least 16 characters. If empty, they
-    #: need a token of the API that may read, or a user who may view workers.
+    #: A secret for `/readyz` and `/metrics`, sent as `Authorization: Bearer …`, at least 16 characters. If this is
+    #: empty, these endpoints require an API token with the read scope, or a user who may view workers.
     observe_token: str = field(default="", repr=False, metadata={"check": validate_secret})
     #: Networks that may read `/readyz` and `/metrics` without a secret, such as "10.0.0.0/8, ::1/128". Behind a proxy,
-    #: the address that counts is the proxy's.
+    #: it is the proxy's address that is checked.
     observe_networks: str = field(default="", metadata={"check": parse_networks})
 
-    #: With `django_dhara.contrib.otel`: make each run a child span of its enqueue, in the same trace, not only a link.
+    #: With `django_dhara.contrib.otel`: make each run's span a child of the enqueue span, in the same trace, instead of
+    #: only linking the two.
     trace_runs_as_children: bool = False
 
     #: With `django_dhara.contrib.sentry`: also report failed runs that will be retried, not only DEAD tasks.
@@ -81,7 +83,8 @@ class ProjectSettings:
     #: With `django_dhara.contrib.sentry`: include task arguments, local variables and query values in events.
     sentry_arguments: bool = False
 
-    #: The most pairs of queue and function with metrics of their own in one process. Further pairs count as "other".
+    #: The maximum number of (queue, function) pairs for which one process keeps separate metrics. Further pairs are
+    #: counted as "other".
     metrics_max_series: int = number_field(200, at_least=1, at_most=10_000)
 
 
@@ -101,11 +104,11 @@ def read() -> ProjectSettings:
 
 def find_problems() -> Iterator[Problem]:
     """List the mistakes in `DHARA`."""
-    given = getattr(settings, "DHARA", {})
-    if not isinstance(given, Mapping):
-        yield Problem("shape", "", "DHARA", f"must be a dict, not {type(given).__name__}.")
+    configured = getattr(settings, "DHARA", {})
+    if not isinstance(configured, Mapping):
+        yield Problem("shape", "", "DHARA", f"must be a dict, not {type(configured).__name__}.")
         return
-    for key, raw in given.items():
+    for key, raw in configured.items():
         where = f"DHARA[{key!r}]"
         if _setting_name(key) is None:
             yield Problem("unknown", str(key), where, "is not a setting of django_dhara.")
@@ -131,7 +134,7 @@ def _parse_value(name: str, raw: Any) -> Any:
     """Convert and check the value of a setting.
 
     Raises:
-        ValueError: says what the value must be.
+        ValueError: the value is invalid. The message describes the valid values.
     """
     value = parse_field_value(KEYS[name], raw)
     KEYS[name].metadata.get("check", str)(value)
@@ -139,10 +142,10 @@ def _parse_value(name: str, raw: Any) -> Any:
 
 
 def _setting_name(key: object) -> str | None:
-    """The name of the setting for a key of `DHARA`; None if there is no such setting."""
+    """Return the field name for a key of `DHARA`, or None if there is no such setting."""
     return key.lower() if isinstance(key, str) and key == key.upper() and key.lower() in KEYS else None
 
 
 def _raw_settings() -> Mapping[Any, Any]:
-    given = getattr(settings, "DHARA", {})
-    return given if isinstance(given, Mapping) else {}
+    configured = getattr(settings, "DHARA", {})
+    return configured if isinstance(configured, Mapping) else {}

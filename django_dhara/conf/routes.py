@@ -11,7 +11,7 @@ _FORMAT_ERROR = "must be a dict such as {'shop.tasks.send_*': {'queue_name': 'ma
 
 
 class Route(NamedTuple):
-    """The options of the functions that match a pattern. None leaves an option as it is."""
+    """The queue and priority for functions that match a pattern. A value of None leaves that option unchanged."""
 
     pattern: str
     queue_name: str | None = None
@@ -19,10 +19,10 @@ class Route(NamedTuple):
 
 
 def parse(given: Any) -> tuple[Route, ...]:
-    """Parse the option, which is a dict, or a JSON string if it comes from the environment.
+    """Parse the value of `ROUTES`, which is a dict, or a JSON string if it comes from the environment.
 
     Raises:
-        ValueError: says what it must be.
+        ValueError: the value is invalid. The message describes the expected format.
     """
     try:
         routes = dict(json.loads(given) if isinstance(given, str) else given)
@@ -31,10 +31,10 @@ def parse(given: Any) -> tuple[Route, ...]:
     return tuple(_parse_route(pattern, options) for pattern, options in routes.items())
 
 
-def _parse_route(pattern: object, given: object) -> Route:
-    if not isinstance(pattern, str) or not isinstance(given, Mapping | str):
+def _parse_route(pattern: object, target: object) -> Route:
+    if not isinstance(pattern, str) or not isinstance(target, Mapping | str):
         raise ValueError(_FORMAT_ERROR)
-    options = {"queue": given} if isinstance(given, str) else dict(given)
+    options = {"queue": target} if isinstance(target, str) else dict(target)
     queue, priority = options.pop("queue_name", options.pop("queue", None)), options.pop("priority", None)
     if options:
         raise ValueError(f"must have only queue_name and priority for {pattern!r}")
@@ -46,6 +46,6 @@ def _parse_route(pattern: object, given: object) -> Route:
 
 
 def options_for(name: str, routes: tuple[Route, ...]) -> dict[str, Any]:
-    """The options that the first matching route sets."""
+    """Return the options set by the first route that matches the function name."""
     route = next((each for each in routes if fnmatchcase(name, each.pattern)), Route(name))
     return {option: value for option, value in route._asdict().items() if option != "pattern" and value is not None}

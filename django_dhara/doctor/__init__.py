@@ -1,8 +1,9 @@
-"""The doctor: it examines the server, the tables, the queues and the workers, and says what to do.
+"""The checks behind `dhara_doctor`, which examines the server, tables, queues and workers, and suggests fixes.
 
-Each check is a function that yields `Finding`s. The problems that it can find are defined above it, each as a
-`ProblemType`. All queries have a time limit (see `context.py`), and a check that fails is itself reported as a finding,
-so the doctor finishes even if the server is unhealthy.
+Each check is a function that yields `Finding`s. Its argument, `case`, is the database or backend to examine. The
+problems that it can find are defined above it, each as a `ProblemType`. All queries have a time limit (see
+`context.py`), and a check that fails is itself reported as a finding, so the doctor finishes even if the server is
+unhealthy.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ UNREACHABLE = ProblemType(
 CHECK_FAILED = ProblemType(
     "dhara.D002", Severity.WARNING,
     "A check could not finish",
-    "The problem that it looks for may exist. Each query is canceled after two seconds.",
+    "The problem that it checks for could not be ruled out. Each query is canceled after two seconds.",
     "Run the doctor again when the server is less busy.\n"
     "If the same check fails each time, find out why: {examination}.",
 )  # fmt: skip
@@ -56,7 +57,7 @@ MODEL_CHECKS: tuple[Callable[[DatabaseContext], Iterator[Finding]], ...] = (
     schema.check_indexes,
     schema.check_constraints,
 )
-#: Checks of each backend.
+#: Checks that run for each backend.
 BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
     server.check_notifications, fleet.check_live_workers, fleet.check_late_workers, fleet.check_child_processes,
     fleet.check_worker_versions, fleet.check_future_heartbeats, fleet.check_long_functions,
@@ -69,10 +70,10 @@ BACKEND_CHECKS: tuple[Callable[[BackendContext], Iterator[Finding]], ...] = (
 
 
 def examine(backends: Iterable[DharaBackend], limits: Limits | None = None) -> list[Finding]:
-    """Examine backends and their databases; the worst findings come first.
+    """Examine backends and their databases, and return the findings, most severe first.
 
     Args:
-        limits: the thresholds; by default those of `Limits`.
+        limits: the thresholds for reporting a finding. Defaults to `Limits()`.
     """
     by_database: dict[str, list[DharaBackend]] = {}
     for backend in backends:
@@ -83,44 +84,44 @@ def examine(backends: Iterable[DharaBackend], limits: Limits | None = None) -> l
     return sorted(findings, key=lambda finding: (-finding.severity, finding.id))
 
 
-def _examine_database(case: DatabaseContext) -> Iterator[Finding]:
+def _examine_database(db: DatabaseContext) -> Iterator[Finding]:
     try:
-        yield from (dataclasses.replace(finding, database=case.database) for finding in _run_all_checks(case))
+        yield from (dataclasses.replace(finding, database=db.database) for finding in _run_all_checks(db))
     except (Disconnected, ImproperlyConfigured, psycopg.Error) as error:
-        found = UNREACHABLE.seen(" ".join(str(error).split()), database=case.database)
-        yield dataclasses.replace(found, database=case.database)
+        unreachable = UNREACHABLE.seen(" ".join(str(error).split()), database=db.database)
+        yield dataclasses.replace(unreachable, database=db.database)
     finally:
-        case.session.close()
+        db.session.close()
 
 
-def _run_all_checks(case: DatabaseContext) -> Iterator[Finding]:
-    case.session.open()
-    has_table = case.has_table
-    model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(case) else ()
+def _run_all_checks(db: DatabaseContext) -> Iterator[Finding]:
+    db.session.open()
+    has_table = db.has_table
+    model_checks = MODEL_CHECKS if has_table and _is_fully_migrated(db) else ()
     for check in (*SERVER_CHECKS, *model_checks, *(TABLE_CHECKS if has_table else ())):
-        yield from _run_check(case, check, case)
-    for part in case.of_backends():
+        yield from _run_check(db, check, db)
+    for backend_context in db.of_backends():
         for backend_check in BACKEND_CHECKS if has_table else BACKEND_CHECKS[:1]:
-            found = _run_check(case, backend_check, part)
-            yield from (dataclasses.replace(finding, backend=part.alias) for finding in found)
+            findings = _run_check(db, backend_check, backend_context)
+            yield from (dataclasses.replace(finding, backend=backend_context.alias) for finding in findings)
 
 
-def _is_fully_migrated(case: DatabaseContext) -> bool:
+def _is_fully_migrated(db: DatabaseContext) -> bool:
     try:
-        return not case.unapplied
+        return not db.unapplied
     except psycopg.Error:  # the migration check reports this error
         return False
 
 
 def _run_check(
-    case: DatabaseContext, check: Callable[[Any], Iterator[Finding]], subject: DatabaseContext | BackendContext
+    db: DatabaseContext, check: Callable[[Any], Iterator[Finding]], subject: DatabaseContext | BackendContext
 ) -> list[Finding]:
     """Run a check. If the check itself fails, report the failure as a finding.
 
     Raises:
         Disconnected: the connection to the server is lost.
     """
-    case.session.open()
+    db.session.open()
     try:
         return list(check(subject))
     except (psycopg.Error, Busy) as error:
@@ -131,8 +132,8 @@ def _run_check(
 def troubles() -> list[ProblemType]:
     """Return all problems that the doctor can find, sorted by id."""
     modules = (inspect.getmodule(examine), fleet, held, queues, schedules, schema, server, vacuum)
-    found = {one.id: one for module in modules for one in vars(module).values() if isinstance(one, ProblemType)}
-    return [found[id_] for id_ in sorted(found)]
+    by_id = {value.id: value for module in modules for value in vars(module).values() if isinstance(value, ProblemType)}
+    return [by_id[id_] for id_ in sorted(by_id)]
 
 
 __all__ = ["Finding", "Limits", "ProblemType", "Severity", "examine", "troubles"]

@@ -1,12 +1,12 @@
-"""What the doctor examines: a database and the backends in it.
+"""The objects that are passed to the doctor's checks: one for each database, and one for each backend in it.
 
 Each query is a read-only transaction of its own. It is canceled after two seconds, and waits for a lock for half a
 second at most. So the doctor adds no load to a server that is already struggling.
 
 The queries for waiting tasks and for workers differ from those of `stats`. They read only the first task of each queue
-and priority, whereas `stats` counts the tasks. They find workers that went silent in the last day, not just the last
-hour. They do not use Django's connection, which may be unavailable during an incident. Like `stats`, they count
-a draining worker as alive but as serving no queue.
+and priority, whereas `stats` counts the tasks. They find workers whose heartbeats stopped in the last day, not just the
+last hour. They do not use Django's connection, which may be unavailable during an incident. Like `stats`, they count a
+draining worker as alive but as serving no queue.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Limits:
     overdue_vacuums: float = 5.0
     #: The size in bytes below which the index of ready tasks is never reported as too large.
     small_index_bytes: float = 8e6
-    #: Bytes that this index may use per ready task. A newly built index uses about 100.
+    #: Bytes that the index of ready tasks may use per ready task. A newly built index uses about 100.
     entry_bytes: float = 1000.0
     #: The age in transactions that a table's oldest row may reach. Vacuum should keep it lower. At 2.1e9 the server
     #: stops accepting writes.
@@ -66,9 +66,9 @@ class Limits:
     #: The age in transactions that the snapshot of a standby or a replication slot may reach. PostgreSQL does not
     #: record its age in seconds.
     xmin_age: float = 1e6
-    #: Share of the notification queue that may be used.
+    #: The fraction of the notification queue that may be used.
     notify_share: float = 0.1
-    #: Share of the connections that may be used.
+    #: The fraction of the connections that may be used.
     connection_share: float = 0.9
     #: Bytes of WAL that a replication slot may keep.
     slot_bytes: float = 1e10
@@ -76,7 +76,8 @@ class Limits:
     timeout_ms: float = 1000.0
     #: The minimum number of tasks that must have died in the last hour for a finding.
     dead_count: int = 10
-    #: The factor by which that number must also exceed the hourly average of the 24 hours before.
+    #: The factor by which the number of tasks that died in the last hour must also exceed the hourly average of the
+    #: previous 24 hours.
     dead_factor: float = 3.0
     #: How many days in advance to report the end of support for the server's version.
     end_of_life_days: int = 0
@@ -90,7 +91,7 @@ class DatabaseContext:
         self.session = Session(database, "dhara doctor", deadline_seconds=DEADLINE_SECONDS)
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
-        """Run a query with time limits; the rows have named columns.
+        """Run a query with time limits, and return its rows as named tuples.
 
         Raises:
             psycopg.Error: the query failed or took too long.
@@ -98,7 +99,10 @@ class DatabaseContext:
         return self.execute(statement, parameters, namedtuple_row)
 
     def execute(self, statement: str, parameters: Mapping[str, Any], form: RowFactory[Any] = tuple_row) -> list[Any]:
-        """Run a query like `rows`, but with the signature of `Execute`, so that it can be passed as one."""
+        """Run a query like `rows`, but with the signature of `Execute`, for code that expects that type.
+
+        `form` is the psycopg row factory.
+        """
         raw = self.session.raw
         try:
             with raw.transaction():
@@ -118,8 +122,8 @@ class DatabaseContext:
     @cached_property
     def settings(self) -> dict[str, str]:
         """The settings of a new session of this role, in their base units."""
-        found = self.rows("SELECT name, coalesce(reset_val, setting, '') AS value FROM pg_settings")
-        return {row.name: row.value for row in found}
+        rows = self.rows("SELECT name, coalesce(reset_val, setting, '') AS value FROM pg_settings")
+        return {row.name: row.value for row in rows}
 
     @cached_property
     def has_table(self) -> bool:
@@ -136,30 +140,38 @@ class DatabaseContext:
         return [name for name in known if name not in applied]
 
     def of_backends(self) -> list[BackendContext]:
+        """Return a context for each backend in this database."""
         return [BackendContext(self, backend) for backend in self.backends]
 
 
 class BackendContext:
-    """One backend: its waiting tasks and its workers."""
+    """Gives checks access to one backend's waiting tasks and workers. `case` is the context of its database."""
 
     def __init__(self, case: DatabaseContext, backend: DharaBackend) -> None:
-        self.case, self.alias, self.limits = case, backend.alias, case.limits
+        self.db, self.alias, self.limits = case, backend.alias, case.limits
+        self.case = self.db  # Released under this name.
         self.options: Options = backend.settings
 
     def rows(self, statement: str, **parameters: Any) -> list[Any]:
-        """Like `DatabaseContext.rows`. `%(backend)s` stands for the alias."""
-        return self.case.rows(statement, backend=self.alias, **parameters)
+        """Run a query like `DatabaseContext.rows`, with the backend's alias as the parameter `%(backend)s`."""
+        return self.db.rows(statement, backend=self.alias, **parameters)
 
     @property
     def aggregates(self) -> str:
-        """A FROM clause with the statistics of settled runs. `stats.rollup` merges minutes into quarters of an hour."""
+        """A FROM clause with the statistics of finished runs.
+
+        It reads two tables, because `stats.rollup` merges the per-minute rows into 15-minute rows.
+        """
         quarters = " UNION ALL SELECT start, backend, function, interrupted, dead, failed, completed FROM dhara_quarter"
         minutes = "SELECT minute AS start, backend, function, interrupted, dead, failed, completed FROM dhara_minute"
-        return f"({minutes}{quarters if '0003_operators' not in self.case.unapplied else ''}) AS aggregate"
+        return f"({minutes}{quarters if '0003_operators' not in self.db.unapplied else ''}) AS aggregate"
 
     @cached_property
     def lanes(self) -> list[Any]:
-        """One row per queue and priority with waiting tasks (not suspects), with its first task's age in seconds."""
+        """One row for each "lane": a combination of queue and priority that has waiting tasks.
+
+        `seconds` is how long its first task has been due. Suspects (tasks whose worker died) are not included.
+        """
         return self.rows(f"""WITH RECURSIVE {LANES}
             SELECT queue, priority, extract(epoch FROM statement_timestamp() - run_at)::float8 AS seconds
             FROM lane LIMIT {MAX_ROWS}""")
@@ -167,11 +179,11 @@ class BackendContext:
     @cached_property
     def ready_queues(self) -> dict[str, float]:
         """Queues with ready tasks, and how long the oldest has waited, in seconds."""
-        found: dict[str, float] = {}
-        for lane in self.lanes:
-            if lane.seconds > 0:
-                found[lane.queue] = max(lane.seconds, found.get(lane.queue, 0.0))
-        return found
+        waits: dict[str, float] = {}
+        for row in self.lanes:
+            if row.seconds > 0:
+                waits[row.queue] = max(row.seconds, waits.get(row.queue, 0.0))
+        return waits
 
     def late_queues(self, *, are_served: bool) -> dict[str, float]:
         """Queues that are not paused and whose oldest ready task has waited for too long, with that time in seconds."""
@@ -189,16 +201,16 @@ class BackendContext:
     @cached_property
     def paused(self) -> dict[str, float]:
         """Paused queues, and how long they have been paused, in seconds."""
-        found = self.rows("""
+        rows = self.rows("""
             SELECT name, extract(epoch FROM statement_timestamp() - paused_at)::float8 AS seconds FROM dhara_queue
             WHERE backend = %(backend)s AND paused_at IS NOT NULL""")
-        return {row.name: row.seconds for row in found}
+        return {row.name: row.seconds for row in rows}
 
     @cached_property
     def workers(self) -> list[Any]:
-        """Workers that sent a heartbeat in the last day and have not stopped, with the seconds since the last one.
+        """Workers that sent a heartbeat in the last day and have not stopped, latest lease expiry first.
 
-        Those whose lease ends last come first.
+        The column `silent` is the number of seconds since the worker's last heartbeat.
         """
         return self.rows(f"""
             SELECT id, name, host, version, lease_seconds, concurrency,

@@ -12,9 +12,9 @@ class Severity(IntEnum):
 
     #: Worth knowing. Nothing needs to be done.
     INFO = 0
-    #: Slower or riskier than it should be, or about to fail.
+    #: The queue is slower or less safe than it should be, or is about to fail.
     WARNING = 1
-    #: Tasks do not run, fail, or may be lost.
+    #: Tasks are not running, are failing, or may be lost.
     ERROR = 2
 
 
@@ -25,8 +25,8 @@ class ProblemType:
     Args:
         title: what is wrong, in general.
         why: the consequences.
-        remedy: what to do. Each line is a sentence, which ends with a full stop or a colon, or a part of a command. A
-            name in braces stands for a detail of the finding.
+        remedy: what to do. A line that ends with a period or a colon is prose; any other line is part of a command.
+            Placeholders in braces are filled in from the finding's details.
     """
 
     id: str
@@ -75,7 +75,7 @@ class Finding:
 
 
 def format_duration(seconds: float) -> str:
-    """A duration as text: "45 s", "12 min", "3.5 h", "9 days"."""
+    """Format a duration, such as "45 s", "12 min", "3.5 h" or "9 days"."""
     for unit, length in (("days", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
         count = seconds / length
         if count >= 2 or unit == "s":
@@ -84,11 +84,16 @@ def format_duration(seconds: float) -> str:
 
 
 def format_bytes(count: float) -> str:
-    """A number of bytes as text."""
+    """Format a number of bytes, such as "1.5 MB"."""
     for factor, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
         if count >= factor:
             return f"{count / factor:.3g} {unit}"
     return f"{count:.0f} bytes"
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 worker" or "2 workers"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def format_list(names: list[str], most: int = 5) -> str:

@@ -1,4 +1,4 @@
-"""Checks of the workers: lost ones, mixed versions, clocks, and runs that a deployment interrupts."""
+"""Checks for lost workers, mixed worker versions, clock changes, and runs that deployments interrupt."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from django_dhara.doctor.context import BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.tasks import registry
 
 NO_LIVE_WORKER = ProblemType(
@@ -28,8 +28,8 @@ def check_live_workers(case: BackendContext) -> Iterator[Finding]:
 LATE_WORKER = ProblemType(
     "dhara.D071", Severity.WARNING,
     "A worker is late or lost",
-    "It has not reported for longer than its lease, and has not shut down. It was killed, hangs, or is cut off from "
-    "the database. Other workers take over its tasks, and its runs count as lost.",
+    "It has sent no heartbeat for longer than its lease, and has not shut down. It was killed, is hanging, or cannot "
+    "reach the database. Other workers take over its tasks, and its runs count as lost.",
     "Read its log on {host}. A common cause is that the kernel killed it for lack of memory:\n"
     "journalctl -u 'dhara-worker@*'\n"
     "dmesg | grep -i oom\n"
@@ -51,8 +51,8 @@ def check_late_workers(case: BackendContext) -> Iterator[Finding]:
 HANGING_CHILDREN = ProblemType(
     "dhara.D076", Severity.ERROR,
     "The child processes of a worker do not start",
-    "The worker runs no plain functions. Importing the settings, an app or its tasks fails, or has been hanging for "
-    "several seconds.",
+    "The worker cannot run synchronous functions. Importing the settings, an app or its tasks fails, or has been "
+    "hanging for several seconds.",
     "On {host}: read the worker's log, and check what one of its child processes is doing:\n"
     "py-spy dump --pid PID",
 )  # fmt: skip
@@ -73,16 +73,16 @@ MIXED_VERSIONS = ProblemType(
 
 
 def check_worker_versions(case: BackendContext) -> Iterator[Finding]:
-    found: dict[str, list[Any]] = {}
+    by_version: dict[str, list[Any]] = {}
     for worker in case.alive:
-        found.setdefault(worker.version, []).append(worker)
+        by_version.setdefault(worker.version, []).append(worker)
     # A deployment should be over once every version has had a worker running for longer than `deploy_seconds`.
-    youngest = min((max(worker.age for worker in workers) for workers in found.values()), default=0.0)
-    if len(found) > 1 and youngest > case.limits.deploy_seconds:
-        ordered = sorted(found, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
-        counts = format_list([f"{len(found[version])} of {version}" for version in ordered])
-        old = [worker.name for version in ordered[:-1] for worker in found[version]]
-        yield MIXED_VERSIONS.seen(f"{counts}, for {format_duration(youngest)}", old=format_list(old))
+    overlap_seconds = min((max(worker.age for worker in workers) for workers in by_version.values()), default=0.0)
+    if len(by_version) > 1 and overlap_seconds > case.limits.deploy_seconds:
+        ordered = sorted(by_version, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
+        counts = format_list([f"{len(by_version[version])} of {version}" for version in ordered])
+        old = [worker.name for version in ordered[:-1] for worker in by_version[version]]
+        yield MIXED_VERSIONS.seen(f"{counts}, for {format_duration(overlap_seconds)}", old=format_list(old))
 
 
 CLOCK_SET_BACK = ProblemType(
@@ -97,9 +97,11 @@ CLOCK_SET_BACK = ProblemType(
 
 
 def check_future_heartbeats(case: BackendContext) -> Iterator[Finding]:
-    ahead = min((worker.silent for worker in case.workers), default=0.0)
-    if -ahead > case.limits.skew_seconds:
-        yield CLOCK_SET_BACK.seen(f"a worker last reported {format_duration(-ahead)} from now", seconds=-ahead)
+    heartbeat_age = min((worker.silent for worker in case.workers), default=0.0)
+    if -heartbeat_age > case.limits.skew_seconds:
+        yield CLOCK_SET_BACK.seen(
+            f"a worker last reported {format_duration(-heartbeat_age)} from now", seconds=-heartbeat_age
+        )
 
 
 LONGER_THAN_DRAIN = ProblemType(
@@ -121,20 +123,22 @@ INTERRUPTED = ProblemType(
 
 def check_long_functions(case: BackendContext) -> Iterator[Finding]:
     drain = case.options.drain_seconds
-    long = []
+    slow_functions = []
     for path in registry.paths():
         task: Any = registry.known(path)
         if task.backend == case.alias and (getattr(task, "timeout", None) or 0) > drain:
-            long.append(f"{path} ({format_duration(task.timeout)})")
-    if long:
-        yield LONGER_THAN_DRAIN.seen(f"{format_list(long)}; DRAIN_SECONDS is {drain:g}", functions=long)
+            slow_functions.append(f"{path} ({format_duration(task.timeout)})")
+    if slow_functions:
+        yield LONGER_THAN_DRAIN.seen(
+            f"{format_list(slow_functions)}; DRAIN_SECONDS is {drain:g}", functions=slow_functions
+        )
 
 
 def check_interrupted_runs(case: BackendContext) -> Iterator[Finding]:
-    found = case.rows(f"""
+    rows = case.rows(f"""
         SELECT function, sum(interrupted)::int AS n FROM {case.aggregates}
         WHERE start > statement_timestamp() - interval '1 day' AND backend = %(backend)s AND interrupted > 0
         GROUP BY function ORDER BY n DESC LIMIT 20""")
-    if found:
-        what = format_list([f"{row.function} {row.n} times" for row in found])
+    if rows:
+        what = format_list([f"{row.function} {format_count(row.n, 'time')}" for row in rows])
         yield INTERRUPTED.seen(f"in the last day {what}", drain=case.options.drain_seconds)

@@ -30,7 +30,7 @@ LIMIT_BACKLOG = ProblemType(
     "Tasks have waited under a limit for more than an hour",
     "They arrive faster than the limit lets them start, hanging tasks hold its slots, or all workers are busy.",
     "In the admin, open the limits of {function}, and see which tasks hold the slots.\n"
-    "Raise the number there. If the limits are not reached, start more workers.",
+    "Raise the limit there. If the limits are not reached, start more workers.",
 )  # fmt: skip
 FORGOTTEN_PAUSE = ProblemType(
     "dhara.D103", Severity.WARNING,
@@ -54,25 +54,27 @@ _PROBLEM_TYPES = {
 
 
 def check_held_tasks(case: BackendContext) -> Iterator[Finding]:
-    if not supports_held_tasks(case.case.execute):
+    if not supports_held_tasks(case.db.execute):
         return
-    found, now = held_problems.read_held_summary(case.case.execute, case.alias), case.case.row("SELECT now()").now
+    summary, now = held_problems.read_held_summary(case.db.execute, case.alias), case.db.row("SELECT now()").now
     yield from (
-        _build_finding(seen, now)
-        for seen in held_problems.find_held_problems(found, now, case.serves)
-        if seen.reason in _PROBLEM_TYPES
+        _build_finding(problem, now)
+        for problem in held_problems.find_held_problems(summary, now, case.serves)
+        if problem.reason in _PROBLEM_TYPES
     )
-    due = {each.lane.queue for each in found.survey.backlogs if each.depth.since}
-    for queue in sorted((case.paused.keys() & due) - case.ready_queues.keys()):
+    due_queues = {backlog_entry.lane.queue for backlog_entry in summary.survey.backlogs if backlog_entry.depth.since}
+    for queue in sorted((case.paused.keys() & due_queues) - case.ready_queues.keys()):
         what = f"{queue} has been paused for {format_duration(case.paused[queue])}, and has held tasks that are due"
         yield queues.PAUSED.seen(what, queue=queue, backend=case.alias)
 
 
-def _build_finding(seen: HeldProblem, now: datetime) -> Finding:
-    name, depth = seen.limit or seen.function or seen.queue, seen.depth
+def _build_finding(problem: HeldProblem, now: datetime) -> Finding:
+    name, depth = problem.limit or problem.function or problem.queue, problem.depth
     seconds = (now - (depth.since or now)).total_seconds()
     what = f"{name}, for {format_duration(seconds)}; {depth.number:,}{'+' * depth.is_capped} held"
-    details = {"backend": seen.backend, "queue": seen.queue, "function": seen.function, "limit": seen.limit}
-    if seen.reason == "pause_forgotten":
-        details["subject"] = shlex.join(["--limit" if seen.limit else "--function", name])
-    return _PROBLEM_TYPES[seen.reason].seen(what + f" ({seen.note})" * bool(seen.note), number=depth.number, **details)
+    details = {"backend": problem.backend, "queue": problem.queue, "function": problem.function, "limit": problem.limit}
+    if problem.reason == "pause_forgotten":
+        details["subject"] = shlex.join(["--limit" if problem.limit else "--function", name])
+    return _PROBLEM_TYPES[problem.reason].seen(
+        what + f" ({problem.note})" * bool(problem.note), number=depth.number, **details
+    )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from django_dhara.database.schema import supports_held_tasks
 from django_dhara.doctor.context import LANES, BackendContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration, format_list
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration, format_list
 from django_dhara.lifecycle.suspicion import is_cleared_sql
 from django_dhara.limits import claimer
 from django_dhara.models import SUSPECTED, WAITING
@@ -43,8 +43,8 @@ SELECT function, count(*)::int AS n FROM (
 
 def check_unknown_functions(case: BackendContext) -> Iterator[Finding]:
     unknown = {}
-    lanes = claimer.waiting_lanes(case.case.execute, case.alias) if supports_held_tasks(case.case.execute) else {}
-    for function in sorted({each.function for each in (*case.rows(_SAMPLE_FUNCTIONS_SQL), *lanes)}):
+    held_groups = claimer.waiting_lanes(case.db.execute, case.alias) if supports_held_tasks(case.db.execute) else {}
+    for function in sorted({row.function for row in (*case.rows(_SAMPLE_FUNCTIONS_SQL), *held_groups)}):
         try:
             registry.resolve(function)
         except Exception as error:  # importing a module can raise anything
@@ -105,8 +105,8 @@ def check_backlog(case: BackendContext) -> Iterator[Finding]:
 SUSPECTS = ProblemType(
     "dhara.D084", Severity.WARNING,
     "Tasks were running when a worker died",
-    "One of them may have killed it. Workers try each of them again in a child process, and one at a time after a "
-    "second loss.",
+    "One of them may have killed it. Workers retry each of them in a child process, and run them one at a time "
+    "if they are lost a second time.",
     "In the admin, search for is:suspect and read the attempts. Check the memory of the worker.\n"
     "With --processes, a function that kills its process does not kill the worker.\n"
     "For containers, see docs/deployment.md, Out of memory.",
@@ -114,13 +114,13 @@ SUSPECTS = ProblemType(
 
 
 def check_suspects(case: BackendContext) -> Iterator[Finding]:
-    found = case.rows(f"""
+    rows = case.rows(f"""
         SELECT function, count(*)::int AS n FROM (
             SELECT function FROM dhara_task
             WHERE backend = %(backend)s AND {SUSPECTED} AND NOT {is_cleared_sql("dhara_task")} LIMIT 1000
         ) AS suspect GROUP BY function ORDER BY n DESC""")
-    if found:
-        yield SUSPECTS.seen(format_list([f"{row.n} of {row.function}" for row in found]))
+    if rows:
+        yield SUSPECTS.seen(format_list([f"{row.n} of {row.function}" for row in rows]))
 
 
 DEAD_GROWING = ProblemType(
@@ -165,11 +165,11 @@ OFTEN_FAILING = ProblemType(
 
 
 def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
-    found = case.rows(f"""
+    rows = case.rows(f"""
         SELECT function, sum(failed)::int AS failed, sum(completed)::int AS completed FROM {case.aggregates}
         WHERE backend = %(backend)s AND start > statement_timestamp() - interval '5 minutes'
         GROUP BY function HAVING sum(failed) > 0 ORDER BY 2 DESC LIMIT 100""")
-    for row in found:
+    for row in rows:
         if level := failure_level(row.failed, row.completed):
             what = f"{row.failed} of {row.failed + row.completed} runs of {row.function} in the last 5 minutes"
             yield (MOSTLY_FAILING if level == "harm" else OFTEN_FAILING).seen(what, function=row.function)
@@ -178,25 +178,26 @@ def check_failing_functions(case: BackendContext) -> Iterator[Finding]:
 NOT_RESCUED = ProblemType(
     "dhara.D086", Severity.ERROR,
     "Runs with an expired lease are not rescued",
-    "Their workers are gone, and no other worker takes over: all have --no-reap, or none is alive.",
+    "Their workers are gone, and no other worker rescues them: either all workers use --no-reap, or none is alive.",
     "manage.py dhara_reaper --backend {backend} --once\n"
     "Then start a worker without --no-reap.",
 )  # fmt: skip
 
 
 def check_abandoned_runs(case: BackendContext) -> Iterator[Finding]:
-    allowed = case.options.lease_seconds + 2 * case.options.sweep_seconds
+    grace_seconds = case.options.lease_seconds + 2 * case.options.sweep_seconds
     [row] = case.rows(
         """
         SELECT count(*)::int AS n, extract(epoch FROM statement_timestamp() - min(lease_until))::float8 AS seconds
         FROM dhara_task
         WHERE state = 'RUNNING' AND backend = %(backend)s
               AND lease_until < statement_timestamp() - make_interval(secs => %(allowed)s)""",
-        allowed=allowed,
+        allowed=grace_seconds,
     )
     if row.n:
         yield NOT_RESCUED.seen(
-            f"{row.n} runs; the first lease expired {format_duration(row.seconds)} ago", backend=case.alias
+            f"{format_count(row.n, 'run')}; the first lease expired {format_duration(row.seconds)} ago",
+            backend=case.alias,
         )
 
 
@@ -210,14 +211,14 @@ NOT_PRUNED = ProblemType(
 
 
 def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
-    """Finished tasks that should have been deleted a day ago.
+    """Report finished tasks that should have been deleted a day ago.
 
-    Tasks with an idempotency key may be kept for longer. The query does not tell them apart, so it allows all tasks the
-    longer time.
+    Tasks with an idempotency key may be kept for longer. The query does not distinguish them, so it applies the longer
+    retention period to all tasks.
     """
     for state, seconds in get_retention_periods(case.options):
-        longest = max(seconds, case.options.retain_keyed_seconds) + 86_400
-        found = case.rows(
+        max_age = max(seconds, case.options.retain_keyed_seconds) + 86_400
+        rows = case.rows(
             """
             SELECT extract(epoch FROM statement_timestamp() - finished_at)::float8 AS age FROM (
                 SELECT backend, finished_at FROM dhara_task
@@ -226,9 +227,9 @@ def check_unpruned_tasks(case: BackendContext) -> Iterator[Finding]:
             WHERE backend = %(backend)s
             ORDER BY finished_at LIMIT 1""",
             state=state.value,
-            longest=longest,
+            longest=max_age,
         )
-        for row in found:
-            limit = format_duration(longest - 86_400)
+        for row in rows:
+            limit = format_duration(max_age - 86_400)
             what = f"a {state.value} task is {format_duration(row.age)} old, and should have been deleted after {limit}"
             yield NOT_PRUNED.seen(what, backend=case.alias)

@@ -9,7 +9,7 @@ from django_dhara.doctor.finding import Finding, ProblemType, Severity
 from django_dhara.stats import schedules
 from django_dhara.stats.schedules import ScheduleProblem
 
-_LATE_CONSEQUENCE = "Its tasks do not start. Slots that were missed run late, as far as the schedule allows it."
+_LATE_CONSEQUENCE = "Its tasks do not start. Missed runs are made up later, if the schedule's options allow it."
 NO_WORKER = ProblemType(
     "dhara.D090", Severity.ERROR,
     "A schedule is late, and no worker is alive",
@@ -47,9 +47,11 @@ _PROBLEM_TYPE_BY_CAUSE = {
 
 def check_late_schedules(case: BackendContext) -> Iterator[Finding]:
     served = {case.alias} if case.claiming else set[str]()
-    for found in _schedule_problems(case, "late"):
-        problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(found, served)]
-        yield problem_type.seen(_describe_problem(found), function=found.function, name=found.name, backend=case.alias)
+    for problem in _schedule_problems(case, "late"):
+        problem_type = _PROBLEM_TYPE_BY_CAUSE[schedules.diagnose_late_schedule(problem, served)]
+        yield problem_type.seen(
+            _describe_problem(problem), function=problem.function, name=problem.name, backend=case.alias
+        )
 
 
 SKIPPING = ProblemType(
@@ -57,14 +59,14 @@ SKIPPING = ProblemType(
     "A schedule keeps skipping slots",
     "Its previous task has not ended: it is running, or waiting for its next attempt or for a worker.",
     "In the admin, see what the tasks of {function} wait for.\n"
-    "If they take longer than the time between two slots, space the slots further apart, or set overlap='allow'.",
+    "If they take longer than the schedule's interval, run the schedule less often, or set overlap='allow'.",
 )  # fmt: skip
 
 
 def check_skipping_schedules(case: BackendContext) -> Iterator[Finding]:
-    for found in _schedule_problems(case, "skipping"):
-        what = f"{_describe_problem(found)}, {found.skipped} in a row"
-        yield SKIPPING.seen(what, function=found.function, skipped=found.skipped)
+    for problem in _schedule_problems(case, "skipping"):
+        what = f"{_describe_problem(problem)}, {problem.skipped} in a row"
+        yield SKIPPING.seen(what, function=problem.function, skipped=problem.skipped)
 
 
 DEAD = ProblemType(
@@ -76,8 +78,8 @@ DEAD = ProblemType(
 
 
 def check_dead_schedules(case: BackendContext) -> Iterator[Finding]:
-    for found in _schedule_problems(case, "dead"):
-        yield DEAD.seen(_describe_problem(found), function=found.function, number=found.number)
+    for problem in _schedule_problems(case, "dead"):
+        yield DEAD.seen(_describe_problem(problem), function=problem.function, number=problem.number)
 
 
 NO_SUBSCRIBERS = ProblemType(
@@ -90,19 +92,19 @@ NO_SUBSCRIBERS = ProblemType(
 
 def check_unsubscribed_topics(case: BackendContext) -> Iterator[Finding]:
     if _has_tables(case):
-        for found in schedules.find_unsubscribed_topics(case.case.execute, case.alias):
-            yield NO_SUBSCRIBERS.seen(found.topic, topic=found.topic)
+        for problem in schedules.find_unsubscribed_topics(case.db.execute, case.alias):
+            yield NO_SUBSCRIBERS.seen(problem.topic, topic=problem.topic)
 
 
-def _schedule_problems(case: BackendContext, reason: str) -> list[ScheduleProblem]:
-    found = schedules.find_schedule_problems(case.case.execute, case.alias) if _has_tables(case) else []
-    return [each for each in found if each.reason == reason]
+def _schedule_problems(context: BackendContext, reason: str) -> list[ScheduleProblem]:
+    problems = schedules.find_schedule_problems(context.db.execute, context.alias) if _has_tables(context) else []
+    return [problem for problem in problems if problem.reason == reason]
 
 
-def _describe_problem(found: ScheduleProblem) -> str:
-    more = f" and {found.number - 1} more" if found.number > 1 else ""
-    return f"{found.name}{more} ({found.function})"
+def _describe_problem(problem: ScheduleProblem) -> str:
+    more = f" and {problem.number - 1} more" if problem.number > 1 else ""
+    return f"{problem.name}{more} ({problem.function})"
 
 
-def _has_tables(case: BackendContext) -> bool:
-    return schedules.has_tables(case.case.execute)
+def _has_tables(context: BackendContext) -> bool:
+    return schedules.has_tables(context.db.execute)

@@ -31,8 +31,8 @@ UNAPPLIED = ProblemType(
 
 def check_applied_migrations(case: DatabaseContext) -> Iterator[Finding]:
     missing = case.unapplied
-    waited_for = [name for name in missing if name <= REQUIRED_MIGRATION]
-    if waited_for:
+    required = [name for name in missing if name <= REQUIRED_MIGRATION]
+    if required:
         yield REQUIRED_UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
     elif missing:
         yield UNAPPLIED.seen(f"{format_list(missing)} not applied", database=case.database, migrations=missing)
@@ -55,16 +55,16 @@ WHERE attrelid IN {_TABLE_OIDS} AND attnum > 0 AND NOT attisdropped
 
 
 def check_columns(case: DatabaseContext) -> Iterator[Finding]:
-    found = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_table_names())}
-    tables, editor = {table for table, _ in found}, connections[case.database].schema_editor()
+    existing_columns = {(row.table, row.name) for row in case.rows(_COLUMNS, tables=_table_names())}
+    tables, editor = {table for table, _ in existing_columns}, connections[case.database].schema_editor()
     for model in _managed_models():
         table = model._meta.db_table  # noqa: SLF001
         if table not in tables:
-            do = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
-            yield COLUMN_MISSING.seen(f"no table {table}", command=do, table=table)
+            remedy = f"Run the CREATE TABLE {table} that `manage.py sqlmigrate dhara` prints for its migration."
+            yield COLUMN_MISSING.seen(f"no table {table}", command=remedy, table=table)
             continue
         for field in model._meta.local_concrete_fields:  # noqa: SLF001
-            if (table, field.column) not in found:
+            if (table, field.column) not in existing_columns:
                 definition, values = editor.column_sql(model, field)
                 command = _format_statement(
                     editor, f"ALTER TABLE {table} ADD COLUMN {field.column} {definition}", values
@@ -88,9 +88,13 @@ EXTRA_COLUMN = ProblemType(
 
 
 def check_extra_columns(case: DatabaseContext) -> Iterator[Finding]:
-    ours = {(model._meta.db_table, field.column) for model in _managed_models() for field in model._meta.local_fields}  # noqa: SLF001
+    model_columns = {
+        (model._meta.db_table, field.column)  # noqa: SLF001
+        for model in _managed_models()
+        for field in model._meta.local_fields  # noqa: SLF001
+    }
     for row in case.rows(_COLUMNS, tables=_table_names()):
-        if row.is_required and (row.table, row.name) not in ours:
+        if row.is_required and (row.table, row.name) not in model_columns:
             yield EXTRA_COLUMN.seen(f"{row.table}.{row.name} is NOT NULL", table=row.table, column=row.name)
 
 
@@ -127,32 +131,35 @@ ORDER BY index.relname
 
 
 def check_indexes(case: DatabaseContext) -> Iterator[Finding]:
-    found, editor = case.rows(_INDEXES, tables=_table_names()), connections[case.database].schema_editor()
-    existing, ours = {row.name for row in found}, set[str]()
+    rows, editor = case.rows(_INDEXES, tables=_table_names()), connections[case.database].schema_editor()
+    existing, expected = {row.name for row in rows}, set[str]()
     for model in _models_with_tables(case):
         for name, command in _expected_indexes(editor, model):
-            ours.add(name)
+            expected.add(name)
             if name not in existing:
                 what = f"{model._meta.db_table} has no index {name}"  # noqa: SLF001
                 yield INDEX_MISSING.seen(what, name=name, command=_format_statement(editor, command))
-    for row in found:
+    for row in rows:
         if not row.is_valid:
-            do = f"{'REINDEX' if row.name in ours else 'DROP'} INDEX CONCURRENTLY {row.name};"
-            yield INDEX_INVALID.seen(f"{row.name} on {row.table} is invalid", command=do, name=row.name)
-        elif row.table == "dhara_task" and row.name not in ours:
+            remedy = f"{'REINDEX' if row.name in expected else 'DROP'} INDEX CONCURRENTLY {row.name};"
+            yield INDEX_INVALID.seen(f"{row.name} on {row.table} is invalid", command=remedy, name=row.name)
+        elif row.table == "dhara_task" and row.name not in expected:
             yield EXTRA_INDEX.seen(row.definition, name=row.name)
 
 
 def _expected_indexes(editor: Any, model: Any) -> Iterator[tuple[str, str]]:
-    """The names of a model's indexes, and the commands that create them."""
+    """Yield the name of each of a model's indexes, with the SQL that creates it."""
     meta = model._meta  # noqa: SLF001
     for index in meta.indexes:
         yield index.name, str(index.create_sql(model, editor, concurrently=True))
-    for one in meta.constraints:
-        if isinstance(one, models.UniqueConstraint):
-            yield one.name, str(one.create_sql(model, editor)).replace("UNIQUE INDEX", "UNIQUE INDEX CONCURRENTLY")
+    for constraint in meta.constraints:
+        if isinstance(constraint, models.UniqueConstraint):
+            yield (
+                constraint.name,
+                str(constraint.create_sql(model, editor)).replace("UNIQUE INDEX", "UNIQUE INDEX CONCURRENTLY"),
+            )
     for field in meta.local_fields:
-        if field.unique:  # PostgreSQL has chosen the name
+        if field.unique:  # these indexes have PostgreSQL's default names
             name = f"{meta.db_table}_{'pkey' if field.primary_key else f'{field.column}_key'}"
             names = ", ".join(getattr(field, "columns", [field.column]))
             yield name, f"CREATE UNIQUE INDEX CONCURRENTLY {name} ON {meta.db_table} ({names})"
@@ -168,27 +175,29 @@ CONSTRAINT_MISSING = ProblemType(
 NOT_VALID = ProblemType(
     "dhara.D042", Severity.WARNING,
     "A constraint was never validated",
-    "Older rows may violate it. A claim or settle that updates such a row fails.",
+    "Older rows may violate it. Claiming or finishing a task fails if it updates such a row.",
     "ALTER TABLE {table}\n"
     "VALIDATE CONSTRAINT {name};",
 )  # fmt: skip
 
 
 def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
-    found = case.rows(
+    rows = case.rows(
         f"""
         SELECT conname AS name, relname AS table, convalidated AS is_valid
         FROM pg_constraint JOIN pg_class ON pg_class.oid = conrelid
         WHERE contype IN ('c', 'f', 'n') AND conrelid IN {_TABLE_OIDS}""",
         tables=_table_names(),
     )
-    names, editor = {row.name for row in found}, connections[case.database].schema_editor()
+    names, editor = {row.name for row in rows}, connections[case.database].schema_editor()
     for model in _models_with_tables(case):
-        for one in model._meta.constraints:  # noqa: SLF001
-            if isinstance(one, models.CheckConstraint) and one.name not in names:
-                what = f"{model._meta.db_table} has no {one.name}"  # noqa: SLF001
-                yield CONSTRAINT_MISSING.seen(what, command=_format_statement(editor, one.create_sql(model, editor)))
-    for row in found:
+        for constraint in model._meta.constraints:  # noqa: SLF001
+            if isinstance(constraint, models.CheckConstraint) and constraint.name not in names:
+                what = f"{model._meta.db_table} has no {constraint.name}"  # noqa: SLF001
+                yield CONSTRAINT_MISSING.seen(
+                    what, command=_format_statement(editor, constraint.create_sql(model, editor))
+                )
+    for row in rows:
         if not row.is_valid:
             yield NOT_VALID.seen(f"{row.name} on {row.table} is NOT VALID", table=row.table, name=row.name)
 
@@ -196,8 +205,8 @@ def check_constraints(case: DatabaseContext) -> Iterator[Finding]:
 BAD_STORAGE_PARAMETERS = ProblemType(
     "dhara.D043", Severity.WARNING,
     "Storage settings of a table are missing or too high",
-    "With free space on each page, the new version of a row stays next to the old one. With an early vacuum, there "
-    "are few dead rows. Otherwise the table grows and claims get slower.",
+    "These settings leave free space on each page, so that updated rows stay on their page, and start vacuum early, "
+    "so that few dead rows build up. Without them, the table grows and claims get slower.",
     "ALTER TABLE {table}\n"
     "SET ({wanted});",
 )  # fmt: skip
@@ -222,22 +231,24 @@ STORAGE: dict[str, dict[str, float]] = {
 
 
 def check_storage_parameters(case: DatabaseContext) -> Iterator[Finding]:
-    found = case.rows(
+    rows = case.rows(
         f"""
         SELECT relname AS table, option_name AS name, option_value AS value
         FROM pg_class LEFT JOIN LATERAL pg_options_to_table(reloptions) ON true
         WHERE oid IN {_TABLE_OIDS}""",
         tables=_table_names(),
     )
-    actual = {(row.table, row.name): row.value for row in found}
-    for table in sorted({row.table for row in found}):
+    actual = {(row.table, row.name): row.value for row in rows}
+    for table in sorted({row.table for row in rows}):
         if actual.get((table, "autovacuum_enabled"), "true").lower() in ("false", "off", "no", "0"):
             yield TABLE_AUTOVACUUM.seen(f"autovacuum_enabled is off for {table}", table=table)
-        wanted = STORAGE.get(table, {})
-        lost = {name: value for name, value in wanted.items() if float(actual.get((table, name)) or "inf") > value}
-        if lost:
-            what = format_list([f"{name} is {actual.get((table, name)) or 'not set'}" for name in lost])
-            settings = ", ".join(f"{name} = {value}" for name, value in lost.items())
+        recommended = STORAGE.get(table, {})
+        to_fix = {
+            name: value for name, value in recommended.items() if float(actual.get((table, name)) or "inf") > value
+        }
+        if to_fix:
+            what = format_list([f"{name} is {actual.get((table, name)) or 'not set'}" for name in to_fix])
+            settings = ", ".join(f"{name} = {value}" for name, value in to_fix.items())
             yield BAD_STORAGE_PARAMETERS.seen(f"{table}: {what}", table=table, wanted=settings)
 
 
@@ -250,14 +261,14 @@ UNLOGGED = ProblemType(
 ROW_SECURITY = ProblemType(
     "dhara.D046", Severity.ERROR,
     "Row security hides rows from this role",
-    "Without a policy that shows it the tasks, a worker claims nothing and logs no error.",
+    "Unless a policy makes the tasks visible to this role, workers claim nothing and log no error.",
     "Connect as the owner of the table, or turn row security off:\n"
     "ALTER TABLE {table} DISABLE ROW LEVEL SECURITY;",
 )  # fmt: skip
 MISSING_PRIVILEGES = ProblemType(
     "dhara.D047", Severity.ERROR,
     "This role lacks privileges on a table",
-    "Statements fail with a permission error: enqueues in the site, claims in workers.",
+    "Your application cannot enqueue tasks and workers cannot claim them: both fail with a permission error.",
     "GRANT SELECT, INSERT, UPDATE, DELETE\n"
     "ON {table} TO {role};",
 )  # fmt: skip
@@ -272,14 +283,14 @@ REFERENCED = ProblemType(
 TRIGGER = ProblemType(
     "dhara.D049", Severity.INFO,
     "The task table has a trigger",
-    "It runs for each changed task, inside the claim or settle of about 1,000 tasks.",
+    "It runs for each changed task, inside statements that claim or finish about 1,000 tasks at once.",
     "DROP TRIGGER {name} ON {table};\n"
     "Keep it if you need it. The signals of django_dhara are cheaper.",
 )  # fmt: skip
 _TABLES = f"""
-SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_active(oid) AS hides,
+SELECT relname AS table, relpersistence = 'u' AS is_unlogged, row_security_active(oid) AS has_row_security,
        has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'INSERT')
-           AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE') AS may,
+           AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE') AS has_privileges,
        quote_ident(current_user) AS role
 FROM pg_class WHERE oid IN {_TABLE_OIDS}
 ORDER BY relname
@@ -290,9 +301,9 @@ def check_table_properties(case: DatabaseContext) -> Iterator[Finding]:
     for row in case.rows(_TABLES, tables=_table_names()):
         if row.is_unlogged:
             yield UNLOGGED.seen(f"{row.table} is UNLOGGED", table=row.table)
-        if row.hides:
+        if row.has_row_security:
             yield ROW_SECURITY.seen(f"row security is on for {row.table} and applies to {row.role}", table=row.table)
-        if not row.may:
+        if not row.has_privileges:
             yield MISSING_PRIVILEGES.seen(
                 f"{row.role} lacks permission to read and write {row.table}", table=row.table, role=row.role
             )
@@ -300,8 +311,10 @@ def check_table_properties(case: DatabaseContext) -> Iterator[Finding]:
 
 def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
     """Report foreign keys that refer to the task table, and triggers on that table."""
-    keys = "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
-    for row in case.rows(f"{keys} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
+    foreign_keys_sql = (
+        "SELECT conname AS name, conrelid::regclass::text AS table FROM pg_constraint WHERE contype = 'f'"
+    )
+    for row in case.rows(f"{foreign_keys_sql} AND confrelid = to_regclass('dhara_task') AND confdeltype IN ('a', 'r')"):
         yield REFERENCED.seen(f"{row.name} of {row.table}", table=row.table, name=row.name)
     for row in case.rows("""
         SELECT tgname AS name, tgrelid::regclass::text AS table FROM pg_trigger
@@ -309,10 +322,10 @@ def check_dependent_objects(case: DatabaseContext) -> Iterator[Finding]:
         yield TRIGGER.seen(f"{row.name} on {row.table}", table=row.table, name=row.name)
 
 
-def _models_with_tables(case: DatabaseContext) -> list[Any]:
-    """The models whose tables exist."""
-    found = case.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_TABLE_OIDS}", tables=_table_names())
-    names = {row.name for row in found}
+def _models_with_tables(context: DatabaseContext) -> list[Any]:
+    """Return the models whose tables exist."""
+    rows = context.rows(f"SELECT relname AS name FROM pg_class WHERE oid IN {_TABLE_OIDS}", tables=_table_names())
+    names = {row.name for row in rows}
     return [model for model in _managed_models() if model._meta.db_table in names]  # noqa: SLF001
 
 

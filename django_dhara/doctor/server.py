@@ -15,7 +15,7 @@ from django_dhara.database import sql
 from django_dhara.database.notify import Listener
 from django_dhara.database.session import Busy, Disconnected, Session
 from django_dhara.doctor.context import BackendContext, DatabaseContext
-from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_duration
+from django_dhara.doctor.finding import Finding, ProblemType, Severity, format_count, format_duration
 from django_dhara.tasks import registry
 
 #: The last day of support for each version, from postgresql.org/support/versioning.
@@ -32,8 +32,8 @@ SESSIONS_HIDDEN = ProblemType(
 def check_session_visibility(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""
         SELECT current_user AS role, quote_ident(current_user) AS quoted,
-               pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') AS may""")
-    if not row.may:
+               pg_has_role(current_user, 'pg_read_all_stats', 'USAGE') AS is_member""")
+    if not row.is_member:
         yield SESSIONS_HIDDEN.seen(f"{row.role} is not a member of pg_read_all_stats", role=row.quoted)
 
 
@@ -54,11 +54,11 @@ END_OF_LIFE_PASSED = ProblemType(
 def check_server_version(case: DatabaseContext) -> Iterator[Finding]:
     row = case.row("""SELECT current_setting('server_version') AS text, current_date AS today,
                              current_setting('server_version_num')::int / 10000 AS major""")
-    ends = END_OF_LIFE.get(row.major)
+    end_of_life = END_OF_LIFE.get(row.major)
     if row.major < min(END_OF_LIFE):
         yield TOO_OLD.seen(f"PostgreSQL {row.text}", version=row.text)
-    elif ends and (ends - row.today).days < case.limits.end_of_life_days:
-        yield END_OF_LIFE_PASSED.seen(f"PostgreSQL {row.text} is maintained until {ends}", version=row.text)
+    elif end_of_life and (end_of_life - row.today).days < case.limits.end_of_life_days:
+        yield END_OF_LIFE_PASSED.seen(f"PostgreSQL {row.text} is maintained until {end_of_life}", version=row.text)
 
 
 NOT_DURABLE = ProblemType(
@@ -71,8 +71,8 @@ NOT_DURABLE = ProblemType(
 ASYNC_COMMIT = ProblemType(
     "dhara.D013", Severity.WARNING,
     "A server crash can lose enqueued tasks",
-    "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the last half "
-    "second.",
+    "With synchronous_commit off, PostgreSQL confirms a commit before it is on disk. A crash loses the commits "
+    "of the last half second.",
     "{undo}",
 )  # fmt: skip
 
@@ -94,9 +94,9 @@ AUTOVACUUM_OFF = ProblemType(
 
 
 def check_autovacuum(case: DatabaseContext) -> Iterator[Finding]:
-    for name, why in (("autovacuum", ""), ("track_counts", ", without which autovacuum never starts")):
+    for name, note in (("autovacuum", ""), ("track_counts", ", without which autovacuum never starts")):
         if case.settings[name] == "off":
-            yield AUTOVACUUM_OFF.seen(f"{name} is off{why}", name=name, undo=reset_instructions(case, name))
+            yield AUTOVACUUM_OFF.seen(f"{name} is off{note}", name=name, undo=reset_instructions(case, name))
 
 
 ISOLATION = ProblemType(
@@ -119,8 +119,8 @@ def check_isolation_level(case: DatabaseContext) -> Iterator[Finding]:
 SHORT_TIMEOUT = ProblemType(
     "dhara.D016", Severity.WARNING,
     "A server timeout is too short",
-    "An enqueue waits until its commit is on disk. A settle or a cancel waits for a row that another session has "
-    "locked. With such a short timeout they fail under load, and their retries add to the load.",
+    "An enqueue waits until its commit is on disk. Finishing or canceling a task waits if another session has locked "
+    "its row. With such a short timeout, these statements fail under load, and their retries add to the load.",
     "{undo}",
 )  # fmt: skip
 
@@ -162,7 +162,7 @@ def check_session_timeouts(case: DatabaseContext) -> Iterator[Finding]:
 
 
 def _atomic_timeouts(aliases: Collection[str]) -> Iterator[float]:
-    """The timeouts of functions with atomic=True."""
+    """Yield the timeouts of functions with atomic=True."""
     for path in registry.paths():
         task: Any = registry.known(path)
         if getattr(task, "atomic", False) and task.backend in aliases:
@@ -177,7 +177,7 @@ NO_IDLE_LIMIT = ProblemType(
     "ALTER DATABASE {database}\n"
     "SET idle_in_transaction_session_timeout = '10min';",
 )  # fmt: skip
-#: A day. A longer limit is as good as none.
+#: One day. A longer idle_in_transaction_session_timeout is treated as no timeout at all.
 _LONGEST_IDLE_MS = 86_400_000
 
 
@@ -194,8 +194,8 @@ FEW_CONNECTIONS = ProblemType(
     "The workers may open more connections than the server allows",
     "Each worker may open a connection for each of its threads or child processes, and three of its own. Occasionally "
     "it opens a few more, which are not counted here: for the child processes that run suspects, and for the process "
-    "that renews leases when the worker is blocked. Without a free connection workers wait, functions fail, and so "
-    "does the site.",
+    "that renews leases when the worker is blocked. When no connection is free, workers wait, and both task "
+    "functions and web requests fail.",
     "Run fewer workers, lower --concurrency, or use a pooler (docs/database.md, PgBouncer).\n"
     "Or raise the limit, and restart the server:\n"
     "ALTER SYSTEM SET max_connections = {wanted};",
@@ -203,21 +203,21 @@ FEW_CONNECTIONS = ProblemType(
 CONNECTIONS_USED = ProblemType(
     "dhara.D020", Severity.ERROR,
     "Almost all connections are in use",
-    "Once they run out, the server refuses new connections: enqueues fail in the site, and functions fail in workers.",
+    "Once they run out, the server refuses new connections: enqueues in your application and task functions both fail.",
     "End sessions that are idle, or use a pooler (docs/database.md, PgBouncer). This lists the sessions:\n"
     "SELECT usename, application_name, state, count(*)\n"
     "FROM pg_stat_activity\n"
     "GROUP BY 1, 2, 3 ORDER BY 4 DESC;",
 )  # fmt: skip
-#: The type of other roles' sessions may be hidden. Such sessions are counted as clients, because nearly all of them
-#: are.
+#: PostgreSQL may hide the `backend_type` of other roles' sessions. They are counted as client connections, which nearly
+#: all of them are.
 _CONNECTIONS = f"""
 WITH session AS (
     SELECT usename, datname FROM pg_stat_activity WHERE backend_type = 'client backend' OR {sql.HIDDEN_SESSION}
 )
 SELECT 'max_connections' AS name,
        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-           - coalesce(current_setting('reserved_connections', true), '0')::int AS most,
+           - coalesce(current_setting('reserved_connections', true), '0')::int AS max_allowed,
        (SELECT count(*) FROM session)::int AS used
 UNION ALL
 SELECT 'the connection limit of role ' || rolname, rolconnlimit,
@@ -229,7 +229,7 @@ SELECT 'the connection limit of database ' || datname, datconnlimit,
 WHERE datname = current_database() AND datconnlimit >= 0
 """
 _WORKER_CONNECTIONS_SQL = """
-SELECT coalesce(sum(concurrency + 3), 0)::int AS wanted, count(*)::int AS workers FROM dhara_worker
+SELECT coalesce(sum(concurrency + 3), 0)::int AS connections, count(*)::int AS workers FROM dhara_worker
 WHERE stopped_at IS NULL AND heartbeat_at > statement_timestamp() - make_interval(secs => lease_seconds)
 """
 
@@ -238,14 +238,17 @@ def check_connection_count(case: DatabaseContext) -> Iterator[Finding]:
     if case.session.is_pooled:
         return  # only the pooler connects to the server
     for row in case.rows(_CONNECTIONS):
-        if row.used >= row.most * case.limits.connection_share:
-            what = f"{row.used} of {row.most} connections are used ({row.name})"
-            yield CONNECTIONS_USED.seen(what, used=row.used, most=row.most)
+        if row.used >= row.max_allowed * case.limits.connection_share:
+            what = f"{row.used} of {row.max_allowed} connections are used ({row.name})"
+            yield CONNECTIONS_USED.seen(what, used=row.used, most=row.max_allowed)
         if case.has_table:
-            workers = case.row(_WORKER_CONNECTIONS_SQL)
-            if workers.wanted > row.most:
-                what = f"{workers.workers} workers may open {workers.wanted} connections, of {row.most} ({row.name})"
-                yield FEW_CONNECTIONS.seen(what, wanted=workers.wanted + 20, most=row.most)
+            demand = case.row(_WORKER_CONNECTIONS_SQL)
+            if demand.connections > row.max_allowed:
+                what = (
+                    f"{format_count(demand.workers, 'worker')} may open {demand.connections} connections, "
+                    f"but the limit is {row.max_allowed} ({row.name})"
+                )
+                yield FEW_CONNECTIONS.seen(what, wanted=demand.connections + 20, most=row.max_allowed)
 
 
 POOLED = ProblemType(
@@ -286,8 +289,8 @@ def check_notifications(case: BackendContext) -> Iterator[Finding]:
     listening = Session(options.database, "dhara doctor", deadline_seconds=5.0, dsn=options.listen_dsn)
     try:
         listening.open()
-        if listening.shares_sessions(case.case.session) or not _receives_notification(
-            listening, case.case.session, case.alias
+        if listening.shares_sessions(case.db.session) or not _receives_notification(
+            listening, case.db.session, case.alias
         ):
             yield NO_NOTIFICATIONS.seen("a test notification did not arrive", backend=case.alias)
     except (Disconnected, Busy, psycopg.Error) as error:
@@ -341,17 +344,17 @@ SKEW = ProblemType(
 
 
 def check_clock_skew(case: DatabaseContext) -> Iterator[Finding]:
-    sent, since = time(), monotonic()
-    server = case.row("SELECT extract(epoch FROM clock_timestamp())::float8 AS now").now
-    took = monotonic() - since
-    skew = server - (sent + took / 2)
-    if abs(skew) - took > case.limits.skew_seconds:
-        way = "behind" if skew > 0 else "ahead of"
-        yield SKEW.seen(f"this machine is {format_duration(abs(skew))} {way} the server", seconds=skew)
+    sent_at, started = time(), monotonic()
+    server_time = case.row("SELECT extract(epoch FROM clock_timestamp())::float8 AS now").now
+    round_trip = monotonic() - started
+    skew = server_time - (sent_at + round_trip / 2)
+    if abs(skew) - round_trip > case.limits.skew_seconds:
+        direction = "behind" if skew > 0 else "ahead of"
+        yield SKEW.seen(f"this machine is {format_duration(abs(skew))} {direction} the server", seconds=skew)
 
 
 def reset_instructions(case: DatabaseContext, name: str) -> str:
-    """Return how to reset a setting at the level where it was set: Django, a role, a database or the server."""
+    """Return instructions to reset a setting where it was set: in Django, a role, a database or the server."""
     if name in str(connections.settings[case.database].get("OPTIONS", {}).get("options", "")):
         return f"Remove {name} from DATABASES['{case.database}']['OPTIONS']['options']."
     overrides = case.rows(

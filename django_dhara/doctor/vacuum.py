@@ -1,4 +1,4 @@
-"""Checks of vacuum: dead rows, large indexes, old transaction ids, and what keeps vacuum from removing rows."""
+"""Vacuum-related checks: dead rows, bloated indexes, old transaction ids, and anything that blocks vacuum."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def check_dead_rows(case: DatabaseContext) -> Iterator[Finding]:
             what = f"{row.table} has {row.dead:,} dead rows and {row.live:,} live ones; last vacuum: {ago}"
             yield DEAD_ROWS.seen(what, table=row.table, dead=row.dead, live=row.live)
         elif row.inserted > factor * row.insert_due:
-            what = f"{row.table} got {row.inserted:,} rows since its last vacuum ({ago})"
+            what = f"{row.table} has had {row.inserted:,} rows inserted since its last vacuum ({ago})"
             yield DEAD_ROWS.seen(what, table=row.table, inserted=row.inserted)
 
 
@@ -67,16 +67,18 @@ _MAX_COUNTED_TASKS = 100_000
 
 
 def check_ready_index_size(case: DatabaseContext) -> Iterator[Finding]:
-    bytes_ = case.row("SELECT coalesce(pg_relation_size(to_regclass('dhara_task_ready')), 0) AS bytes").bytes
-    if bytes_ <= case.limits.small_index_bytes:
+    index_bytes = case.row("SELECT coalesce(pg_relation_size(to_regclass('dhara_task_ready')), 0) AS bytes").bytes
+    if index_bytes <= case.limits.small_index_bytes:
         return
-    most = int(min(bytes_ / case.limits.entry_bytes, _MAX_COUNTED_TASKS)) + 1
+    threshold = int(min(index_bytes / case.limits.entry_bytes, _MAX_COUNTED_TASKS)) + 1
     waiting = case.row(
-        f"SELECT count(*) AS n FROM (SELECT 1 FROM dhara_task WHERE {WAITING} LIMIT %(most)s) AS t",
-        most=most,
+        f"SELECT count(*) AS n FROM (SELECT 1 FROM dhara_task WHERE {WAITING} LIMIT %(threshold)s) AS t",
+        threshold=threshold,
     ).n
-    if waiting < most:
-        yield LARGE_INDEX.seen(f"{format_bytes(bytes_)} for {waiting:,} waiting tasks", bytes=bytes_, waiting=waiting)
+    if waiting < threshold:
+        yield LARGE_INDEX.seen(
+            f"{format_bytes(index_bytes)} for {waiting:,} waiting tasks", bytes=index_bytes, waiting=waiting
+        )
 
 
 OLD_IDS = ProblemType(
@@ -89,14 +91,14 @@ OLD_IDS = ProblemType(
 
 
 def check_transaction_ids(case: DatabaseContext) -> Iterator[Finding]:
-    found = case.rows("""
+    rows = case.rows("""
         SELECT relname AS table, greatest(age(relfrozenxid), mxid_age(relminmxid)) AS age FROM pg_class
         WHERE relkind IN ('r', 't') AND relfrozenxid <> '0' AND pg_table_is_visible(oid) AND relname LIKE 'dhara\\_%%'
         UNION ALL
         SELECT 'the database', greatest(age(datfrozenxid), mxid_age(datminmxid)) FROM pg_database
         WHERE datname = current_database()
         ORDER BY age DESC LIMIT 1""")
-    for row in found:
+    for row in rows:
         if row.age > case.limits.xid_age:
             table = "" if row.table == "the database" else row.table
             yield OLD_IDS.seen(f"{row.table} is {row.age:,} transactions old", table=table, age=row.age)
@@ -116,7 +118,7 @@ SNAPSHOT = ProblemType(
 
 
 def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
-    found = case.rows(
+    rows = case.rows(
         """
         SELECT pid, coalesce(application_name, '') AS name, usename AS user, state, quote_ident(usename) AS role,
                extract(epoch FROM statement_timestamp() - xact_start)::float8 AS seconds,
@@ -128,9 +130,9 @@ def check_old_snapshots(case: DatabaseContext) -> Iterator[Finding]:
         ORDER BY xact_start LIMIT 3""",
         seconds=case.limits.held_seconds,
     )
-    for row in found:
-        who = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
-        what = f"{who} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
+    for row in rows:
+        session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'}, {row.state})"
+        what = f"{session} has been in a transaction for {format_duration(row.seconds)} ({row.age:,} transactions)"
         yield SNAPSHOT.seen(what, pid=row.pid, role=row.role, seconds=row.seconds)
 
 
@@ -145,7 +147,7 @@ PREPARED = ProblemType(
 
 
 def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
-    found = case.rows(
+    rows = case.rows(
         """
         SELECT gid, quote_literal(gid) AS quoted, owner,
                extract(epoch FROM statement_timestamp() - prepared)::float8 AS seconds
@@ -155,7 +157,7 @@ def check_prepared_transactions(case: DatabaseContext) -> Iterator[Finding]:
         ORDER BY prepared LIMIT 3""",
         seconds=case.limits.held_seconds,
     )
-    for row in found:
+    for row in rows:
         yield PREPARED.seen(f"{row.gid!r} of {row.owner}, prepared {format_duration(row.seconds)} ago", name=row.quoted)
 
 
@@ -180,16 +182,16 @@ SLOT = ProblemType(
 
 
 def check_replication(case: DatabaseContext) -> Iterator[Finding]:
-    """Standbys and replication slots that have an old snapshot or keep WAL."""
+    """Report standbys and replication slots that hold an old snapshot or retain too much WAL."""
     for row in case.rows("SELECT application_name AS name, age(backend_xmin) AS age FROM pg_stat_replication"):
         if (row.age or 0) > case.limits.xmin_age:
             yield STANDBY.seen(f"{row.name} holds a snapshot that is {row.age:,} transactions old", name=row.name)
-    found = case.rows("""
+    rows = case.rows("""
         SELECT slot_name AS name, quote_literal(slot_name) AS quoted, active, slot_type AS kind,
                coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age,
                coalesce(pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn), 0)::float8 AS bytes
         FROM pg_replication_slots""")
-    for row in found:
+    for row in rows:
         if row.bytes > case.limits.slot_bytes or (not row.active and row.age > case.limits.xmin_age):
             slot = f"{row.name} ({row.kind}, {'active' if row.active else 'inactive'})"
             what = f"{slot} keeps {format_bytes(row.bytes)} of WAL and the dead rows of {row.age:,} transactions"
@@ -199,38 +201,38 @@ def check_replication(case: DatabaseContext) -> Iterator[Finding]:
 LONG_WRITE = ProblemType(
     "dhara.D064", Severity.WARNING,
     "A transaction that wrote tasks is still open",
-    "Nobody else sees the tasks that it enqueued. Claims skip the rows that it changed, and a cancel or a settle of "
-    "such a row waits.",
+    "Other sessions cannot see the tasks that it enqueued. Workers skip the tasks that it changed, and canceling or "
+    "finishing such a task has to wait.",
     "SELECT pg_terminate_backend({pid});\n"
     "Do this only if nobody needs the transaction: it is rolled back.",
 )  # fmt: skip
 TABLE_LOCK = ProblemType(
     "dhara.D065", Severity.ERROR,
     "A session holds or is waiting for a lock on a whole table",
-    "Every enqueue, claim and settle waits for it. Usual causes are a migration, VACUUM FULL, and CREATE INDEX "
-    "without CONCURRENTLY.",
+    "Tasks cannot be enqueued, claimed or finished until the lock is released. The usual causes are a migration, "
+    "VACUUM FULL, and CREATE INDEX without CONCURRENTLY.",
     "SELECT pg_terminate_backend({pid});\n"
     "Then repeat the command after SET lock_timeout = '3s'.\n"
-    "Or use one that lets others write, with CONCURRENTLY or pg_repack.",
+    "Or use an alternative that does not block writes, such as CONCURRENTLY or pg_repack.",
 )  # fmt: skip
 _LOCKS = """
-SELECT DISTINCT ON (pid, is_whole) pid, coalesce(application_name, '') AS name, usename AS user, mode,
-       relation::regclass::text AS table, granted, mode <> ALL (%(light)s) AS is_whole,
+SELECT DISTINCT ON (pid, is_table_lock) pid, coalesce(application_name, '') AS name, usename AS user, mode,
+       relation::regclass::text AS table, granted, mode <> ALL (%(row_modes)s) AS is_table_lock,
        extract(epoch FROM statement_timestamp() - CASE WHEN granted THEN xact_start ELSE query_start END)::float8 AS age
 FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE locktype = 'relation' AND pid <> pg_backend_pid() AND backend_type = 'client backend'
       AND relation IN (to_regclass('dhara_task'), to_regclass('dhara_worker'))
       AND mode <> ALL (ARRAY['AccessShareLock', 'ShareUpdateExclusiveLock'])
-ORDER BY pid, is_whole, granted DESC
+ORDER BY pid, is_table_lock, granted DESC
 """
 
 
 def check_locks(case: DatabaseContext) -> Iterator[Finding]:
-    for row in case.rows(_LOCKS, light=["RowShareLock", "RowExclusiveLock"]):
-        who = f"process {row.pid} ({row.user}, {row.name or 'no application_name'})"
-        has = "has held" if row.granted else "has waited for"
-        what = f"{who} {has} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
-        if row.is_whole and (row.age or 0) > case.limits.table_lock_seconds:
+    for row in case.rows(_LOCKS, row_modes=["RowShareLock", "RowExclusiveLock"]):
+        session = f"process {row.pid} ({row.user}, {row.name or 'no application_name'})"
+        verb = "has held" if row.granted else "has waited for"
+        what = f"{session} {verb} {row.mode} on {row.table} for {format_duration(row.age or 0.0)}"
+        if row.is_table_lock and (row.age or 0) > case.limits.table_lock_seconds:
             yield TABLE_LOCK.seen(what, pid=row.pid)
-        elif row.granted and not row.is_whole and (row.age or 0) > case.limits.held_seconds:
+        elif row.granted and not row.is_table_lock and (row.age or 0) > case.limits.held_seconds:
             yield LONG_WRITE.seen(what, pid=row.pid)

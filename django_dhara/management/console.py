@@ -16,11 +16,11 @@ LOG_FORMAT_ENV_VAR = "DHARA_LOG_FORMAT"
 
 
 class _OwnHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """The type of the handlers that this module adds."""
+    """Marks a handler as added by this module, so that `has_own_handler` can recognize it."""
 
 
 def setup_logging(format_: str | None = None) -> None:
-    """Print the records of `django_dhara` from INFO up to stderr, unless a handler exists already.
+    """Print `django_dhara` records of level INFO and above to stderr, unless the logger already has a handler.
 
     Without a handler, Python shows only warnings, so drains, failed attempts and retries would not be visible.
 
@@ -49,36 +49,37 @@ def _new_handler() -> _OwnHandler:
     return handler
 
 
-def _log_ended_tasks(tasks: logging.Logger) -> None:
+def _log_ended_tasks(task_logger: logging.Logger) -> None:
     """Print one record for each task that has ended.
 
-    Otherwise, with DEBUG, Django prints two records without a timestamp, and the backport prints none.
+    By default, with DEBUG on, Django prints two records per task without a timestamp, and the django-tasks backport
+    prints none.
     """
-    above = logging.getLogger("django").handlers if tasks.name.startswith("django.") else []
-    if tasks.handlers or any(handler.formatter for handler in above):
+    parent_handlers = logging.getLogger("django").handlers if task_logger.name.startswith("django.") else []
+    if task_logger.handlers or any(handler.formatter for handler in parent_handlers):
         return  # the project has chosen its own format
-    for handler in above:
+    for handler in parent_handlers:
         if getattr(handler, "stream", None) in (sys.stdout, sys.stderr):
-            handler.addFilter(lambda record: record.name != tasks.name)
+            handler.addFilter(lambda record: record.name != task_logger.name)
     handler = _new_handler()
     handler.addFilter(lambda record: is_json() or record.funcName != "log_task_started")
-    tasks.addHandler(handler)
-    if tasks.level == logging.NOTSET:
-        tasks.setLevel(logging.INFO)
+    task_logger.addHandler(handler)
+    if task_logger.level == logging.NOTSET:
+        task_logger.setLevel(logging.INFO)
 
 
 def is_json() -> bool:
-    """Whether the log in the terminal is JSON. Then nothing else may be printed."""
+    """Return whether the terminal log format is JSON, in which case commands must not print plain text."""
     return os.environ.get(LOG_FORMAT_ENV_VAR) == "json"
 
 
 def has_own_handler() -> bool:
-    """Whether a handler from this module prints the log."""
+    """Return whether `setup_logging` added its own handler to the `django_dhara` logger."""
     return any(isinstance(handler, _OwnHandler) for handler in logging.getLogger("django_dhara").handlers)
 
 
 def _terminal_handlers() -> Iterator[logging.Handler]:
-    """All handlers that print to the terminal, including `logging.lastResort`."""
+    """Yield all handlers that print to the terminal, including `logging.lastResort`."""
     names = list(logging.root.manager.loggerDict)
     loggers = [logging.root, *(logging.getLogger(name) for name in names)]
     for handler in {id(handler): handler for logger in loggers for handler in logger.handlers}.values():

@@ -1,6 +1,6 @@
 """Turns database errors into one-line messages that say what to do.
 
-`flags.Command` uses it for all commands. `dhara_top` shows the message and continues.
+`flags.Command` applies this conversion to all commands. `dhara_top` shows the message and keeps running.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def as_command_errors() -> Iterator[None]:
     """Turn database errors into one-line command errors.
 
     Raises:
-        CommandError: replaces the exception from Django's connection. `--traceback` still shows the original.
+        CommandError: raised in place of the database error. `--traceback` still shows the original exception.
     """
     try:
         yield
@@ -47,13 +47,13 @@ def _format_error(error: Error) -> str:
 
 
 def _error_reason(error: Error) -> str:
-    """Return the server's message without the statement, or libpq's without the hints that it words as questions."""
+    """Return the server's message without the statement, or libpq's message without its "Is ...?" hints."""
     message = getattr(getattr(error.__cause__, "diag", None), "message_primary", None)
     lines = [line for line in str(message or error).splitlines() if not line.rstrip().endswith("?")]
     return one_line(" ".join(lines) or error).rstrip(".")
 
 
 def _failed_alias() -> str:
-    """The alias of the connection that Django has marked as failed. The exception does not contain it."""
-    opened = [connection for connection in connections.all(initialized_only=True) if connection.errors_occurred]
-    return opened[-1].alias if opened else DEFAULT_DB_ALIAS
+    """Return the alias of the connection that Django marked as failed. Database exceptions do not include it."""
+    failed = [connection for connection in connections.all(initialized_only=True) if connection.errors_occurred]
+    return failed[-1].alias if failed else DEFAULT_DB_ALIAS

@@ -1,7 +1,9 @@
-"""Options for the management commands. Those that a deployment sets also have an environment variable. An invalid value
-causes a one-line message and exit code 2.
+"""Command-line options for the management commands.
 
-Messages quote values, which may contain anything, so control characters are escaped and long messages are cut.
+Options that are typically set in a deployment can also be set with an environment variable. An invalid value causes a
+one-line message and exit code 2.
+
+Error messages quote user input, so control characters are escaped and long messages are truncated.
 """
 
 from __future__ import annotations
@@ -24,23 +26,23 @@ from django_dhara.compat import task_backends
 from django_dhara.encoding.payload import check_text, plain
 from django_dhara.management import database_errors
 
-#: The exit code when the reader closes the output early. Shells report the same code for a program killed by SIGPIPE.
+#: The exit code when the output pipe is closed early. Shells report the same code for a program killed by SIGPIPE.
 BROKEN_PIPE_EXIT_CODE = 128 + signal.SIGPIPE if hasattr(signal, "SIGPIPE") else 1
-#: The longest message, in characters.
+#: The maximum length of an error message, in characters.
 MAX_CHARACTERS = 800
 
 
 class Command(BaseCommand):
     """The base class of the management commands. It reports usage errors and database errors in one line."""
 
-    #: Whether database errors are reported in one line. False for commands that run the project's code, whose own
-    #: statements may fail.
+    #: Whether database errors, such as an outage, are reported in one line instead of with a traceback. Set this to
+    #: False in commands that run the project's code, where the error may come from the project's own queries.
     tells_outages = True
 
-    def execute(self, *args: Any, **given: Any) -> str | None:
+    def execute(self, *args: Any, **options: Any) -> str | None:
         try:
             with _exit_on_broken_pipe(), database_errors.as_command_errors() if self.tells_outages else nullcontext():
-                return super().execute(*args, **given)
+                return super().execute(*args, **options)
         except SystemCheckError:
             raise
         except CommandError as error:
@@ -49,7 +51,7 @@ class Command(BaseCommand):
 
 @contextmanager
 def _exit_on_broken_pipe() -> Iterator[None]:
-    """Exit quietly if the reader of the output closes it early, as `head` does."""
+    """Exit quietly if the output pipe is closed early, as happens when piping to `head`."""
     try:
         try:
             yield
@@ -57,7 +59,7 @@ def _exit_on_broken_pipe() -> Iterator[None]:
             if sys.stdout is not None:
                 sys.stdout.flush()
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes stdout again at exit
         sys.exit(BROKEN_PIPE_EXIT_CODE)
 
 
@@ -84,7 +86,10 @@ def add(
     read: Callable[[str], Any] = str,
     **options: Any,
 ) -> None:
-    """Add an option that can also be set by the environment variable `variable`. `read` converts both."""
+    """Add an option that can also be set by the environment variable `variable`.
+
+    `read` parses the value, whether it comes from the command line or from the environment.
+    """
     if value := conf.get_env(variable):
         try:
             options["default"] = read(value)
@@ -146,7 +151,7 @@ def _is_integer(raw: str) -> bool:
 
 
 def duration_parser(unit: str, most: int) -> Callable[[str], float]:
-    """Return a parser for a number of `unit` from 0 to `most`."""
+    """Return a parser for a duration in the given unit, such as "seconds". `most` is the maximum value."""
 
     def parse(raw: str) -> float:
         try:
@@ -182,7 +187,7 @@ choice = one_of
 
 
 def parse_name(raw: str) -> str:
-    """Parse a name. It must be storable in PostgreSQL, which rejects some characters that a shell allows."""
+    """Parse a name, rejecting characters that a shell allows but PostgreSQL cannot store."""
     try:
         return check_text(raw, "the name", max_length=255) if raw else ""
     except ValueError as error:
@@ -190,32 +195,30 @@ def parse_name(raw: str) -> str:
 
 
 def parse_names(raw: str) -> tuple[str, ...]:
-    found = tuple(dict.fromkeys(parse_name(part.strip()) for part in raw.split(",")))
-    if not all(found):
+    parsed_names = tuple(dict.fromkeys(parse_name(part.strip()) for part in raw.split(",")))
+    if not all(parsed_names):
         raise argparse.ArgumentTypeError(f"must be names separated by commas, not {raw!r}")
-    return found
+    return parsed_names
 
 
 def get_backend(alias: str) -> DharaBackend:
-    """The backend with this alias.
+    """Return the backend with this alias.
 
     Raises:
         CommandError: the alias does not exist or is not a DharaBackend, or its options are not valid.
     """
     if alias not in task_backends.settings:
-        known = ", ".join(map(repr, task_backends.settings))
-        raise CommandError(f"--backend {alias}: TASKS has no such alias; it has {known}.")
+        aliases = ", ".join(map(repr, task_backends.settings))
+        raise CommandError(f"--backend {alias}: TASKS has no such alias; it has {aliases}.")
     try:
-        found = task_backends[alias]
+        task_backend = task_backends[alias]
     except ImproperlyConfigured as error:
         raise CommandError(f"--backend {alias}: {error}") from None
-    if not isinstance(found, DharaBackend):
-        kind = type(found)
-        raise CommandError(
-            f"--backend {alias}: TASKS[{alias!r}] is {kind.__module__}.{kind.__name__}, not DharaBackend."
-        )
+    if not isinstance(task_backend, DharaBackend):
+        class_path = f"{type(task_backend).__module__}.{type(task_backend).__name__}"
+        raise CommandError(f"--backend {alias}: TASKS[{alias!r}] is {class_path}, not DharaBackend.")
     try:
-        _ = found.settings
+        _ = task_backend.settings
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from None
-    return found
+    return task_backend

@@ -1,11 +1,12 @@
-"""An advisory lock that lets only one `dhara_migrate` run at a time. The session that migrates holds it.
+"""An advisory lock that lets only one `dhara_migrate` run at a time.
 
-So the lock lasts exactly as long as the work. If the process is killed, the server first ends the running statement and
-then releases the lock. A lock in another session would be free while, for example, an index is still being built. If
-the session is lost, the migration fails instead of continuing without the lock.
+The lock is held by the database session that runs the migrations, so it lasts exactly as long as they do. If the
+process is killed, the server first ends the running statement and then releases the lock. A lock in another session
+would be free while, for example, an index is still being built. If the session is lost, the migration fails instead of
+continuing without the lock.
 
-A waiting process polls with `pg_try_advisory_lock`. A statement that waits for the lock would hold a snapshot, for
-which `CREATE INDEX CONCURRENTLY` waits: a deadlock.
+A waiting process polls with `pg_try_advisory_lock`. A blocking call would hold a snapshot while it waits. `CREATE INDEX
+CONCURRENTLY` in the other process waits for all older snapshots, so the two would deadlock.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 #: The key of the lock, "dhara_mg" in ASCII, which must be the same in every version. Each database has its own lock.
 LOCK_KEY = int.from_bytes(b"dhara_mg", "big")
-#: Pause between two attempts to take the lock.
+#: The delay between attempts to acquire the lock.
 PAUSE_SECONDS = 0.5
 #: Exit code if another process still held the lock at the end of `--wait`.
 LOCKED_EXIT_CODE = 3
@@ -38,9 +39,10 @@ WHERE lock.locktype = 'advisory' AND lock.granted AND lock.objsubid = 1
   AND lock.classid::bigint << 32 | lock.objid::bigint = %s
 """
 _POOLER_MESSAGE = (
-    "The connection to DATABASES[{alias!r}] goes through a pooler (process {there} on the server, {here} for the "
-    "pooler), which would leave the lock in a session that it shares with others. Give the server's own address with "
-    "--dsn or DHARA_MIGRATE_DSN, such as 'host=db.internal port=5432'. DATABASES supplies everything else."
+    "The connection to DATABASES[{alias!r}] goes through a pooler (the server reports process {server_pid}, the "
+    "pooler {client_pid}), so the migration lock would be held by a session that other clients share. Connect to the "
+    "server directly with --dsn or DHARA_MIGRATE_DSN, such as 'host=db.internal port=5432'. All other connection "
+    "parameters are taken from DATABASES."
 )
 _LOCK_LOST_MESSAGE = (
     "The session that migrates DATABASES[{alias!r}] has lost its lock{reason}. Another dhara_migrate may hold it now. "
@@ -50,10 +52,10 @@ _LOCK_LOST_MESSAGE = (
 
 @contextmanager
 def connect_directly(connection: BaseDatabaseWrapper, dsn: str) -> Iterator[None]:
-    """Point Django's connection at the address `dsn`. Parameters that it lacks are taken from DATABASES.
+    """Make Django's connection use the connection string `dsn`. Missing parameters are taken from DATABASES.
 
     Raises:
-        CommandError: the address is not valid, or the server cannot be reached.
+        CommandError: `dsn` is not valid, or the server cannot be reached.
     """
     if dsn:
         _redirect_connection(connection, dsn)
@@ -75,12 +77,12 @@ def _ensure_connection(connection: BaseDatabaseWrapper) -> None:
 
 def _redirect_connection(connection: Any, dsn: str) -> None:
     try:
-        address = conninfo_to_dict(dsn)
+        overrides = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeEncodeError) as error:
         raise CommandError(f"--dsn is not valid: {_one_line(error)}") from None
     _close(connection)
-    parameters = connection.get_connection_params
-    connection.get_connection_params = lambda: {**parameters(), **address}
+    get_original_params = connection.get_connection_params
+    connection.get_connection_params = lambda: {**get_original_params(), **overrides}
 
 
 def _close(connection: Any) -> None:
@@ -89,7 +91,7 @@ def _close(connection: Any) -> None:
 
 
 class Lock:
-    """The lock on migrations of a database."""
+    """The advisory lock that guards the migrations of one database."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
@@ -100,18 +102,18 @@ class Lock:
         return bool(taken)
 
     def holder(self) -> str:
-        """Describe the session that holds the lock; empty if there is none."""
+        """Describe the session that holds the lock. Return an empty string if the lock is free."""
         return "".join(f"session {pid}, {name!r}" for pid, name, _ in self._query(_LOCK_HOLDER_SQL))
 
     def is_held(self) -> bool:
         """Whether this session still holds the lock. A migration may have closed the connection."""
         try:
-            return [ours for *_, ours in self._query(_LOCK_HOLDER_SQL)] == [True]
+            return [is_this_session for *_, is_this_session in self._query(_LOCK_HOLDER_SQL)] == [True]
         except Error:
             return False
 
     def must_be_held(self, error: BaseException | None = None) -> None:
-        """Raise if the lock is lost. `error` is the exception that made the caller check.
+        """Raise an error if the lock was lost. `error` is the exception, if any, that prompted this check.
 
         Raises:
             CommandError: this session does not hold the lock.
@@ -121,7 +123,7 @@ class Lock:
             raise CommandError(_LOCK_LOST_MESSAGE.format(alias=self._connection.alias, reason=reason)) from error
 
     def release(self) -> None:
-        """Release the lock and reset the session's name. The end of the session has the same effect."""
+        """Release the lock and reset the session's name. Errors are ignored: closing the session does both."""
         with suppress(Error), self._connection.cursor() as cursor:
             cursor.execute("SELECT pg_advisory_unlock(%s)", [LOCK_KEY])
             cursor.execute("RESET application_name")
@@ -134,11 +136,11 @@ class Lock:
 
 @contextmanager
 def hold_lock(connection: BaseDatabaseWrapper, wait_seconds: float, tell: Callable[[str], None]) -> Iterator[Lock]:
-    """Hold the lock. If another process has it, wait.
+    """Hold the migration lock for the duration of the block, waiting first if another process holds it.
 
     Args:
         wait_seconds: how long to wait for another process.
-        tell: called with a message if there is another process.
+        tell: a callback that prints a message. It is called once if this process has to wait.
 
     Raises:
         CommandError: the connection cannot hold a lock, or another process still has it.
@@ -158,25 +160,28 @@ def _name_session(connection: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         [server_pid] = cursor.fetchone()
-        if server_pid != client_pid:  # a pooler reports process ids of its own
-            raise CommandError(_POOLER_MESSAGE.format(alias=connection.alias, there=server_pid, here=client_pid))
+        if server_pid != client_pid:  # a pooler reports made-up process ids to its clients
+            raise CommandError(
+                _POOLER_MESSAGE.format(alias=connection.alias, server_pid=server_pid, client_pid=client_pid)
+            )
         name = f"dhara migrate {socket.gethostname()}:{os.getpid()}"
         cursor.execute("SELECT set_config('application_name', %s, false)", [name[:63]])
 
 
-def _wait_for_lock(lock: Lock, seconds: float, tell: Callable[[str], None]) -> None:
-    until, reported = monotonic() + seconds, False
+def _wait_for_lock(lock: Lock, seconds: float, print_message: Callable[[str], None]) -> None:
+    deadline, reported = monotonic() + seconds, False
     while not lock.take():
-        who = lock.holder() or "which has just ended"
-        left = until - monotonic()
-        if left <= 0:
+        holder = lock.holder() or "which has just ended"
+        remaining = deadline - monotonic()
+        if remaining <= 0:
             raise CommandError(
-                f"Another dhara_migrate is running ({who}); waited {seconds:g} s for it.", returncode=LOCKED_EXIT_CODE
+                f"Another dhara_migrate is running ({holder}); waited {seconds:g} s for it.",
+                returncode=LOCKED_EXIT_CODE,
             )
         if not reported:
-            tell(f"Another dhara_migrate is running ({who}): waiting up to {seconds:g} s.")
+            print_message(f"Another dhara_migrate is running ({holder}): waiting up to {seconds:g} s.")
         reported = True
-        sleep(min(PAUSE_SECONDS, left))
+        sleep(min(PAUSE_SECONDS, remaining))
 
 
 def _one_line(error: BaseException) -> str:

@@ -1,8 +1,8 @@
 """A digest of a migration file that does not change when the file is merely reformatted.
 
-It ignores comments, docstrings, layout, quotes and the order of imports. It also ignores the place in the graph
-(`dependencies`, `run_before`, `replaces`), because squashing changes it in files whose operations stay the same. The
-syntax tree is serialized by this module, because the output of `ast.dump` depends on the version of Python.
+It ignores comments, docstrings, layout, quotes and the order of imports. It also ignores the position in the migration
+graph (`dependencies`, `run_before`, `replaces`), because squashing changes it in files whose operations stay the same.
+The syntax tree is serialized by this module, because the output of `ast.dump` depends on the version of Python.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ _IGNORED_FIELDS = {"ctx", "kind", "type_comment"}
 
 
 def digest(source: str) -> str:
-    """The digest of a migration's source, with the version in front."""
+    """Return the digest of a migration's source code, prefixed with the algorithm's version."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Python reported invalid escapes when it imported the file
+        warnings.simplefilter("ignore")  # warnings such as invalid escapes were already shown on import
         tree = ast.parse(source)
     return f"{SCHEME}:{sha256(ascii(_normalize_module(tree)).encode()).hexdigest()}"
 
@@ -34,14 +34,14 @@ def is_comparable(digest: str) -> bool:
 
 
 def _normalize_module(tree: ast.Module) -> Any:
-    imports = {ascii(_serialize_node(one)) for statement in tree.body for one in _split_imports(statement)}
+    imports = {ascii(_serialize_node(node)) for statement in tree.body for node in _split_imports(statement)}
     return sorted(imports), _serialize_node(
-        [one for one in tree.body if not isinstance(one, (ast.Import, ast.ImportFrom))]
+        [node for node in tree.body if not isinstance(node, (ast.Import, ast.ImportFrom))]
     )
 
 
 def _split_imports(statement: ast.stmt) -> Iterator[ast.stmt]:
-    """Split an import statement into one for each name."""
+    """Split an import statement into one statement per imported name."""
     match statement:
         case ast.Import(names=names):
             yield from (ast.Import([name]) for name in names)
@@ -60,7 +60,7 @@ def _serialize_node(node: Any) -> Any:
             # Some versions of Python omit empty fields.
             return type(node).__name__, *(field for field in fields if field[1] not in (None, []))
         case list():
-            return [_serialize_node(one) for one in node if not _is_ignored(one)]
+            return [_serialize_node(child) for child in node if not _is_ignored(child)]
         case _:
             return node
 

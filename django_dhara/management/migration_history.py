@@ -1,7 +1,7 @@
-"""Comparison of the migrations applied to a database with those in the code: which were renamed, deleted or changed.
+"""Detects applied migrations whose files were later renamed, deleted or changed.
 
-Django stores only names. The table of `AppliedMigration`, in the same database, also stores a digest of each migration,
-from the time when `dhara_migrate` applied or first found it.
+Django records only the names of applied migrations. The `AppliedMigration` model, in the same database, also stores a
+digest of each migration file, computed when `dhara_migrate` applied the migration or first found it applied.
 """
 
 from __future__ import annotations
@@ -60,23 +60,23 @@ class History:
         loader.load_disk()
         files: dict[tuple[str, str], Any] = loader.disk_migrations
         rows = MigrationRecorder(connection).applied_migrations()
-        #: In the order in which they were applied.
+        #: The applied migrations in the order they were applied, each mapped to the id of its `django_migrations` row.
         self.applied = {MigrationName(*key): rows[key].pk for key in sorted(rows, key=lambda key: rows[key].pk)}
         self.files = {MigrationName(*key) for key in files}
         self._squashed = {MigrationName(*key) for migration in files.values() for key in migration.replaces}
         self.has_table = AppliedMigration._meta.db_table in connection.introspection.table_names()  # noqa: SLF001
-        kept = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
-        self._kept = {MigrationName(row.app, row.name): row for row in kept}
+        stored = AppliedMigration.objects.using(connection.alias) if self.has_table else ()
+        self._stored = {MigrationName(row.app, row.name): row for row in stored}
         self._digests: dict[MigrationName, str] = {}
 
     @property
     def changed(self) -> list[MigrationName]:
-        """Applied migrations whose file now has another digest."""
-        return sorted(name for name in self.applied.keys() & self.files & self._kept.keys() if self._is_changed(name))
+        """Applied migrations whose file no longer matches the stored digest."""
+        return sorted(name for name in self.applied.keys() & self.files & self._stored.keys() if self._is_changed(name))
 
     def _is_changed(self, name: MigrationName) -> bool:
-        kept, now = self._kept[name].digest, self._get_digest(name)
-        return bool(now) and migration_digest.is_comparable(kept) and kept != now
+        stored, current = self._stored[name].digest, self._get_digest(name)
+        return bool(current) and migration_digest.is_comparable(stored) and stored != current
 
     def _get_digest(self, name: MigrationName) -> str:
         if name not in self._digests:
@@ -85,27 +85,27 @@ class History:
 
     @property
     def missing(self) -> list[MigrationName]:
-        """Applied migrations whose file is gone, unless another one replaces them or their app has been removed."""
-        known = self.files | self._squashed | {name for name, row in self._kept.items() if row.file_may_go}
+        """Applied migrations whose file is missing, excluding squashed migrations and those of removed apps."""
+        known = self.files | self._squashed | {name for name, row in self._stored.items() if row.file_may_go}
         return sorted(name for name in self.applied.keys() - known if _has_migrations(name.app))
 
     @property
     def newer(self) -> list[MigrationName]:
-        """Missing migrations that were applied after all those in the code. Probably newer code has applied them.
+        """Missing migrations that were applied after every migration in the code, probably by a newer release.
 
-        The newest files may also have been deleted; the two cases look the same.
+        This cannot be distinguished from someone having deleted the newest migration files.
         """
-        last = max((place for name, place in self.applied.items() if name in self.files), default=0)
-        return [name for name in self.missing if self.applied[name] > last]
+        last_known_id = max((row_id for name, row_id in self.applied.items() if name in self.files), default=0)
+        return [name for name in self.missing if self.applied[name] > last_known_id]
 
     def new_name(self, missing: MigrationName) -> MigrationName | None:
-        """The unapplied migration that has the same digest as a missing one, if there is one."""
-        kept = self._kept[missing].digest if missing in self._kept else ""
-        candidates = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
-        return next((name for name in candidates if kept and self._get_digest(name) == kept), None)
+        """Detect a rename: return the unapplied migration with the same digest as `missing`, or None."""
+        stored = self._stored[missing].digest if missing in self._stored else ""
+        unapplied_names = sorted(name for name in self.files - self.applied.keys() if name.app == missing.app)
+        return next((name for name in unapplied_names if stored and self._get_digest(name) == stored), None)
 
     def troubles(self, accepted: Collection[MigrationName] = ()) -> list[str]:
-        """Return the reasons to refuse to migrate, as text. Migrations in `accepted` are ignored."""
+        """Return a message for each problem that prevents migrating. Migrations in `accepted` are ignored."""
         lines = [f"{name} was changed since it was applied" for name in self.changed if name not in accepted]
         for name in self.missing:
             if name not in accepted:
@@ -114,7 +114,7 @@ class History:
         return lines
 
     def keep(self, accepted: Collection[MigrationName] = ()) -> None:
-        """Store new migrations and those in `accepted`, and delete the rows of unapplied ones."""
+        """Save the digests of newly applied and `accepted` migrations. Delete the rows of unapplied migrations."""
         if not self.has_table:
             return
         rows = AppliedMigration.objects.using(self._connection.alias)
@@ -124,21 +124,21 @@ class History:
             unique_fields=("app", "name"),
             update_fields=("digest", "file_may_go", "accepted_at"),
         )
-        rows.filter(pk__in=[row.pk for name, row in self._kept.items() if name not in self.applied]).delete()
+        rows.filter(pk__in=[row.pk for name, row in self._stored.items() if name not in self.applied]).delete()
 
     def _new_rows(self, accepted: Iterable[MigrationName]) -> Iterator[AppliedMigration]:
-        """The rows that differ from the stored ones."""
+        """Yield the `AppliedMigration` rows that need to be inserted or updated."""
         accepted = (set(self.changed) | set(self.missing)) & set(accepted)
         for name in sorted(self.applied):
-            kept, is_gone, is_accepted = self._kept.get(name), name not in self.files, name in accepted
-            row = AppliedMigration(app=name.app, name=name.name, digest=kept.digest if kept else "")
-            if not is_gone and (is_accepted or not migration_digest.is_comparable(row.digest)):
+            stored, is_missing, is_accepted = self._stored.get(name), name not in self.files, name in accepted
+            row = AppliedMigration(app=name.app, name=name.name, digest=stored.digest if stored else "")
+            if not is_missing and (is_accepted or not migration_digest.is_comparable(row.digest)):
                 row.digest = self._get_digest(name)
-            may_go = is_accepted or (kept is not None and kept.file_may_go)
-            row.file_may_go = name in self._squashed or (is_gone and may_go)
-            row.accepted_at = Now() if is_accepted else kept.accepted_at if kept else None
+            may_be_missing = is_accepted or (stored is not None and stored.file_may_go)
+            row.file_may_go = name in self._squashed or (is_missing and may_be_missing)
+            row.accepted_at = Now() if is_accepted else stored.accepted_at if stored else None
             # There is nothing to store for a missing file that has not been accepted.
-            if (row.digest or row.file_may_go) and (kept is None or _stored_values(kept) != _stored_values(row)):
+            if (row.digest or row.file_may_go) and (stored is None or _stored_values(stored) != _stored_values(row)):
                 yield row
 
 
@@ -147,7 +147,7 @@ def _stored_values(row: AppliedMigration) -> tuple[object, ...]:
 
 
 def unapplied_migrations(connection: BaseDatabaseWrapper, app: str | None = None) -> list[MigrationName]:
-    """Migrations in the code that are not applied, in the order in which they would run.
+    """Return the migrations in the code that are not applied, in the order in which they would run.
 
     Raises:
         CommandError: the app does not exist or has no migrations, or an app has several newest migrations.
@@ -168,9 +168,9 @@ def _has_migrations(app: str) -> bool:
 
 
 def _read_digest(name: MigrationName) -> str:
-    """The digest of a migration's file; empty if there is only bytecode."""
+    """Return the digest of a migration's file, or an empty string if only its bytecode is available."""
     module, _ = MigrationLoader.migrations_module(name.app)
     spec = find_spec(f"{module}.{name.name}")
     source = spec.loader.get_source(spec.name) if spec and isinstance(spec.loader, InspectLoader) else None
-    found = migration_digest.digest(source) if source is not None else ""
-    return REWRITTEN.get(found, found)
+    file_digest = migration_digest.digest(source) if source is not None else ""
+    return REWRITTEN.get(file_digest, file_digest)

@@ -18,8 +18,8 @@ KEY_HELP = "q quits, r range"
 def add_range(parser: CommandParser, *, default: str) -> None:
     """Add the option --range."""
     names = ", ".join(stats.RANGES)
-    about = f"Period to show: {names}. Default: {default}."
-    flags.add(parser, "--range", "DHARA_RANGE", about, read=_parse_range, default=default, metavar="RANGE")
+    help_text = f"Period to show: {names}. Default: {default}."
+    flags.add(parser, "--range", "DHARA_RANGE", help_text, read=_parse_range, default=default, metavar="RANGE")
 
 
 def _parse_range(raw: str) -> stats.Range:
@@ -29,7 +29,7 @@ def _parse_range(raw: str) -> stats.Range:
 
 
 def format_title(backend: str, overview: Overview) -> str:
-    """The first line: the backend, the period and the time."""
+    """Format the overview's title line, which shows the backend, the period and the current time."""
     now = timezone.localtime(overview.now) if timezone.is_aware(overview.now) else overview.now
-    when = _("in %s") % stats.describe_range(overview.range)
-    return f"dhara {backend}  {when}  {now:%Y-%m-%d %H:%M:%S}"
+    period = _("in %s") % stats.describe_range(overview.range)
+    return f"dhara {backend}  {period}  {now:%Y-%m-%d %H:%M:%S}"

@@ -1,4 +1,4 @@
-"""The overview as lines of text for a terminal."""
+"""Formats the queue overview as lines of text for a terminal, or as JSON."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from django_dhara.stats.schedules import ScheduleOverview
 _LEVEL_MARKERS = {"harm": "!", "warning": "^", "notice": "-"}
 #: The maximum number of rows in a table.
 MAX_TABLE_ROWS = 30
-#: The smallest width of a column of names.
+#: The minimum width of a table's first column, which holds names.
 _MIN_NAME_WIDTH = 12
 
 
 class Line(NamedTuple):
-    """A line and its style: "", "head" or "harm"."""
+    """A line of output. `kind` selects its style: "" for normal text, "head" for a header, "harm" for an error."""
 
     text: str
     kind: str = ""
@@ -42,10 +42,10 @@ def format_overview(overview: Overview, title: str, *, width: int, height: int |
     """Format the overview as lines, with the most important information first.
 
     Args:
-        width: in terminal cells.
+        width: the maximum line width, in terminal cells.
         height: the maximum number of lines. Rows of the longest tables are left out first.
     """
-    found = [Line(text) for text in (title, *_summary_lines(overview))]
+    output = [Line(text) for text in (title, *_summary_lines(overview))]
     alerts = _attention_lines(overview)
     tables = [
         _queue_table(overview),
@@ -55,18 +55,18 @@ def format_overview(overview: Overview, title: str, *, width: int, height: int |
     ]
     if height is not None:
         alerts = _truncate_lines(alerts, max(height // 4, 2))
-        tables = _fit_tables(tables, height - len(found) - len(alerts) - 1)
-    found += [Line(""), *alerts]
+        tables = _fit_tables(tables, height - len(output) - len(alerts) - 1)
+    output += [Line(""), *alerts]
     for table in tables:
         if table:
-            found += [Line(""), *(Line(row, "head" if not number else "") for number, row in enumerate(table))]
-    return [Line(truncate(line.text, width), line.kind) for line in found[:height]]
+            output += [Line(""), *(Line(row, "head" if not index else "") for index, row in enumerate(table))]
+    return [Line(truncate(line.text, width), line.kind) for line in output[:height]]
 
 
-def _truncate_lines(needs: list[Line], most: int) -> list[Line]:
-    if len(needs) <= most:
-        return needs
-    return [*needs[: most - 1], Line(_("  and %s more") % (len(needs) - most + 1))]
+def _truncate_lines(alerts: list[Line], max_lines: int) -> list[Line]:
+    if len(alerts) <= max_lines:
+        return alerts
+    return [*alerts[: max_lines - 1], Line(_("  and %s more") % (len(alerts) - max_lines + 1))]
 
 
 def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
@@ -79,26 +79,26 @@ def _fit_tables(tables: list[list[str]], height: int) -> list[list[str]]:
 
 
 def _summary_lines(overview: Overview) -> Iterator[str]:
-    standing, past = overview.standing, overview.past
-    if standing:
+    counts, history = overview.standing, overview.past
+    if counts:
         busy, slots = overview.slots
         oldest = f" ({_format_age(overview, overview.ready_since)})" if overview.ready_since else ""
         yield _("Ready %(ready)s  Running %(running)s  Scheduled %(scheduled)s  Dead %(dead)s  Workers %(workers)s") % {
-            "ready": format_capped_count(standing.ready, COUNT_LIMIT) + oldest,
-            "running": f"{format_capped_count(standing.running, COUNT_LIMIT)} ({busy}/{slots})",
-            "scheduled": format_capped_count(standing.scheduled, COUNT_LIMIT),
-            "dead": format_capped_count(standing.dead, COUNT_LIMIT),
+            "ready": format_capped_count(counts.ready, COUNT_LIMIT) + oldest,
+            "running": f"{format_capped_count(counts.running, COUNT_LIMIT)} ({busy}/{slots})",
+            "scheduled": format_capped_count(counts.scheduled, COUNT_LIMIT),
+            "dead": format_capped_count(counts.dead, COUNT_LIMIT),
             "workers": len(overview.alive),
         }
-    if standing and (standing.in_line or standing.awaiting):
+    if counts and (counts.in_line or counts.awaiting):
         yield _("Held: %(in_line)s under limits or pauses, %(awaiting)s waiting for other tasks") % {
-            "in_line": format_capped_count(standing.in_line, COUNT_LIMIT),
-            "awaiting": format_capped_count(standing.awaiting, COUNT_LIMIT),
+            "in_line": format_capped_count(counts.in_line, COUNT_LIMIT),
+            "awaiting": format_capped_count(counts.awaiting, COUNT_LIMIT),
         }
-    if past:
-        total = past.total
+    if history:
+        total = history.total
         yield _("Runs %(rate)s/min  Failed %(failed)s  Latency %(wait)s, p95 %(waits)s  Run %(run)s, p95 %(runs)s") % {
-            "rate": format_rate(total.runs / max(past.seconds, 1) * 60),
+            "rate": format_rate(total.runs / max(history.seconds, 1) * 60),
             "failed": localize_decimal(f"{total.failure_share:.1%}"),
             "wait": format_short_time(total.latency(0.5)),
             "waits": format_short_time(total.latency(0.95)),
@@ -109,18 +109,18 @@ def _summary_lines(overview: Overview) -> Iterator[str]:
         yield _schedules_line(overview, overview.agenda)
 
 
-def _schedules_line(overview: Overview, agenda: ScheduleOverview) -> str:
-    """The number of schedules, and the next slots."""
-    numbers = agenda.schedules
-    states = [(_("%s late"), numbers.late), (_("%s paused"), numbers.paused), (_("%s ended"), numbers.ended)]
+def _schedules_line(overview: Overview, schedule_overview: ScheduleOverview) -> str:
+    """Format a line with the number of schedules and the time until their next runs."""
+    counts = schedule_overview.schedules
+    states = [(_("%s late"), counts.late), (_("%s paused"), counts.paused), (_("%s ended"), counts.ended)]
     details = ", ".join(text % format_number(number) for text, number in states if number)
-    coming = [
-        f"{truncate_name(each.name)} {format_duration(_seconds_until(overview, each.due_at))}"
-        for each in agenda.next_slots
+    upcoming = [
+        f"{truncate_name(slot.name)} {format_duration(_seconds_until(overview, slot.due_at))}"
+        for slot in schedule_overview.next_slots
     ]
     return _("Schedules %(number)s  Next %(next)s") % {
-        "number": format_number(sum(numbers[:4])) + (f" ({details})" if details else ""),
-        "next": ", ".join(coming) or "–",
+        "number": format_number(sum(counts[:4])) + (f" ({details})" if details else ""),
+        "next": ", ".join(upcoming) or "–",
     }
 
 
@@ -129,13 +129,13 @@ def _seconds_until(overview: Overview, when: datetime) -> int:
 
 
 def _attention_lines(overview: Overview) -> list[Line]:
-    found = [Line(_("Skipped, because reading took too long: %s") % ", ".join(overview.slow), "harm")]
-    found = found if overview.slow else []
+    alerts = [Line(_("Skipped because loading took too long: %s") % ", ".join(overview.slow), "harm")]
+    alerts = alerts if overview.slow else []
     for item in overview.attention:
         since = f" ({_format_age(overview, item.since)})" if item.since and item.kind != "behind" else ""
         kind = "harm" if item.level == "harm" else ""
-        found.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{since}", kind))
-    return found or [Line(_("Nothing needs attention."))]
+        alerts.append(Line(f"{_LEVEL_MARKERS[item.level]} {strip_isolates(item.sentence)}{since}", kind))
+    return alerts or [Line(_("Nothing needs attention."))]
 
 
 def _format_age(overview: Overview, since: datetime) -> str:
@@ -144,27 +144,32 @@ def _format_age(overview: Overview, since: datetime) -> str:
 
 def _queue_table(overview: Overview) -> list[str]:
     waiting = {each.queue: each for each in overview.waiting or ()}
-    tallies = overview.past.queues if overview.past else {}
+    run_stats = overview.past.queues if overview.past else {}
     rows = []
-    for queue in _sort_by_runs({**dict.fromkeys(waiting, Tally()), **tallies}):
-        found = waiting.get(queue)
-        ready = format_capped_count(found.ready, DEPTH_LIMIT if found.is_capped else found.ready + 1) if found else "0"
-        oldest = _format_age(overview, found.ready_since) if found and found.ready_since else ""
-        state = _("paused") if found and found.paused_at else oldest
-        rows.append([truncate_name(queue), ready, state, *_run_stat_cells(tallies.get(queue, Tally()), overview)])
+    for queue in _sort_by_runs({**dict.fromkeys(waiting, Tally()), **run_stats}):
+        backlog = waiting.get(queue)
+        ready = (
+            format_capped_count(backlog.ready, DEPTH_LIMIT if backlog.is_capped else backlog.ready + 1)
+            if backlog
+            else "0"
+        )
+        oldest = _format_age(overview, backlog.ready_since) if backlog and backlog.ready_since else ""
+        state = _("paused") if backlog and backlog.paused_at else oldest
+        rows.append([truncate_name(queue), ready, state, *_run_stat_cells(run_stats.get(queue, Tally()), overview)])
     return _format_table((_("QUEUE"), _("READY"), _("OLDEST"), *_run_stat_headers()), rows)
 
 
 def _function_table(overview: Overview) -> list[str]:
-    tallies = overview.past.functions if overview.past else {}
+    run_stats = overview.past.functions if overview.past else {}
     rows = [
-        [truncate_name(function), *_run_stat_cells(tallies[function], overview)] for function in _sort_by_runs(tallies)
+        [truncate_name(function), *_run_stat_cells(run_stats[function], overview)]
+        for function in _sort_by_runs(run_stats)
     ]
     return _format_table((_("FUNCTION"), *_run_stat_headers()), rows)
 
 
-def _sort_by_runs(tallies: dict[str, Tally]) -> list[str]:
-    return sorted(tallies, key=lambda name: (-tallies[name].runs, name))
+def _sort_by_runs(run_stats: dict[str, Tally]) -> list[str]:
+    return sorted(run_stats, key=lambda name: (-run_stats[name].runs, name))
 
 
 def _run_stat_headers() -> tuple[str, ...]:
@@ -180,18 +185,20 @@ def _run_stat_cells(tally: Tally, overview: Overview) -> Iterator[str]:
 
 
 def _limit_table(overview: Overview) -> list[str]:
-    """Format a table of the limits that are in use or are not open. Those with the most held tasks come first."""
-    words = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
+    """Format a table of the limits that are in use, full, throttled or paused, sorted by the number of held tasks."""
+    status_labels = {"open": _("Open"), "full": _("Full"), "throttled": _("Throttled"), "paused": _("Paused")}
     rows = []
     for limit in sorted(_all_limits(overview), key=lambda each: -each.whole.waiting.number):
-        whole, waiting = limit.whole, limit.whole.waiting
-        if whole.running or waiting.number or whole.status != "open":
+        overall, waiting = limit.whole, limit.whole.waiting
+        if overall.running or waiting.number or overall.status != "open":
             counts = [
-                format_number(whole.running),
+                format_number(overall.running),
                 waiting.shown,
                 _format_age(overview, waiting.since) if waiting.since else "",
             ]
-            rows.append([truncate_name(limit.name), words[whole.status].lower(), _format_limit_value(limit), *counts])
+            rows.append(
+                [truncate_name(limit.name), status_labels[overall.status].lower(), _format_limit_value(limit), *counts]
+            )
     return _format_table((_("LIMIT"), _("STATUS"), _("NUMBER"), _("RUNNING"), _("HELD"), _("OLDEST")), rows)
 
 
@@ -210,36 +217,37 @@ def _format_limit_value(limit: LimitState) -> str:
 
 
 def _worker_table(overview: Overview) -> list[str]:
-    tallies = overview.past.workers if overview.past else {}
-    words = {"alive": _("alive"), "draining": _("draining"), "late": _("LATE"), "lost": _("LOST")}
+    run_stats = overview.past.workers if overview.past else {}
+    status_labels = {"alive": _("alive"), "draining": _("draining"), "late": _("LATE"), "lost": _("LOST")}
     rows = [
         [
             truncate_name(worker.name),
-            words[worker.status],
+            status_labels[worker.status],
             f"{worker.busy}/{worker.concurrency}",
-            format_number(tallies.get(worker.id, Tally()).runs),
+            format_number(run_stats.get(worker.id, Tally()).runs),
             _format_age(overview, worker.heartbeat_at),
         ]
-        for worker in sorted(overview.workers or (), key=_worst_first)
+        for worker in sorted(overview.workers or (), key=_worker_sort_key)
     ]
     return _format_table((_("WORKER"), _("STATUS"), _("SLOTS"), _("RUNS"), _("HEARTBEAT")), rows)
 
 
-def _worst_first(worker: WorkerInfo) -> tuple[bool, str, int]:
+def _worker_sort_key(worker: WorkerInfo) -> tuple[bool, str, int]:
+    """Sort workers that are not alive first, then by host and process id."""
     return worker.lives, worker.host, worker.pid
 
 
-# --------------------------------------------------------------------------------------------------- text in cells
+# ---------------------------------------------------------------------------------------------------- table layout
 
 
-def _format_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Align a table. The first column is cut if the others leave too little of 80 cells."""
+def _format_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Align the columns of a table. The first column is truncated if the table would not fit in 80 cells."""
     if not rows:
         return []
-    shown = [heads, *rows[:MAX_TABLE_ROWS]]
-    widths = [max(map(display_width, column)) for column in zip(*shown, strict=True)]
+    visible_rows = [headers, *rows[:MAX_TABLE_ROWS]]
+    widths = [max(map(display_width, column)) for column in zip(*visible_rows, strict=True)]
     widths[0] = max(min(widths[0], 79 - sum(widths[1:]) - 2 * len(widths[1:])), _MIN_NAME_WIDTH)
-    return ["  ".join(_align_row(row, widths)) for row in shown]
+    return ["  ".join(_align_row(row, widths)) for row in visible_rows]
 
 
 def _align_row(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
@@ -250,7 +258,7 @@ def _align_row(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
 
 
 def display_width(text: str) -> int:
-    """The width of a text in terminal cells."""
+    """Return the width of the text in terminal cells."""
     return sum(map(_char_width, text))
 
 
@@ -278,8 +286,11 @@ def _take_chars(text: Iterable[str], width: int) -> Iterator[str]:
 
 
 def as_json(overview: Overview) -> dict[str, object]:
-    """The overview as JSON data: durations in seconds, times in ISO 8601. Counts are capped; see `count_limit`."""
-    past = overview.past
+    """Convert the overview to JSON data, with durations in seconds and times in ISO 8601.
+
+    Task counts are capped at the value of the `count_limit` key.
+    """
+    history = overview.past
     paused = [function for each in overview.held or () for function in each.survey.paused_functions]
     return {
         "now": overview.now,
@@ -288,10 +299,10 @@ def as_json(overview: Overview) -> dict[str, object]:
         "standing": overview.standing._asdict() if overview.standing else None,
         "count_limit": COUNT_LIMIT,
         "ready_since": overview.ready_since,
-        "total": _tally_as_json(past.total) if past else None,
-        "queues": {name: _tally_as_json(tally) for name, tally in past.queues.items()} if past else None,
-        "functions": {name: _tally_as_json(tally) for name, tally in past.functions.items()} if past else None,
-        "points": [*map(_point_as_json, past.points)] if past else None,
+        "total": _tally_as_json(history.total) if history else None,
+        "queues": {name: _tally_as_json(tally) for name, tally in history.queues.items()} if history else None,
+        "functions": {name: _tally_as_json(tally) for name, tally in history.functions.items()} if history else None,
+        "points": [*map(_point_as_json, history.points)] if history else None,
         "waiting": [each._asdict() for each in overview.waiting] if overview.waiting is not None else None,
         "workers": [each._asdict() for each in overview.workers] if overview.workers is not None else None,
         "schedules": overview.agenda.schedules._asdict() if overview.agenda else None,
@@ -314,15 +325,15 @@ def as_json(overview: Overview) -> dict[str, object]:
 
 
 def _limit_as_json(limit: LimitState) -> dict[str, object]:
-    whole = limit.whole
+    overall = limit.whole
     return {
         **{name: getattr(limit, name) for name in ("name", "changed_keys", "paused_keys", "throttled_keys")},
         "rule": limit.rule._asdict(),
-        "number": whole.room.number,
-        "status": whole.status,
-        "pause": whole.change.pause._asdict() if whole.change.pause else None,
-        "running": whole.running,
-        "held": whole.waiting._asdict(),
+        "number": overall.room.number,
+        "status": overall.status,
+        "pause": overall.change.pause._asdict() if overall.change.pause else None,
+        "running": overall.running,
+        "held": overall.waiting._asdict(),
     }
 
 
@@ -335,9 +346,9 @@ def _point_as_json(point: Point) -> dict[str, object]:
 
 
 def _tally_as_json(tally: Tally) -> dict[str, object]:
-    shares = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
+    percentiles = (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
     return {
         **{name: tally.counts[name] for name in stats.COUNTED},
-        "latency_seconds": {name: tally.latency(share) for name, share in shares},
-        "run_seconds": {name: tally.run_time(share) for name, share in shares},
+        "latency_seconds": {name: tally.latency(fraction) for name, fraction in percentiles},
+        "run_seconds": {name: tally.run_time(fraction) for name, fraction in percentiles},
     }

@@ -1,4 +1,4 @@
-"""Restart of a worker when its code changes.
+"""Restarts a worker when its code changes.
 
 Django's own `run_with_reloader` would run the worker's loop in a thread, which receives no signals, and would install
 its own SIGTERM handler. Here the loop stays in the main thread. Another thread watches the files and starts a drain,
@@ -17,7 +17,7 @@ from django.utils import autoreload
 
 
 class Reloader(autoreload.StatReloader):
-    """Watch the files of the project from now on.
+    """Watches the project's files in a background thread, which starts when the instance is created.
 
     Args:
         stop: called when a file has changed.
@@ -27,7 +27,7 @@ class Reloader(autoreload.StatReloader):
         super().__init__()
         self.changed: Path | None = None
         self._stop = stop
-        self._folder = Path.cwd()
+        self._working_directory = Path.cwd()
         threading.Thread(target=self._watch, name="dhara-reload", daemon=True).start()
 
     def _watch(self) -> None:
@@ -39,12 +39,12 @@ class Reloader(autoreload.StatReloader):
 
     def notify_file_changed(self, path: str | os.PathLike[str]) -> None:
         """Called by Django's watcher. A receiver, such as the template loader, may report that no restart is needed."""
-        if not any(answer for _, answer in autoreload.file_changed.send(sender=self, file_path=path)):
+        if not any(is_handled for _, is_handled in autoreload.file_changed.send(sender=self, file_path=path)):
             self.changed = Path(path)
 
     def restart(self) -> None:
-        """Replace this process by a new one with the same command line."""
+        """Replace this process with a new one with the same command line."""
         sys.stdout.write(f"{self.changed} changed, restarting.\n")
         sys.stdout.flush()
-        os.chdir(self._folder)  # a function may have changed it, and the command line may have relative paths
+        os.chdir(self._working_directory)  # in case a task changed directory: arguments may be relative paths
         os.execv(sys.executable, autoreload.get_child_arguments())  # noqa: S606

@@ -1,4 +1,4 @@
-"""Full-screen output in a terminal. The terminal is restored however the command ends."""
+"""Full-screen output in a terminal. The terminal's state is always restored when the command exits."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ _STYLES = {"head": "\x1b[1m", "harm": "\x1b[1;31m", "title": "\x1b[7m", "old": "
 
 
 class Terminal:
-    """The terminal of this process."""
+    """Draws to the terminal that this process runs in, and reads key presses from it."""
 
     def __init__(self) -> None:
         self._input = sys.stdin.fileno()
-        self._before: list[Any] | None = None
-        self._wakes, self._woken = os.pipe()
-        os.set_blocking(self._woken, False)
-        self._is_plain = bool(os.environ.get("NO_COLOR"))
+        self._saved_attributes: list[Any] | None = None
+        self._wakeup_reader, self._wakeup_writer = os.pipe()
+        os.set_blocking(self._wakeup_writer, False)
+        self._no_color = bool(os.environ.get("NO_COLOR"))
 
     @contextmanager
     def taken(self) -> Iterator[None]:
-        """Use the full screen inside this block.
+        """Switch the terminal to full-screen mode for the duration of the block.
 
         Ctrl-C raises KeyboardInterrupt. SIGTERM and SIGHUP raise SystemExit.
         """
@@ -40,59 +40,59 @@ class Terminal:
             signal.SIGTERM: _exit_on_signal,
             signal.SIGHUP: _exit_on_signal,
             signal.SIGTSTP: self._suspend,
-            signal.SIGWINCH: lambda *_: None,  # it wakes `key`
+            signal.SIGWINCH: lambda *_: None,  # makes `key()` return when the window is resized
         }
-        before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-        woken = signal.set_wakeup_fd(self._woken, warn_on_full_buffer=False)
+        previous_handlers = {signum: signal.signal(signum, handler) for signum, handler in handlers.items()}
+        previous_wakeup_fd = signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
         try:
             self._enter()
             yield
         finally:
             self._leave()
-            signal.set_wakeup_fd(woken)
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            signal.set_wakeup_fd(previous_wakeup_fd)
+            for signum, handler in previous_handlers.items():
+                signal.signal(signum, handler)
 
     def draw(self, lines: Sequence[Line]) -> None:
-        """Show these lines from the top. A single write avoids flicker."""
+        """Redraw the screen with these lines. They are sent in a single write to avoid flicker."""
         rows = "\r\n".join(f"{self._apply_style(line)}\x1b[K" for line in lines)
         self._write(f"\x1b[H{rows}\x1b[J")
 
     def size(self) -> tuple[int, int]:
-        """The width and height in cells."""
+        """Return the terminal's width and height in cells."""
         return shutil.get_terminal_size((80, 24))
 
     def key(self, seconds: float) -> str:
-        """Wait up to `seconds` for a key. Returns "" if there is none, or if the size has changed."""
+        """Wait up to `seconds` for a key press and return it. Return "" on timeout or if the window was resized."""
         poll = select.poll()
-        for source in (self._input, self._wakes):
+        for source in (self._input, self._wakeup_reader):
             poll.register(source, select.POLLIN)
         ready = [source for source, _ in poll.poll(max(seconds, 0) * 1000)]
-        if self._wakes in ready:
-            os.read(self._wakes, 1024)
+        if self._wakeup_reader in ready:
+            os.read(self._wakeup_reader, 1024)
         if self._input in ready:
-            # End of input means that the user is gone, so treat it as "q".
+            # End of input means that the terminal was closed, so treat it as "q".
             return os.read(self._input, 1).decode("ascii", "replace") or "q"
         return ""
 
     def _apply_style(self, line: Line) -> str:
-        style = "" if self._is_plain and line.kind != "title" else _STYLES.get(line.kind, "")
+        style = "" if self._no_color and line.kind != "title" else _STYLES.get(line.kind, "")
         return f"{style}{line.text}\x1b[0m" if style else line.text
 
     def _enter(self) -> None:
-        self._before = termios.tcgetattr(self._input)
+        self._saved_attributes = termios.tcgetattr(self._input)
         tty.setcbreak(self._input)
         self._write(_ENTER)
 
     def _leave(self) -> None:
-        if self._before is None:
+        if self._saved_attributes is None:
             return
-        # The terminal may be closed; then there is nothing to restore.
+        # If the terminal was closed, these calls fail, and there is nothing to restore.
         with suppress(OSError, termios.error):
-            termios.tcsetattr(self._input, termios.TCSADRAIN, self._before)
+            termios.tcsetattr(self._input, termios.TCSADRAIN, self._saved_attributes)
         with suppress(OSError):
             self._write(_LEAVE)
-        self._before = None
+        self._saved_attributes = None
 
     def _suspend(self, number: int, frame: FrameType | None) -> None:
         """Handle Ctrl-Z: restore the terminal, and use the full screen again when the process continues."""

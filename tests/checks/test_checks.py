@@ -299,7 +299,7 @@ SOUND = checks.ServerSettings(18, False, "read committed", True, True, True, "")
     ],
 )
 def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
-    monkeypatch.setattr(checks, "_ask", lambda database: SOUND._replace(**facts))
+    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(**facts))
     [message] = checks.check_databases(databases=["default"])
     assert message.id == id
     assert message.hint
@@ -307,12 +307,12 @@ def test_reports_an_unsuitable_server(tasks, monkeypatch, facts, id):
 
 
 def test_a_suitable_server_passes_before_the_first_migration(tasks, monkeypatch):
-    monkeypatch.setattr(checks, "_ask", lambda database: SOUND._replace(logged=None))
+    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(logged=None))
     assert list(checks.check_databases(databases=["default"])) == []
 
 
 def test_the_servers_own_isolation_level_is_asked(tasks, atomic_function, monkeypatch):
-    monkeypatch.setattr(checks, "_ask", lambda database: SOUND._replace(isolation="repeatable read"))
+    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: SOUND._replace(isolation="repeatable read"))
     [message] = checks.check_databases(databases=["default"])
     assert message.id == "dhara.E009"
     assert message.msg.startswith("default_transaction_isolation of the server of DATABASES['default']")
@@ -320,7 +320,7 @@ def test_the_servers_own_isolation_level_is_asked(tasks, atomic_function, monkey
 
 def test_a_server_is_asked_only_on_request(tasks, monkeypatch):
     asked = []
-    monkeypatch.setattr(checks, "_ask", lambda database: asked.append(database) or SOUND)
+    monkeypatch.setattr(checks, "_fetch_server_settings", lambda database: asked.append(database) or SOUND)
     run_checks()
     run_checks(databases=[])
     assert asked == []
@@ -330,13 +330,13 @@ def test_a_server_is_asked_only_on_request(tasks, monkeypatch):
 
 @pytest.mark.django_db
 def test_the_server_of_the_tests_answers(tasks):
-    server = checks._ask("default")
+    server = checks._fetch_server_settings("default")
     assert server.version >= checks.MIN_POSTGRESQL
     assert server[1:6] == (False, "read committed", True, True, True)
     with connections["default"].cursor() as cursor:
         cursor.execute("ALTER TABLE dhara_task SET (autovacuum_enabled = off)")
         cursor.execute("ALTER TABLE dhara_task SET UNLOGGED")
-    server = checks._ask("default")
+    server = checks._fetch_server_settings("default")
     assert (server.table_autovacuum, server.logged) == (False, False)
 
 
@@ -350,7 +350,7 @@ def test_an_old_django_without_the_backport_gets_an_install_hint(monkeypatch):
     monkeypatch.setattr(checks, "_has_tasks_api", lambda: False)
     [message] = checks.check_project()
     assert message.id == "dhara.E002"
-    assert "pip install django-tasks" in message.hint
+    assert "pip install 'django-dhara[django52]'" in message.hint
     assert list(checks.check_databases(databases=["default"])) == []
 
 

@@ -91,7 +91,7 @@ def test_warns_about_a_cycle_of_followers():
     assert found() == []
     on(two)(one)
     way = f"{__name__}.first -> {__name__}.second -> {__name__}.first"
-    assert found() == [("dhara.W014", f"Tasks follow each other in an endless loop: {way}.")]
+    assert found() == [("dhara.W014", f"Tasks trigger each other in an endless loop: {way}.")]
 
 
 def test_reports_subscribers_with_incompatible_signatures():

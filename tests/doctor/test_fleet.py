@@ -190,7 +190,7 @@ def test_reports_expired_leases_that_are_not_rescued(patient, worker, crew):
         VALUES (gen_random_uuid(), 'default', 'default', 'tests.app.tasks.count', '{}', 'RUNNING', 1,
                 now() - interval '10 min', gen_random_uuid())""")
     finding = patient.has("dhara.D086")
-    assert finding.what == "1 runs; the first lease expired 10 min ago"
+    assert finding.what == "1 run; the first lease expired 10 min ago"
     reaper = crew.run("dhara_reaper", "--once")
     assert reaper.ends(30) == 0
     assert {finding.id for finding in patient.findings()} <= {"dhara.D084", "dhara.D086"}

@@ -152,7 +152,7 @@ WORKER = """INSERT INTO dhara_worker
 
 def test_reports_workers_that_may_exceed_the_connection_limit(patient):
     patient.does(WORKER)
-    assert "1 workers may open 903 connections" in patient.has("dhara.D019").what
+    assert "1 worker may open 903 connections" in patient.has("dhara.D019").what
 
 
 def test_reports_when_connections_run_out(patient, stranger):

@@ -30,7 +30,7 @@ def test_reports_many_inserts_since_the_last_vacuum(patient):
         SELECT gen_random_uuid(), 1, 1, gen_random_uuid(), now(), 'FAILED', 'x' FROM generate_series(1, 9000)""")
     inserted = "SELECT n_ins_since_vacuum >= 9000 FROM pg_stat_user_tables WHERE relname = 'dhara_attempt'"
     until(lambda: patient.value_anew(inserted))
-    assert "dhara_attempt got 9,000 rows since its last vacuum" in patient.has("dhara.D050").what
+    assert "dhara_attempt has had 9,000 rows inserted since its last vacuum" in patient.has("dhara.D050").what
     patient.does("TRUNCATE dhara_attempt", "VACUUM dhara_attempt")
     until(lambda: patient.is_well_now())
 

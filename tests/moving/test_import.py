@@ -169,7 +169,7 @@ def test_a_job_that_is_being_claimed_stays_and_so_does_the_next_with_its_lock(wo
     for lock in "aab":
         add(JOBS, task_name=locked, lock=lock)
     worker.execute(f"UPDATE {JOBS} SET status = 'doing' WHERE id = 1")
-    assert "A running job has its lock" in beside(worker, "procrastinate", "--apply")
+    assert "A running job holds its lock" in beside(worker, "procrastinate", "--apply")
     assert (column(JOBS, "status"), Task.objects.count()) == (["doing", "todo", "cancelled"], 1)
 
 

@@ -44,7 +44,7 @@ def apply(*words):
 
 
 def test_beat_must_be_stopped():
-    with pytest.raises(CommandError, match="Stop it, then add --beat-stopped"):
+    with pytest.raises(CommandError, match="Stop beat, then add --beat-stopped"):
         dhara_import("celery-beat", "--apply")
 
 
@@ -52,7 +52,7 @@ def test_beat_must_be_stopped():
     ("fields", "said"),
     [
         ({"minute": "0", "hour": "4", "timezone": "Asia/Tokyo"}, "0 4 * * * in Asia/Tokyo, due since 2020-01-02 04:00"),
-        ({"hour": "4"}, "every minute of its hours"),
+        ({"hour": "4"}, "every minute during the listed hours"),
         ({"day_of_month": "8-14", "day_of_week": "mon"}, "cron * * * * 1#2"),
         ({"day_of_month": "13", "day_of_week": "fri"}, "needs both day_of_month and day_of_week"),
         ({"minute": "61"}, "1 row stays  crontab(minute='61')"),
@@ -93,13 +93,13 @@ def test_a_one_off_row_becomes_a_task_that_expires_after_its_time():
 @pytest.mark.parametrize(
     ("values", "reason"),
     [
-        ({"one_off": True, "total_run_count": 1}, "its last run"),
-        ({"expires": PAST}, "its last run"),
+        ({"one_off": True, "total_run_count": 1}, "no runs left"),
+        ({"expires": PAST}, "no runs left"),
         ({"expires": LATER, "last_run_at": LATER}, "expires before"),
         ({"solar_id": 1}, "is a solar schedule"),
         ({"args": "['a']"}, "JSONDecodeError"),
         ({"name": "code"}, "1 not needed  Workers run this entry"),
-        ({"name": "code", "enabled": False}, "It is disabled here"),
+        ({"name": "code", "enabled": False}, "Its row is disabled"),
     ],
 )
 def test_rows_that_are_not_moved_get_a_reason(app, values, reason):
@@ -126,7 +126,7 @@ def test_an_entry_is_imported_if_its_task_is_ours(app):
     sql(f"DROP TABLE {BEAT}")
     app.conf.timezone = "Asia/Tokyo"
     app.conf.beat_schedule = {"news": {"task": mail.module_path, "schedule": crontab(hour=4), "args": [1]}}
-    assert "every minute of its hours" in apply()
+    assert "every minute during the listed hours" in apply()
     assert "Nothing to move" in apply()
     assert Schedule.objects.values_list("cron", "time_zone", "payload__args").get() == ("* 4 * * *", "Asia/Tokyo", [1])
 

@@ -64,7 +64,7 @@ def test_a_pickle_is_loaded_only_with_the_signature_of_the_project(capsys, setti
 @pytest.mark.parametrize(
     ("table", "values", "reason"),
     [
-        (ORMQ, {"payload": signed(), "lock": FIRST}, "A cluster runs it"),
+        (ORMQ, {"payload": signed(), "lock": FIRST}, "A cluster is running it"),
         (ORMQ, {"payload": signed(chain=[("next",)])}, "part of a chain"),
         (ORMQ, {"payload": signed(args=(FIRST,))}, "datetime"),
         (ORMQ, {"payload": signed(dumps=lambda _: b"?")}, "cannot be unpickled"),

@@ -20,11 +20,11 @@ from django_dhara.management import flags
 
 class Command(flags.Command):
     help = (
-        "Examine the database server and the tables of the queue, and say what to change. It only reads, and each "
+        "Examine the database server and the tables of the queue, and suggest fixes. It is read-only, and each "
         "statement has a time limit of two seconds. Exit code: 2 if there are errors, 1 if there are warnings and "
         "--fail-on is warning, 0 otherwise."
     )
-    # The system checks also examine the server. They are skipped so that their errors cannot abort this command.
+    # The system checks also examine the server. Skip them so that their errors cannot abort this command.
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -46,28 +46,28 @@ class Command(flags.Command):
             read=flags.one_of("warning", "error"), default="error", metavar="warning|error",
         )  # fmt: skip
 
-    def handle(self, *args: Any, **given: Any) -> None:
+    def handle(self, *args: Any, **options: Any) -> None:
         if os.environ.get("NO_COLOR"):
             self.style = no_style()
-        backends = _select_backends(given["backend"], given["database"])
+        backends = _select_backends(options["backend"], options["database"])
         findings = doctor.examine(backends)
-        if given["format"] == "json":
+        if options["format"] == "json":
             self.stdout.write(json.dumps(_json_report(backends, findings), indent=2, default=str))
         else:
             self._print(backends, findings)
-        if code := _exit_code(findings, given["fail_on"]):
+        if code := _exit_code(findings, options["fail_on"]):
             sys.exit(code)
 
     def _print(self, backends: list[DharaBackend], findings: list[Finding]) -> None:
         width = min(shutil.get_terminal_size((100, 20)).columns, 120)
         for finding in findings:
             self.stdout.write(self._heading(finding))
-            first, *more = finding.do.splitlines() or [""]
+            first_line, *other_lines = finding.do.splitlines() or [""]
             for label, text in (
                 ("", f"{finding.title}: {finding.what}"),
                 ("Why: ", finding.why),
-                ("Do:  ", first),
-                *(("     ", line) for line in more),
+                ("Do:  ", first_line),
+                *(("     ", line) for line in other_lines),
             ):
                 lines = textwrap.wrap(
                     label + text, width, initial_indent="  ", subsequent_indent="  " + " " * len(label),
@@ -86,21 +86,21 @@ class Command(flags.Command):
 
 
 def _select_backends(alias: str, database: str) -> list[DharaBackend]:
-    """The backends to examine.
+    """Return the backends to examine.
 
     Raises:
         CommandError: no backend matches.
     """
     if alias:
-        found = [flags.get_backend(alias)]
+        backends = [flags.get_backend(alias)]
     else:
-        ours = [name for name in task_backends if isinstance(task_backends[name], DharaBackend)]
-        found = [flags.get_backend(name) for name in ours]
-    found = [backend for backend in found if database in ("", backend.settings.database)]
-    if not found:
+        dhara_aliases = [name for name in task_backends if isinstance(task_backends[name], DharaBackend)]
+        backends = [flags.get_backend(name) for name in dhara_aliases]
+    backends = [backend for backend in backends if database in ("", backend.settings.database)]
+    if not backends:
         where = f" in DATABASES[{database!r}]" if database else ""
         raise CommandError(f"TASKS has no DharaBackend{where} to examine.")
-    return found
+    return backends
 
 
 def _exit_code(findings: list[Finding], fail_on: str) -> int:
@@ -123,6 +123,6 @@ def _json_report(backends: list[DharaBackend], findings: list[Finding]) -> dict[
 
 def _summary(backends: list[DharaBackend], findings: list[Finding]) -> str:
     counts = _count_by_severity(findings)
-    words = [f"{counts[one]} {one}{'' if counts[one] == 1 or one == 'info' else 's'}" for one in counts]
+    parts = [f"{counts[level]} {level}{'' if counts[level] == 1 or level == 'info' else 's'}" for level in counts]
     aliases = ", ".join(backend.alias for backend in backends)
-    return f"Examined {aliases}: {', '.join(words)}." if findings else f"Examined {aliases}: all is well."
+    return f"Examined {aliases}: {', '.join(parts)}." if findings else f"Examined {aliases}: all is well."

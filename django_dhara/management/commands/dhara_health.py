@@ -19,10 +19,10 @@ from django_dhara.worker.health import CheckResult, WorkerFilter
 
 class Command(flags.Command):
     help = (
-        "Check that the database answers and is migrated, and with --worker also that a worker's control loop is "
-        "running. Prints one line. Exit code: 0 if all is well, 1 otherwise."
+        "Check that the database is reachable and migrated, and with --worker also that a worker's control loop is "
+        "running. Prints one line. Exit code: 0 if healthy, 1 otherwise."
     )
-    requires_system_checks = ()  # a probe must be fast; the deploy runs the checks
+    requires_system_checks = ()  # a health probe must be fast, and system checks already run during deployment
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
@@ -37,7 +37,7 @@ class Command(flags.Command):
         parser.add_argument("--queue", type=flags.parse_name, help="Require a running worker that serves this queue.")
         parser.add_argument(
             "--max-age", type=flags.duration_parser("seconds", 86_400), metavar="SECONDS",
-            help="The oldest heartbeat to accept. Default: the worker's lease, or 30 with --heartbeat-file.",
+            help="Maximum age of the last heartbeat. Default: the worker's lease, or 30 with --heartbeat-file.",
         )  # fmt: skip
         parser.add_argument(
             "--heartbeat-file", metavar="PATH",
@@ -45,39 +45,41 @@ class Command(flags.Command):
         )  # fmt: skip
         parser.add_argument(
             "--timeout", type=flags.duration_parser("seconds", 600), default=5.0, metavar="SECONDS",
-            help="Time limit to connect and for each statement. Default: 5.",
+            help="Timeout for connecting and for each statement. Default: 5.",
         )  # fmt: skip
         parser.add_argument("--format", choices=("text", "json"), default="text", help="Output format. Default: text.")
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        findings = self._examine(given)
+    def handle(self, *args: Any, **options: Any) -> None:
+        findings = self._examine(options)
         is_good = all(finding.is_good for finding in findings)
-        self.stdout.write(_as_json(findings) if given["format"] == "json" else _as_text(findings))
+        self.stdout.write(_as_json(findings) if options["format"] == "json" else _as_text(findings))
         self.stdout.flush()
         sys.exit(0 if is_good else 1)
 
-    def _examine(self, given: dict[str, Any]) -> list[CheckResult]:
-        if given["heartbeat_file"]:
+    def _examine(self, options: dict[str, Any]) -> list[CheckResult]:
+        if options["heartbeat_file"]:
             return [
                 _check_heartbeat_file(
-                    Path(given["heartbeat_file"]), 30.0 if given["max_age"] is None else given["max_age"]
+                    Path(options["heartbeat_file"]), 30.0 if options["max_age"] is None else options["max_age"]
                 )
             ]
-        chosen: list[DharaBackend] = (
-            [flags.get_backend(given["backend"])] if given["backend"] else health.get_valid_backends()
+        backends: list[DharaBackend] = (
+            [flags.get_backend(options["backend"])] if options["backend"] else health.get_valid_backends()
         )
-        needs_worker = given["worker"] is not None or given["queue"] or given["max_age"] is not None
-        wanted = WorkerFilter(given["worker"] or "", given["queue"] or "", given["max_age"]) if needs_worker else None
+        needs_worker = options["worker"] is not None or options["queue"] or options["max_age"] is not None
+        worker_filter = (
+            WorkerFilter(options["worker"] or "", options["queue"] or "", options["max_age"]) if needs_worker else None
+        )
         sessions: list[Session] = []
 
         def connect(alias: str) -> Execute:
-            session = Session(alias, f"dhara health {os.getpid()}", deadline_seconds=max(given["timeout"], 0.1))
+            session = Session(alias, f"dhara health {os.getpid()}", deadline_seconds=max(options["timeout"], 0.1))
             sessions.append(session)
             session.open()
             return session.execute
 
         try:
-            return health.run_health_checks(connect, chosen, wanted)
+            return health.run_health_checks(connect, backends, worker_filter)
         finally:
             for session in sessions:
                 session.close()
@@ -94,9 +96,9 @@ def _check_heartbeat_file(path: Path, max_age: float) -> CheckResult:
 
 
 def _as_text(findings: list[CheckResult]) -> str:
-    bad = [finding.reason for finding in findings if not finding.is_good]
-    if bad:
-        return f"failed: {'; '.join(bad)}"
+    failures = [finding.reason for finding in findings if not finding.is_good]
+    if failures:
+        return f"failed: {'; '.join(failures)}"
     return f"ok: {'; '.join(finding.reason for finding in findings)}"
 
 

@@ -38,17 +38,17 @@ class Command(flags.Command):
             help="Confirm that beat is stopped. Required to use --apply with celery-beat.",
         )
 
-    def handle(self, *args: Any, source: str, apply: bool, undo: bool, **given: Any) -> None:
-        if source == "celery-beat" and apply and not undo and not given["beat_stopped"]:
+    def handle(self, *args: Any, source: str, apply: bool, undo: bool, **options: Any) -> None:
+        if source == "celery-beat" and apply and not undo and not options["beat_stopped"]:
             raise CommandError(
-                "A running beat takes no locks and records its runs late, so a slot could run twice. Stop it, then "
-                "add --beat-stopped. Celery's workers can keep running."
+                "Celery beat takes no locks and records its runs late, so a scheduled task could run twice. Stop beat, "
+                "then add --beat-stopped. Celery's workers can keep running."
             )
-        backend = flags.get_backend(given["backend"])
+        backend = flags.get_backend(options["backend"])
         database = backend.settings.database
         registry.discover_all()
-        report = Report(self.stdout.write, names_all=given["verbosity"] > 1)
-        action = Undo(backend, report, apply) if undo else Importer(backend, report, apply, given["owner"].upper())
+        report = Report(self.stdout.write, names_all=options["verbosity"] > 1)
+        action = Undo(backend, report, apply) if undo else Importer(backend, report, apply, options["owner"].upper())
         with transaction.atomic(using=database):
             sql.on(database)(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'", {})
             for table in _existing_tables(source, database):
@@ -68,9 +68,13 @@ def _existing_tables(source: str, database: str) -> list[Table]:
     return tables
 
 
-def _summary(report: Report, whither: str, *, applied: bool) -> str:
+def _summary(report: Report, destination: str, *, applied: bool) -> str:
     moved = " and ".join(format_count(report.totals[kind], kind) for kind in MOVED if report.totals[kind])
-    rest = f"; {format_count(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
+    remainder = f"; {format_count(report.totals['stays'], 'stays')}" if report.totals["stays"] else ""
     if not moved:
-        return f"Nothing to move{rest}."
-    return f"Moved {moved} {whither}{rest}." if applied else f"With --apply this moves {moved} {whither}{rest}."
+        return f"Nothing to move{remainder}."
+    return (
+        f"Moved {moved} {destination}{remainder}."
+        if applied
+        else f"With --apply this moves {moved} {destination}{remainder}."
+    )

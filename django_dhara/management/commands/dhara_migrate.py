@@ -25,8 +25,8 @@ _MIGRATION_ERRORS = (
 
 class Command(flags.Command):
     help = (
-        "Run `migrate` in one process at a time: another one waits, and then has nothing left to do. It refuses to "
-        "run if an applied migration was renamed, deleted or changed, and names it. Exit code: 0 if all is well, 3 if "
+        "Run `migrate` under a lock, so that concurrent runs wait for each other. If an applied migration was "
+        "renamed, deleted or changed, report it and refuse to run. Exit code: 0 on success, 3 if "
         "another process was still running after --wait, 1 otherwise."
     )
     # `migrate` runs the system checks itself, including the database checks.
@@ -67,41 +67,41 @@ class Command(flags.Command):
         )  # fmt: skip
         _add_django_options(parser)
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        connection = _get_connection(given["database"])
-        _check_option_conflicts(given)
+    def handle(self, *args: Any, **options: Any) -> None:
+        connection = _get_connection(options["database"])
+        _check_option_conflicts(options)
         try:
-            with connect_directly(connection, given["dsn"]):
-                self._act(connection, given)
+            with connect_directly(connection, options["dsn"]):
+                self._dispatch(connection, options)
         except _MIGRATION_ERRORS as error:
             raise CommandError(" ".join(str(error).split())) from error
 
-    def _act(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:
-        if given["check"]:
-            self._check(connection, given)
-        elif given["plan"]:
+    def _dispatch(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
+        if options["check"]:
+            self._check(connection, options)
+        elif options["plan"]:
             history = History(connection)
-            _raise_if_problems(history.troubles(self._allowed_differences(connection, history, given)), _ADVICE)
-            _migrate(given)
+            _raise_if_problems(history.troubles(self._allowed_differences(connection, history, options)), _ADVICE)
+            _migrate(options)
         else:
-            with hold_lock(connection, given["wait"], self._print) as lock:
-                self._run(connection, lock, given)
+            with hold_lock(connection, options["wait"], self._print) as lock:
+                self._run(connection, lock, options)
 
-    def _check(self, connection: BaseDatabaseWrapper, given: dict[str, Any]) -> None:
+    def _check(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         history = History(connection)
-        problems = history.troubles(self._allowed_differences(connection, history, given))
+        problems = history.troubles(self._allowed_differences(connection, history, options))
         # Check for missing files first: without an old file, Django may be unable to plan the unapplied migrations.
-        pending = [] if history.missing else unapplied_migrations(connection, given["app_label"])
+        pending = [] if history.missing else unapplied_migrations(connection, options["app_label"])
         _raise_if_problems([f"{name} is not applied" for name in pending] + problems)
         self.stdout.write("All migrations are applied and unchanged.")
 
-    def _run(self, connection: BaseDatabaseWrapper, lock: Lock, given: dict[str, Any]) -> None:
+    def _run(self, connection: BaseDatabaseWrapper, lock: Lock, options: dict[str, Any]) -> None:
         history = History(connection)
-        self._check_accepted(history, given["accept"])
-        _raise_if_problems(history.troubles(self._allowed_differences(connection, history, given)), _ADVICE)
-        history.keep(given["accept"])
+        self._check_accepted(history, options["accept"])
+        _raise_if_problems(history.troubles(self._allowed_differences(connection, history, options)), _ADVICE)
+        history.keep(options["accept"])
         try:
-            _migrate(given, lock)
+            _migrate(options, lock)
             lock.must_be_held()
         except CommandError:
             raise
@@ -111,19 +111,19 @@ class Command(flags.Command):
         finally:
             if lock.is_held():
                 history = History(connection)
-                history.keep(given["accept"])
+                history.keep(options["accept"])
         if not history.has_table:
             self.stderr.write(_NO_TABLE.format(alias=connection.alias))
 
     def _allowed_differences(
-        self, connection: BaseDatabaseWrapper, history: History, given: dict[str, Any]
+        self, connection: BaseDatabaseWrapper, history: History, options: dict[str, Any]
     ) -> list[MigrationName]:
-        """Migrations that may differ: those that the user accepts, and those that newer code has applied."""
-        newer = history.newer if given["allow_newer"] else []
+        """Return the migrations that may differ from their files because of --accept or --allow-newer."""
+        newer = history.newer if options["allow_newer"] else []
         if newer and not unapplied_migrations(connection):
             self._print(f"Applied by a newer version of the code: {', '.join(map(str, newer))}.")
-            return [*given["accept"], *newer]
-        return list(given["accept"])
+            return [*options["accept"], *newer]
+        return list(options["accept"])
 
     def _check_accepted(self, history: History, accepted: list[MigrationName]) -> None:
         for name in accepted:
@@ -132,13 +132,13 @@ class Command(flags.Command):
             if name not in history.changed + history.missing:
                 self._print(f"--accept {name}: there is nothing to accept, it has not changed.")
 
-    def _print(self, sentence: str) -> None:
-        self.stdout.write(sentence)
+    def _print(self, message: str) -> None:
+        self.stdout.write(message)
         self.stdout.flush()
 
 
 def _add_django_options(parser: CommandParser) -> None:
-    """Add the options that are passed on to `migrate`. --prune is left out: it deletes the rows compared here."""
+    """Add the options that are passed on to `migrate`. --prune is omitted: it deletes history that we check."""
     parser.add_argument("--plan", action="store_true", help="Only show the migrations that would run.")
     parser.add_argument("--fake", action="store_true", help="Mark migrations as applied without running them.")
     parser.add_argument(
@@ -150,32 +150,36 @@ def _add_django_options(parser: CommandParser) -> None:
     )
 
 
-def _migrate(given: dict[str, Any], lock: Lock | None = None) -> None:
+def _migrate(options: dict[str, Any], lock: Lock | None = None) -> None:
     """Run the project's `migrate`: Django's, unless an app replaces it."""
-    found = get_commands()["migrate"]
-    migrate = found if isinstance(found, BaseCommand) else load_command_class(found, "migrate")
+    app_or_command = get_commands()["migrate"]
+    migrate = (
+        app_or_command if isinstance(app_or_command, BaseCommand) else load_command_class(app_or_command, "migrate")
+    )
     if lock is not None:
         _install_lock_check(migrate, lock)
     forwarded = (
         "database", "plan", "fake", "fake_initial", "run_syncdb", "interactive", "verbosity", "no_color", "force_color",
     )  # fmt: skip
-    labels = [given[name] for name in ("app_label", "migration_name") if given[name]]
+    labels = [options[name] for name in ("app_label", "migration_name") if options[name]]
     # Callers in Python may pass streams; the command line does not.
-    options = {name: given[name] for name in forwarded} | {name: given.get(name) for name in ("stdout", "stderr")}
-    call_command(migrate, *labels, skip_checks=False, **options)
+    migrate_options = {name: options[name] for name in forwarded} | {
+        name: options.get(name) for name in ("stdout", "stderr")
+    }
+    call_command(migrate, *labels, skip_checks=False, **migrate_options)
 
 
 def _install_lock_check(migrate: Any, lock: Lock) -> None:
     """Make the command check the lock before each migration."""
-    progress: Any = getattr(migrate, "migration_progress_callback", None)
+    original_callback: Any = getattr(migrate, "migration_progress_callback", None)
 
-    def guarded(action: str, *args: Any, **named: Any) -> None:
+    def check_lock_then_report(action: str, *args: Any, **kwargs: Any) -> None:
         if action in ("apply_start", "unapply_start"):
             lock.must_be_held()
-        progress(action, *args, **named)
+        original_callback(action, *args, **kwargs)
 
-    if progress is not None:
-        migrate.migration_progress_callback = guarded
+    if original_callback is not None:
+        migrate.migration_progress_callback = check_lock_then_report
 
 
 def _get_connection(alias: str) -> BaseDatabaseWrapper:
@@ -187,10 +191,11 @@ def _get_connection(alias: str) -> BaseDatabaseWrapper:
     return connection
 
 
-def _check_option_conflicts(given: dict[str, Any]) -> None:
-    if given["check"]:
-        # --check may come from the environment, for a probe. Fail rather than silently ignore the user's other options.
-        others = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if given[name]]
+def _check_option_conflicts(options: dict[str, Any]) -> None:
+    if options["check"]:
+        # --check may have been set by an environment variable that is meant for a health probe. Fail rather than
+        # silently ignore the user's other options.
+        others = [name for name in ("accept", "plan", "fake", "fake_initial", "migration_name") if options[name]]
         for name in others:
             raise CommandError(f"--check changes nothing and checks whole apps, so it cannot be combined with {name}.")
 
@@ -202,9 +207,9 @@ _NO_TABLE = (
 _ADVICE = " Nothing was changed. Restore the files, or accept the difference with --accept APP.NAME."
 
 
-def _raise_if_problems(troubles: list[str], advice: str = "") -> None:
-    if troubles:
-        raise CommandError(f"{'; '.join(troubles)}.{advice}")
+def _raise_if_problems(problems: list[str], advice: str = "") -> None:
+    if problems:
+        raise CommandError(f"{'; '.join(problems)}.{advice}")
 
 
 def _parse_database_alias(raw: str) -> str:

@@ -43,8 +43,10 @@ class Command(flags.Command):
         parser.add_argument(
             "--reason", metavar="TEXT", help="Shown with each waiting task. Cannot be used with queues."
         )
-        about = "When the pause ends automatically, such as 30m, 2h or 2030-01-31T08:00. Cannot be used with queues."
-        parser.add_argument("--until", type=_parse_end, metavar="END", help=about)
+        until_help = (
+            "When the pause ends automatically, such as 30m, 2h or 2030-01-31T08:00. Cannot be used with queues."
+        )
+        parser.add_argument("--until", type=_parse_end, metavar="END", help=until_help)
 
     def add_subjects(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
@@ -56,34 +58,37 @@ class Command(flags.Command):
         parser.add_argument("--key", metavar="VALUE", help="Only this key of --limit.")
         flags.add_backend(parser)
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        _check_options(given)
-        backend = flags.get_backend(given["backend"])
+    def handle(self, *args: Any, **options: Any) -> None:
+        _check_options(options)
+        backend = flags.get_backend(options["backend"])
         try:
-            if given["queues"]:
-                self._change_queues(backend, given["queues"])
+            if options["queues"]:
+                self._change_queues(backend, options["queues"])
             else:
-                self._change_subject(*_resolve_subject(backend, given), given)
+                self._change_subject(*_resolve_subject(backend, options), options)
         except ValueError as error:
             raise CommandError(str(error)) from None
 
     def override(self, subject: Subject, given: dict[str, Any]) -> str:
-        """Pause or resume a function, a limit or a key. Returns the message to print after its name."""
+        """Pause a function, a limit or a key, and return the message to print after its name.
+
+        `given` holds the command's options. `dhara_resume` overrides this method to resume instead.
+        """
         if overrides.pause(subject, given["reason"], given["until"]):
             return "is paused. To undo this, run `manage.py dhara_resume`."
         return "is already paused. Its reason and end time were updated."
 
-    def _change_subject(self, name: str, subject: Subject, given: dict[str, Any]) -> None:
-        self.stdout.write(f"{escape_invisible(name)} {self.override(subject, given)}")
+    def _change_subject(self, name: str, subject: Subject, options: dict[str, Any]) -> None:
+        self.stdout.write(f"{escape_invisible(name)} {self.override(subject, options)}")
         if subject.is_function and (task := registry.known(subject.name)) and task.backend != subject.backend:
             warning = f"Warning: this applies to backend {subject.backend}. Did you mean --backend {task.backend}?"
             self.stderr.write(warning, self.style.WARNING)
 
     def _change_queues(self, backend: DharaBackend, queues: list[str]) -> None:
-        with transaction.atomic(using=backend.settings.database):  # if one name is wrong, none is paused
+        with transaction.atomic(using=backend.settings.database):  # if any name is invalid, no queue is changed
             changed = [self.change(queue, backend=backend.alias) for queue in queues]
-        for queue, is_new in zip(queues, changed, strict=True):
-            self.stdout.write((self.changed if is_new else self.unchanged).format(queue))
+        for queue, was_changed in zip(queues, changed, strict=True):
+            self.stdout.write((self.changed if was_changed else self.unchanged).format(queue))
             if not fleet.is_known(backend, queue):
                 self.stderr.write(self.style.WARNING(self.unknown.format(queue)), self.style.WARNING)
 
@@ -96,31 +101,31 @@ def _parse_end(raw: str) -> datetime | timedelta:
         raise argparse.ArgumentTypeError(error_text) from None
 
 
-def _check_options(given: dict[str, Any]) -> None:
-    named = {name for name, value in given.items() if value not in (None, [])}
-    if "key" in named and "limit" not in named:
+def _check_options(options: dict[str, Any]) -> None:
+    provided = {name for name, value in options.items() if value not in (None, [])}
+    if "key" in provided and "limit" not in provided:
         raise CommandError("--key needs --limit.", returncode=2)
-    if len(named & {"queues", "function", "limit"}) != 1:
+    if len(provided & {"queues", "function", "limit"}) != 1:
         raise CommandError("Specify one of: queue names, --function or --limit.", returncode=2)
-    if "queues" in named and named & {"reason", "until"}:
+    if "queues" in provided and provided & {"reason", "until"}:
         raise CommandError("--reason and --until cannot be used when pausing a queue: leave them out.", returncode=2)
 
 
-def _resolve_subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str, Subject]:
+def _resolve_subject(backend: DharaBackend, options: dict[str, Any]) -> tuple[str, Subject]:
     """Return what the options refer to, as a label for messages and as a `Subject` for `overrides`."""
-    database, path, name, key = backend.settings.database, given["function"], given["limit"], given["key"]
-    known = limits.declared_limits(sql.on(database), backend.alias)
+    database, path, name, key = backend.settings.database, options["function"], options["limit"], options["key"]
+    declared_limits = limits.declared_limits(sql.on(database), backend.alias)
     if path is not None:
-        if not any(path in each.functions for each in known.values()):
+        if not any(path in limit.functions for limit in declared_limits.values()):
             _check_function(backend, path)
         return f"Function {path}", Subject(database, backend.alias, path, is_function=True)
-    if name not in known:
+    if name not in declared_limits:
         raise CommandError(
-            f"--limit {name}: there is no such limit. Known limits: {', '.join(sorted(known)) or 'none'}."
+            f"--limit {name}: there is no such limit. Known limits: {', '.join(sorted(declared_limits)) or 'none'}."
         )
     if key is None:
         return f"Limit {name}", Subject(database, backend.alias, name)
-    if not known[name].rule.per:
+    if not declared_limits[name].rule.per:
         raise CommandError(f"--key {key}: the limit {name} has no per=..., so it has no keys. Leave --key out.")
     return f"Key {format_key_value(key)} of limit {name}", Subject(database, backend.alias, name, format_key_value(key))
 
@@ -128,8 +133,8 @@ def _resolve_subject(backend: DharaBackend, given: dict[str, Any]) -> tuple[str,
 def _check_function(backend: DharaBackend, path: str) -> None:
     """Reject a misspelled function path.
 
-    A paused path is accepted, because the function may have been removed since it was paused. So is a path whose module
-    fails to import, because it cannot be checked.
+    A path that is currently paused is accepted, because the function may have been removed since. A path whose module
+    fails to import is also accepted, because it cannot be checked.
     """
     paused = Override.objects.using(backend.settings.database).paused()
     if paused.filter(backend=backend.alias, is_function=True, name=path).exists():
@@ -138,7 +143,7 @@ def _check_function(backend: DharaBackend, path: str) -> None:
         task = registry.resolve(path)
     except UnknownFunction as error:
         raise CommandError(f"--function {error} Give the path of a task, such as shop.tasks.mail.") from None
-    except Exception:  # noqa: BLE001 - whatever the import of a module raises
+    except Exception:  # noqa: BLE001 - importing a module can raise any exception
         return
     if path not in registry.names_of(task):
         raise CommandError(f"--function {path}: its tasks are stored as {task.module_path}. Use that name.")

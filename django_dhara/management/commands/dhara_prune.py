@@ -25,54 +25,55 @@ class Command(flags.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
         flags.add_backend(parser)
-        for what in _RETENTION:
-            whose = "tasks with an idempotency key, at least" if what == "keyed" else f"{what.upper()} tasks"
+        for category in _RETENTION:
+            description = (
+                "tasks with an idempotency key, at least" if category == "keyed" else f"{category.upper()} tasks"
+            )
             flags.add(
-                parser, f"--{what}-days", f"DHARA_{what.upper()}_DAYS",
-                f"Keep {whose} for this many days. Default: RETAIN_{what.upper()}_SECONDS.",
+                parser, f"--{category}-days", f"DHARA_{category.upper()}_DAYS",
+                f"Keep {description} for this many days. Default: RETAIN_{category.upper()}_SECONDS.",
                 read=flags.duration_parser("days", 36_500), metavar="DAYS",
             )  # fmt: skip
         flags.add_switch(parser, "--dry-run", "DHARA_DRY_RUN", "Count the tasks without deleting anything.")
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.get_backend(given["backend"])
-        options = _with_retention(backend.settings, given)
-        execute = sql.on(options.database)
-        if given["dry_run"]:
-            for state, seconds in maintenance.get_retention_periods(options):
-                self.stdout.write(
-                    f"{state}: {_count_expired(execute, options, backend.alias, state, seconds)} would be deleted"
-                )
+    def handle(self, *args: Any, **options: Any) -> None:
+        backend = flags.get_backend(options["backend"])
+        backend_options = _with_retention(backend.settings, options)
+        execute = sql.on(backend_options.database)
+        if options["dry_run"]:
+            for state, seconds in maintenance.get_retention_periods(backend_options):
+                count = _count_expired(execute, backend_options, backend.alias, state, seconds)
+                self.stdout.write(f"{state}: {count} would be deleted")
             return
-        for state, count in _delete_expired(execute, options, backend.alias).items():
+        for state, count in _delete_expired(execute, backend_options, backend.alias).items():
             self.stdout.write(f"{state}: {count} deleted")
-        for prune_job in maintenance.get_record_pruning_jobs(options):
+        for prune_job in maintenance.get_record_pruning_jobs(backend_options):
             while prune_job(execute):
                 pass
 
 
-def _with_retention(options: Options, given: dict[str, Any]) -> Options:
-    days = {what: given[f"{what}_days"] for what in _RETENTION}
-    seconds = {f"retain_{what}_seconds": value * 86_400 for what, value in days.items() if value is not None}
-    return dataclasses.replace(options, **seconds)
+def _with_retention(backend_options: Options, options: dict[str, Any]) -> Options:
+    days = {category: options[f"{category}_days"] for category in _RETENTION}
+    seconds = {f"retain_{category}_seconds": value * 86_400 for category, value in days.items() if value is not None}
+    return dataclasses.replace(backend_options, **seconds)
 
 
 def _count_expired(execute: sql.Execute, options: Options, backend: str, state: State, seconds: float) -> int:
-    keyed = options.retain_keyed_seconds
+    keyed_seconds = options.retain_keyed_seconds
     return lifecycle.count_expired(
-        execute, options.database, backend, state, older_than=seconds, keyed_older_than=keyed
+        execute, options.database, backend, state, older_than=seconds, keyed_older_than=keyed_seconds
     )
 
 
 def _delete_expired(execute: sql.Execute, options: Options, backend: str) -> dict[State, int]:
-    """Prune all states until nothing more is deleted. Deleting a task can make a task that it needed deletable."""
+    """Prune all states until nothing more is deleted. Deleting a task can free its dependencies for deletion."""
     jobs = {
         state: maintenance.TaskPruningJob(options.database, backend, options, state, seconds)
         for state, seconds in maintenance.get_retention_periods(options)
     }
-    before = None
-    while (done := sum(job.deleted + job.discarded for job in jobs.values())) != before:
-        before = done
+    previous_total = None
+    while (total := sum(job.deleted + job.discarded for job in jobs.values())) != previous_total:
+        previous_total = total
         for job in jobs.values():
             has_more = True
             while has_more:

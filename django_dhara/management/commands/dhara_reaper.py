@@ -28,10 +28,10 @@ class Command(flags.Command):
             parser, "--once", "DHARA_ONCE", "Rescue once and exit. After an outage this waits for one lease period."
         )
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.get_backend(given["backend"])
+    def handle(self, *args: Any, **options: Any) -> None:
+        backend = flags.get_backend(options["backend"])
         reaper = Reaper(backend.settings.database, backend.alias, backend.settings, partial(self._report, backend))
-        if given["once"]:
+        if options["once"]:
             execute = sql.on(backend.settings.database)
             reaper.tick(execute)
             while reaper.is_waiting:

@@ -13,8 +13,8 @@ from django_dhara.management import flags, overview_command, overview_text
 
 class Command(flags.Command):
     help = (
-        "Show the queue once: what needs attention, waiting and running tasks, and what happened in a period. "
-        "dhara_top shows the same continuously."
+        "Print an overview of the queue: problems that need attention, waiting and running tasks, and statistics for "
+        "a period. dhara_top shows the same overview and keeps it updated."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -26,10 +26,10 @@ class Command(flags.Command):
             read=flags.one_of("text", "json"), default="text", metavar="FORMAT",
         )  # fmt: skip
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.get_backend(given["backend"])
-        overview = stats.overview(backend.settings.database, backend.alias, given["range"])
-        if given["format"] == "json":
+    def handle(self, *args: Any, **options: Any) -> None:
+        backend = flags.get_backend(options["backend"])
+        overview = stats.overview(backend.settings.database, backend.alias, options["range"])
+        if options["format"] == "json":
             self.stdout.write(json.dumps(overview_text.as_json(overview), cls=DjangoJSONEncoder, indent=2))
             return
         width, _ = shutil.get_terminal_size((100, 24))

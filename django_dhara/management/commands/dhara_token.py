@@ -21,10 +21,10 @@ class Command(flags.Command):
 
     def add_arguments(self, parser: CommandParser) -> None:
         flags.use_one_line_errors(parser)
-        verbs = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
-        create = verbs.add_parser("create", help="Create a token and print it.")
+        subparsers = parser.add_subparsers(dest="verb", required=True, metavar="create|list|revoke")
+        create = subparsers.add_parser("create", help="Create a token and print it.")
         flags.use_one_line_errors(create)
-        create.add_argument("name", type=flags.parse_name, help="Its owner or purpose.")
+        create.add_argument("name", type=flags.parse_name, help="The token's owner or purpose.")
         create.add_argument(
             "--scopes",
             type=_parse_scopes,
@@ -37,47 +37,51 @@ class Command(flags.Command):
             type=flags.parse_names,
             default=(),
             metavar="NAMES",
-            help="Comma-separated queues to which it is limited. Default: all.",
+            help="Comma-separated queues that the token is limited to. Default: all.",
         )
         create.add_argument(
             "--days",
             type=_parse_days,
             metavar="DAYS",
-            help="How long it is valid. Default: forever.",
+            help="Days until the token expires. Default: never.",
         )
-        listing = verbs.add_parser("list", help="List all tokens, without their secrets.")
+        listing = subparsers.add_parser("list", help="List all tokens, without their secrets.")
         flags.use_one_line_errors(listing)
-        revoke = verbs.add_parser("revoke", help="Revoke a token immediately.")
+        revoke = subparsers.add_parser("revoke", help="Revoke a token immediately.")
         flags.use_one_line_errors(revoke)
-        revoke.add_argument("id", type=flags.parse_count, help="Its id, from `list`.")
+        revoke.add_argument("id", type=flags.parse_count, help="The token's id, as shown by `list`.")
 
-    def handle(self, *args: Any, verb: str, **given: Any) -> None:
-        {"create": self._create, "list": self._list, "revoke": self._revoke}[verb](given)
+    def handle(self, *args: Any, verb: str, **options: Any) -> None:
+        {"create": self._create, "list": self._list, "revoke": self._revoke}[verb](options)
 
-    def _create(self, given: dict[str, Any]) -> None:
-        days = given["days"]
+    def _create(self, options: dict[str, Any]) -> None:
+        days = options["days"]
         expires_at: Any = None if days is None else Now() + timedelta(days=days)
         try:
             row, secret = tokens.create(
-                given["name"], given["scopes"], queues=given["queues"], expires_at=expires_at, created_by="dhara_token"
+                options["name"],
+                options["scopes"],
+                queues=options["queues"],
+                expires_at=expires_at,
+                created_by="dhara_token",
             )
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         self.stderr.write(f"Token {row.pk}. It is shown only once:")
         self.stdout.write(secret)
 
-    def _list(self, given: dict[str, Any]) -> None:
+    def _list(self, options: dict[str, Any]) -> None:
         rows = Token.objects.using(tokens.alias()).order_by("-pk").annotate(now=Now())[:_MAX_ROWS]
         for row in rows:
             queues = ",".join(row.queues) or "all queues"
             used = f"{row.used_at:%Y-%m-%d %H:%M}" if row.used_at else "never"
-            words = [str(row.pk), f"{row.hint}...", _token_status(row), ",".join(row.scopes), queues, f"used {used}"]
-            self.stdout.write("  ".join([*words, plain(row.name)]))
+            columns = [str(row.pk), f"{row.hint}...", _token_status(row), ",".join(row.scopes), queues, f"used {used}"]
+            self.stdout.write("  ".join([*columns, plain(row.name)]))
 
-    def _revoke(self, given: dict[str, Any]) -> None:
-        if not tokens.revoke(given["id"]):
-            raise CommandError(f"There is no valid token {given['id']}.")
-        self.stdout.write(f"Token {given['id']} is revoked.")
+    def _revoke(self, options: dict[str, Any]) -> None:
+        if not tokens.revoke(options["id"]):
+            raise CommandError(f"There is no valid token {options['id']}.")
+        self.stdout.write(f"Token {options['id']} is revoked.")
 
 
 def _token_status(row: Any) -> str:
@@ -94,7 +98,7 @@ def _parse_days(raw: str) -> float:
 
 
 def _parse_scopes(raw: str) -> tuple[str, ...]:
-    found = flags.parse_names(raw)
-    if not set(found) <= set(tokens.SCOPES):
+    scopes = flags.parse_names(raw)
+    if not set(scopes) <= set(tokens.SCOPES):
         raise argparse.ArgumentTypeError(f"must be one or more of {', '.join(tokens.SCOPES)}, not {raw!r}")
-    return found
+    return scopes

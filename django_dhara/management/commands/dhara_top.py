@@ -14,7 +14,7 @@ from django_dhara.management.overview_text import Line
 from django_dhara.management.terminal import Terminal
 from django_dhara.stats import Overview
 
-#: The time between two updates.
+#: The interval between screen updates.
 REFRESH_SECONDS = 2.0
 
 
@@ -26,11 +26,11 @@ class Command(flags.Command):
         flags.add_backend(parser)
         overview_command.add_range(parser, default="5m")
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        backend = flags.get_backend(given["backend"])
+    def handle(self, *args: Any, **options: Any) -> None:
+        backend = flags.get_backend(options["backend"])
         if not (sys.stdin.isatty() and sys.stdout.isatty()):
             raise CommandError("dhara_top needs a terminal. Use dhara_stats instead.", returncode=2)
-        view = _View(backend.alias, backend.settings.database, given["range"])
+        view = _View(backend.alias, backend.settings.database, options["range"])
         terminal = Terminal()
         with suppress(KeyboardInterrupt), terminal.taken():
             view.run(terminal)
@@ -42,7 +42,7 @@ class _View:
     def __init__(self, backend: str, database: str, range_: stats.Range) -> None:
         self._backend, self._database, self._range = backend, database, range_
         self._overview: Overview | None = None
-        self._trouble = ""
+        self._error_message = ""
 
     def run(self, terminal: Terminal) -> None:
         """Update and draw until the user presses q."""
@@ -64,13 +64,13 @@ class _View:
         try:
             with database_errors.as_command_errors():
                 self._overview = stats.overview(self._database, self._backend, self._range)
-            self._trouble = ""
+            self._error_message = ""
         except CommandError as error:
-            self._trouble = str(error)
+            self._error_message = str(error)
             connections[self._database].close()
 
     def _lines(self, width: int, height: int) -> list[Line]:
-        error_lines = [Line(overview_text.truncate(self._trouble, width), "harm")] if self._trouble else []
+        error_lines = [Line(overview_text.truncate(self._error_message, width), "harm")] if self._error_message else []
         if self._overview is None:
             return error_lines
         title = overview_text.truncate(

@@ -31,7 +31,7 @@ from django_dhara.worker.scheduler import Scheduler
 class Command(flags.Command):
     help = (
         "Run tasks until SIGTERM or SIGINT. Running functions then have --drain-timeout to finish; a second signal "
-        "releases their tasks at once. Exit code: 0 after a clean shutdown, 2 if an option cannot be read, 1 "
+        "releases their tasks at once. Exit code: 0 after a clean shutdown, 2 if an option cannot be parsed, 1 "
         "otherwise."
     )
 
@@ -46,7 +46,7 @@ class Command(flags.Command):
             read=flags.parse_names, default=(), metavar="NAMES",
         )  # fmt: skip
         flags.add_backend(parser)
-        flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for plain functions.")
+        flags.add_option(parser, "--concurrency", "concurrency", "Number of threads for synchronous functions.")
         flags.add_option(parser, "--processes", "processes", "Number of child processes to use instead of threads.")
         flags.add_option(
             parser,
@@ -57,7 +57,7 @@ class Command(flags.Command):
         flags.add_option(
             parser, "--async-concurrency", "async_concurrency", "Number of `async def` functions that can run at once."
         )
-        flags.add_option(parser, "--poll-interval", "poll_seconds", "Pause between two polls of an empty queue.")
+        flags.add_option(parser, "--poll-interval", "poll_seconds", "Interval between polls of an empty queue.")
         flags.add_option(
             parser, "--drain-timeout", "drain_seconds", "How long running functions get to finish after a stop signal."
         )
@@ -89,40 +89,42 @@ class Command(flags.Command):
     def _add_switches(self, parser: CommandParser) -> None:
         flags.add_switch(parser, "--reap", "DHARA_REAP", "Also rescue tasks of lost workers.", default=True)
         flags.add_switch(parser, "--prune", "DHARA_PRUNE", "Also delete old finished tasks.", default=True)
-        flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also start the tasks of schedules.", default=True)
+        flags.add_switch(parser, "--schedule", "DHARA_SCHEDULE", "Also enqueue scheduled tasks.", default=True)
         flags.add_switch(
             parser, "--reload", "DHARA_RELOAD",
             "Restart when code changes. Default: on if DEBUG is set, except with --burst.",
             default=None,
         )  # fmt: skip
 
-    def execute(self, *args: Any, **given: Any) -> str | None:
-        console.setup_logging(given.get("log_format"))
-        return super().execute(*args, **given)
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        console.setup_logging(options.get("log_format"))
+        return super().execute(*args, **options)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Log the warnings of the system checks if the log is JSON. Otherwise Django prints them."""
-        found = [message for message in checks.run_checks() if not message.is_silenced()] if console.is_json() else []
-        if not found or any(message.is_serious() for message in found):
+        messages = (
+            [message for message in checks.run_checks() if not message.is_silenced()] if console.is_json() else []
+        )
+        if not messages or any(message.is_serious() for message in messages):
             super().check(*args, **kwargs)
             return
-        for message in found:
+        for message in messages:
             log_lines.CHECK_WARNS.log(check=message.id or "", reason=str(message.msg), hint=str(message.hint or ""))
 
-    def handle(self, *args: Any, **given: Any) -> None:
-        worker = self._build_worker(given)
+    def handle(self, *args: Any, **options: Any) -> None:
+        worker = self._build_worker(options)
         if self._called_from_command_line:  # type: ignore[attr-defined]
-            # The handlers stay until the process ends. Otherwise an early signal would be missed, and a late one would
-            # kill the process with another exit code.
-            for number in (signal.SIGTERM, signal.SIGINT):
-                signal.signal(number, lambda *_: worker.on_signal())
+            # Install the signal handlers before the worker starts, and never remove them. Otherwise a signal during
+            # startup would be missed, and a signal during shutdown would change the exit code.
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                signal.signal(signum, lambda *_: worker.on_signal())
         registry.discover()
         if self._called_from_command_line:  # type: ignore[attr-defined]
             gc.freeze()  # imported objects live forever, so the garbage collector can skip them
-        reloader = Reloader(worker.stop) if _should_reload(given) else None
+        reloader = Reloader(worker.stop) if _should_reload(options) else None
         self._report(log_lines.WORKER_STARTED, introduction=_describe_worker(worker), worker=worker.presence.name)
-        if given["metrics_port"] is not None:
-            self._serve_metrics(worker, given["metrics_host"], given["metrics_port"])
+        if options["metrics_port"] is not None:
+            self._serve_metrics(worker, options["metrics_host"], options["metrics_port"])
         code = self._run(worker)
         if reloader is not None and reloader.changed:
             reloader.restart()
@@ -161,26 +163,31 @@ class Command(flags.Command):
             log_lines.WORKER_DIED.log(worker=worker.presence.name, exc_info=True)
             return 1
 
-    def _build_worker(self, given: dict[str, Any]) -> Worker:
-        backend = flags.get_backend(given["backend"])
-        named = {name: given[name] for name in _OPTIONS if given[name] is not None}
-        options: Options = dataclasses.replace(backend.settings, **named)
-        if connections[options.database].in_atomic_block:
+    def _build_worker(self, options: dict[str, Any]) -> Worker:
+        backend = flags.get_backend(options["backend"])
+        overrides = {name: options[name] for name in _OPTIONS if options[name] is not None}
+        backend_options: Options = dataclasses.replace(backend.settings, **overrides)
+        if connections[backend_options.database].in_atomic_block:
             raise CommandError(_IN_TRANSACTION)
-        wanted = _select_queues(backend.alias, set(backend.queues), given)
+        selection = _select_queues(backend.alias, set(backend.queues), options)
         try:
             worker = Worker(
-                backend, options, wanted, name=given["name"], burst=given["burst"], max_tasks=given["max_tasks"]
+                backend,
+                backend_options,
+                selection,
+                name=options["name"],
+                burst=options["burst"],
+                max_tasks=options["max_tasks"],
             )
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
-        worker.pulse = self._open_heartbeat_file(given["heartbeat_file"])
-        if given["reap"]:
-            worker.services.append(Reaper(options.database, backend.alias, options, worker.rescued))
-        if given["prune"]:
-            worker.services.append(Pruner(options.database, backend.alias, options))
-        if given["schedule"]:
-            worker.services.append(Scheduler(backend, options, worker.run_aside))
+        worker.pulse = self._open_heartbeat_file(options["heartbeat_file"])
+        if options["reap"]:
+            worker.services.append(Reaper(backend_options.database, backend.alias, backend_options, worker.rescued))
+        if options["prune"]:
+            worker.services.append(Pruner(backend_options.database, backend.alias, backend_options))
+        if options["schedule"]:
+            worker.services.append(Scheduler(backend, backend_options, worker.run_aside))
         return worker
 
     def _open_heartbeat_file(self, path: str) -> HeartbeatFile:
@@ -201,8 +208,8 @@ _OPTIONS = (
 )  # fmt: skip
 
 
-def _select_queues(alias: str, known: set[str], given: dict[str, Any]) -> QueueSelection:
-    queues, exclude = given["queues"], given["exclude_queues"]
+def _select_queues(alias: str, known: set[str], options: dict[str, Any]) -> QueueSelection:
+    queues, exclude = options["queues"], options["exclude_queues"]
     if queues and exclude:
         raise CommandError("--queues and --exclude-queues cannot be combined.")
     unknown = sorted({*queues, *exclude} - known) if known else []
@@ -215,29 +222,31 @@ def _select_queues(alias: str, known: set[str], given: dict[str, Any]) -> QueueS
 
 
 def _end_process(code: int) -> NoReturn:
-    """Exit without waiting for threads. Abandoned functions may still be running on them, or on threads that they
-    started, for longer than the supervisor waits. Functions registered with `atexit` are called as usual.
+    """Exit the process without waiting for other threads.
+
+    Task functions that the worker has abandoned, or threads that they started, may keep running for longer than the
+    supervisor's grace period. Functions registered with `atexit` are called as usual.
     """
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, signal.SIG_IGN)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, signal.SIG_IGN)
     atexit._run_exitfuncs()  # noqa: SLF001
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-def _should_reload(given: dict[str, Any]) -> bool:
-    return bool(settings.DEBUG and not given["burst"]) if given["reload"] is None else bool(given["reload"])
+def _should_reload(options: dict[str, Any]) -> bool:
+    return bool(settings.DEBUG and not options["burst"]) if options["reload"] is None else bool(options["reload"])
 
 
 def _describe_worker(worker: Worker) -> str:
-    wanted, options = worker.wanted, worker.options
-    if wanted.queues:
-        queues = "queues " + ", ".join(wanted.queues)
+    selection, options = worker.wanted, worker.options
+    if selection.queues:
+        queues = "queues " + ", ".join(selection.queues)
     else:
-        queues = "all queues" + (f" but {', '.join(wanted.exclude)}" if wanted.exclude else "")
+        queues = "all queues" + (f" but {', '.join(selection.exclude)}" if selection.exclude else "")
     return (
-        f"Worker {worker.presence.name} serves {queues} of {wanted.backend!r}: "
+        f"Worker {worker.presence.name} serves {queues} of {selection.backend!r}: "
         f"{options.slots} {'processes' if options.processes else 'threads'}, "
         f"{options.async_concurrency} coroutines, lease {options.lease_seconds:g} s. Ctrl-C stops it."
     )

@@ -32,17 +32,18 @@ def _translate_row(row: Any) -> Translation:
     _check_is_needed(row)
     options = {name: getattr(row, name) for name in _OPTIONS} | {"headers": _decode_json(row.headers or "{}")}
     if row.one_off:
-        options["expire_seconds"] = None  # it would count from the enqueue, which happens now
-    found = _translate_call(row.task, _decode_json(row.args or "[]"), _decode_json(row.kwargs or "{}"), options)
+        options["expire_seconds"] = None  # otherwise the expiry would be measured from the time of the import
+    translation = _translate_call(row.task, _decode_json(row.args or "[]"), _decode_json(row.kwargs or "{}"), options)
     if row.clocked_time:
-        return _as_one_off_task(row, found, to_utc(max(row.clocked_time, row.start_time or row.clocked_time)))
-    when, first = _recurrence_and_first_slot(row, found.notes)
-    if first is None or (row.expires and to_utc(row.expires) <= first):
+        return _as_one_off_task(row, translation, to_utc(max(row.clocked_time, row.start_time or row.clocked_time)))
+    recurrence, first_slot = _recurrence_and_first_slot(row, translation.notes)
+    if first_slot is None or (row.expires and to_utc(row.expires) <= first_slot):
         raise Needless("It expires before its next run.")
     if row.one_off:
-        return _as_one_off_task(row, found, first)
+        return _as_one_off_task(row, translation, first_slot)
     return replace(
-        found, repeat=ScheduleSpec(row.name, replace(when, end=row.expires), first, is_paused=not row.enabled)
+        translation,
+        repeat=ScheduleSpec(row.name, replace(recurrence, end=row.expires), first_slot, is_paused=not row.enabled),
     )
 
 
@@ -51,19 +52,19 @@ def _is_tz_aware() -> bool:
 
 
 def _fix_naive_times(row: Any) -> None:
-    """Correct the row's naive times, which beat meant as UTC but Django stored as times in TIME_ZONE."""
+    """Correct the row's naive datetimes. Beat wrote them in UTC, but Django interpreted them in TIME_ZONE."""
     names = [] if _is_tz_aware() else ["last_run_at"]
     if not settings.USE_TZ:
         names += ["clocked_time"] if _is_tz_aware() else ["clocked_time", "start_time", "expires"]
-    default = timezone.get_default_timezone()
+    default_timezone = timezone.get_default_timezone()
     for name in names:
         if stored := getattr(row, name):
-            meant = to_utc(stored).astimezone(default).replace(tzinfo=UTC)
-            setattr(row, name, meant if settings.USE_TZ else timezone.make_naive(meant, default))
+            corrected = to_utc(stored).astimezone(default_timezone).replace(tzinfo=UTC)
+            setattr(row, name, corrected if settings.USE_TZ else timezone.make_naive(corrected, default_timezone))
 
 
 def _crontab_timezone(row: Any) -> str | tzinfo:
-    """Without DJANGO_CELERY_BEAT_TZ_AWARE, beat ignores the zone of a crontab and uses that of the app."""
+    """Return the crontab's time zone. If DJANGO_CELERY_BEAT_TZ_AWARE is off, beat uses the Celery app's instead."""
     if _is_tz_aware():
         return str(row.timezone)
     apps = [app for app in _state.apps() if not app.is_implicit]
@@ -74,11 +75,15 @@ def _check_is_needed(row: Any) -> None:
     if row.task == "celery.backend_cleanup":
         raise Needless("Workers prune results automatically.")
     if row.name in running_entries():
-        raise Needless(_IN_CODE) if row.enabled else Stays(f"{_IN_CODE} It is disabled here: remove it there.")
+        raise (
+            Needless(_IN_CODE)
+            if row.enabled
+            else Stays(f"{_IN_CODE} Its row is disabled, so remove it from beat_schedule.")
+        )
     if (row.one_off and row.total_run_count) or (row.expires and row.expires <= timezone.now()):
-        raise Needless("It has had its last run.")
+        raise Needless("It has no runs left.")
     if row.solar_id:
-        raise Stays("It is a solar schedule. Let a daily task compute the time and enqueue it with run_after.")
+        raise Stays("It is a solar schedule. Use a daily task that computes the time and enqueues it with run_after.")
 
 
 def _decode_json(text: str) -> Any:
@@ -95,80 +100,83 @@ def _decode_kombu_value(stored: dict[str, Any]) -> Any:
     return stored
 
 
-def _translate_call(name: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> Translation:
-    found = Translation(find_task(name), args, kwargs)
-    options = {option: value for option, value in given.items() if value not in (None, "", {})}
-    task = _state.declared.tasks.get(found.task.module_path)
+def _translate_call(name: str, args: Any, kwargs: Any, raw_options: Mapping[str, Any]) -> Translation:
+    translation = Translation(find_task(name), args, kwargs)
+    options = {option: value for option, value in raw_options.items() if value not in (None, "", {})}
+    task = _state.declared.tasks.get(translation.task.module_path)
     for option in sorted(options.keys() - ({"queue"} if task is None else _SUPPORTED_OPTIONS)):
-        found.notes.append(f"Its option {option} is dropped.")
+        translation.notes.append(f"Its option {option} is dropped.")
     if task is None:
         queue = options.get("queue")
-        return replace(found, task=found.task.using(queue_name="default" if queue == "celery" else queue))
-    encoded, lasts = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
-    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lasts=lasts)
-    native = found.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
-    return Translation(native, *encoded, found.notes)
+        return replace(translation, task=translation.task.using(queue_name="default" if queue == "celery" else queue))
+    encoded, expires = _arguments.encode(task, args, kwargs), options.get("expire_seconds") or options.get("expires")
+    metadata = _sending.beat_metadata(options, _arguments.build_order_note(task, *encoded), lasts=expires)
+    configured_task = translation.task.using(**_options.call_options(task, args, kwargs, options), metadata=metadata)
+    return Translation(configured_task, *encoded, translation.notes)
 
 
-def _as_one_off_task(row: Any, found: Translation, when: datetime) -> Translation:
+def _as_one_off_task(row: Any, translation: Translation, run_after: datetime) -> Translation:
     expires = row.expires
     if row.expire_seconds:
-        expires = max(when, to_utc(timezone.now())) + timedelta(seconds=row.expire_seconds)
-    return replace(found, task=found.task.using(run_after=when, expires=expires))
+        expires = max(run_after, to_utc(timezone.now())) + timedelta(seconds=row.expire_seconds)
+    return replace(translation, task=translation.task.using(run_after=run_after, expires=expires))
 
 
 def _recurrence_and_first_slot(row: Any, notes: list[str]) -> tuple[Recurrence, datetime | None]:
-    """Return a row's recurrence, and the first slot that beat has not sent yet."""
+    """Return a row's recurrence, and the first scheduled time for which beat has not sent a task yet."""
     last, start = to_utc(row.last_run_at or row.date_changed), row.start_time and to_utc(row.start_time)
     is_new = start is not None and (row.last_run_at is None or last < start)
     if row.interval_id:
         interval = timedelta(**{row.period: row.every})
-        first = start if is_new else last + interval
-        return recurrence_of(interval, start=first), first
-    times = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
-    notes.extend(_crontab_warnings(times))
-    when = recurrence_of(times, timezone=_crontab_timezone(row), start=start)
-    return when, when.after(start - timedelta(seconds=1) if is_new else last)
+        first_slot = start if is_new else last + interval
+        return recurrence_of(interval, start=first_slot), first_slot
+    cron_schedule = crontab(row.minute, row.hour, row.day_of_week, row.day_of_month, row.month_of_year)
+    notes.extend(_crontab_warnings(cron_schedule))
+    recurrence = recurrence_of(cron_schedule, timezone=_crontab_timezone(row), start=start)
+    return recurrence, recurrence.after(start - timedelta(seconds=1) if is_new else last)
 
 
-def _crontab_warnings(times: Any) -> Iterator[str]:
-    if not hasattr(times, "minute"):
+def _crontab_warnings(cron_schedule: Any) -> Iterator[str]:
+    if not hasattr(cron_schedule, "minute"):
         return
-    if len(times.minute) == 60 and len(times.hour) < 24:
-        yield "It runs every minute of its hours, as in Celery. For one run in each, set the minute."
-    if len(times.day_of_month) < 31 and len(times.day_of_week) < 7:
-        yield "Day of month and day of week must both match, as in Celery: 1#2 is the second Monday."
+    if len(cron_schedule.minute) == 60 and len(cron_schedule.hour) < 24:
+        yield "It runs every minute during the listed hours, as in Celery. To run once per hour, set the minute."
+    if len(cron_schedule.day_of_month) < 31 and len(cron_schedule.day_of_week) < 7:
+        yield "Day of month and day of week must both match, as in Celery. For the second Monday, you can write 1#2."
 
 
 def _translate_entry(entry: Any) -> Translation:
     if entry.id in running_entries():
         raise Needless(_IN_CODE)
-    given = entry.given
-    found = _translate_call(
-        given["task"], given.get("args") or (), given.get("kwargs") or {}, given.get("options") or {}
+    definition = entry.definition
+    translation = _translate_call(
+        definition["task"],
+        definition.get("args") or (),
+        definition.get("kwargs") or {},
+        definition.get("options") or {},
     )
-    when = recurrence_of(given["schedule"], timezone=entry.timezone)
-    found.notes += [
-        *_crontab_warnings(given["schedule"]),
+    recurrence = recurrence_of(definition["schedule"], timezone=entry.timezone)
+    translation.notes += [
+        *_crontab_warnings(definition["schedule"]),
         "Delete the entry after the import: changes to it have no effect.",
     ]
-    return replace(found, repeat=ScheduleSpec(entry.id, when))
+    return replace(translation, repeat=ScheduleSpec(entry.id, recurrence))
 
 
 class _BeatScheduleTable(Table):
-    """`beat_schedule`, read like a table. Entries that beat has copied into its own table are handled as rows of it."""
+    """Presents the `beat_schedule` setting as a table, without the entries that beat has copied to its own table."""
 
     def exists(self, database: str) -> bool:
         return any(self.read(database, lock=False))
 
     def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
         entries = {
-            name: SimpleNamespace(id=name, given=given, timezone=app.conf.timezone)
+            name: SimpleNamespace(id=name, definition=definition, timezone=app.conf.timezone)
             for app in _state.apps()
-            for name, given in (app.conf.beat_schedule or {}).items()
+            for name, definition in (app.conf.beat_schedule or {}).items()
         }
-        copied = f"SELECT name FROM {ROWS.name} WHERE name = ANY (%(names)s)"
-        for [name] in sql.on(database)(copied, {"names": [*entries]}) if ROWS.exists(database) else ():
+        copied_names_sql = f"SELECT name FROM {ROWS.name} WHERE name = ANY (%(names)s)"
+        for [name] in sql.on(database)(copied_names_sql, {"names": [*entries]}) if ROWS.exists(database) else ():
             del entries[name]
         yield [*entries.values()]
 
@@ -179,7 +187,8 @@ ENTRIES = _BeatScheduleTable(
 
 _MARK = r"'^\[Moved to Dhara ?(\d*)\] ?'"
 _UNMARKED = f"regexp_replace(description, {_MARK}, '')"
-#: A time as beat writes it. Without USE_TZ, the time zone of Django's session is TIME_ZONE.
+#: SQL that converts a timestamp to the form in which beat stores it. If USE_TZ is off, Django's database session uses
+#: TIME_ZONE, so a naive UTC time has to be shifted.
 _BEAT_TIME_SQL = "CASE WHEN %(is_naive_utc)s THEN ({0} AT TIME ZONE 'UTC')::timestamptz ELSE {0} END"
 
 ROWS = Table(
@@ -196,8 +205,8 @@ ROWS = Table(
     schedule_id=f"substring(description FROM {_MARK})",
     resume=f"""enabled = %(is_on)s, description = {_UNMARKED},
                last_run_at = coalesce({_BEAT_TIME_SQL.format("%(last_slot)s::timestamptz")}, last_run_at)""",
-    # The rows for `beat_schedule` entries were never moved. Update their last run, or beat would treat their slots
-    # since the switch as missed.
+    # The rows for `beat_schedule` entries were never moved. Update their last run, or beat would treat every run that
+    # was due since the switch to Dhara as missed.
     after_undo=f"""UPDATE django_celery_beat_periodictask AS theirs
                    SET last_run_at = greatest(last_run_at, {_BEAT_TIME_SQL.format("last_slot")})
                    FROM dhara_schedule AS ours WHERE ours.name = theirs.task || ' ' || theirs.name""",

@@ -1,4 +1,4 @@
-"""Translates the cron lines of django-q2, which the library croniter reads differently from cron in a few cases."""
+"""Translates django-q2's cron expressions. It parses them with croniter, which differs from cron in a few cases."""
 
 from __future__ import annotations
 
@@ -13,29 +13,30 @@ from typing import Any
 from django_dhara.management.importers.translation import Stays
 from django_dhara.schedules.options import cron
 
-NOT_COMPARED = "Its times could not be compared with those of django-q2. Install croniter for that."
-#: How many slots are compared for each part of a line, and the day to start from. 400 daily slots cover over a year.
+NOT_COMPARED = "Its run times could not be compared with django-q2's. Install croniter to compare them."
+#: The number of run times (slots) to compare for each part of a cron expression, and the date to start from. 400 daily
+#: runs cover more than a year.
 SLOTS, START = 400, datetime(2024, 1, 1, tzinfo=UTC)
 
 
 def translate_cron_line(line: str, notes: list[str]) -> str:
-    """Return a cron line that has the same slots in Dhara as `line` has in django-q2.
+    """Return a cron expression that runs at the same times in Dhara as `line` does in django-q2.
 
     Raises:
         Stays: there is no equivalent line.
         ScheduleError: the line is not valid.
     """
-    ours = cron(_rewrite_line(line)).line
+    translated = cron(_rewrite_line(line)).line
     try:
         croniter = import_module("croniter").croniter
     except ImportError:
         notes.append(NOT_COMPARED)
-        return ours
-    return _find_equivalent_line(croniter, line, ours)
+        return translated
+    return _find_equivalent_line(croniter, line, translated)
 
 
 def _rewrite_line(line: str) -> str:
-    """Rewrite the line to account for the two known differences.
+    """Rewrite the line to account for the two known differences between croniter and cron.
 
     In croniter, an open range of weekdays, such as `1/2`, ends on Saturday; in cron it ends on Sunday. If both day
     fields are set, croniter runs when either matches, while cron requires both if one begins with `*`, as `*/2` does.
@@ -50,27 +51,34 @@ def _rewrite_line(line: str) -> str:
 
 
 @lru_cache(maxsize=1000)
-def _find_equivalent_line(croniter: Any, theirs: str, ours: str) -> str:
-    if _has_same_slots(croniter, theirs, ours):
-        return ours
-    listed = " ".join(",".join(map(str, values)) for values in croniter.expand(theirs)[0])
-    if _has_same_slots(croniter, theirs, listed):
-        return listed
-    raise Stays(f"django-q2 and Dhara read its cron line {theirs!r} differently. Write it with plain lists of numbers.")
+def _find_equivalent_line(croniter: Any, original: str, translated: str) -> str:
+    if _has_same_slots(croniter, original, translated):
+        return translated
+    expanded = " ".join(",".join(map(str, values)) for values in croniter.expand(original)[0])
+    if _has_same_slots(croniter, original, expanded):
+        return expanded
+    raise Stays(f"django-q2 and Dhara read its cron line {original!r} differently. Use plain lists of numbers.")
 
 
-def _has_same_slots(croniter: Any, theirs: str, ours: str) -> bool:
-    """Compare the slots in UTC, because croniter and Dhara differ anyway when the clocks change."""
-    pairs = zip(_split_line(theirs), _split_line(ours), strict=False) if len(theirs.split()) == 5 else [(theirs, ours)]
+def _has_same_slots(croniter: Any, original: str, translated: str) -> bool:
+    """Compare the run times of both lines in UTC, because croniter and Dhara handle DST changes differently."""
+    pairs = (
+        zip(_split_line(original), _split_line(translated), strict=False)
+        if len(original.split()) == 5
+        else [(original, translated)]
+    )
     return all(
-        their_slot == our_slot
-        for their_part, our_part in pairs
-        for their_slot, our_slot in zip_longest(_croniter_slots(croniter, their_part), _dhara_slots(our_part))
+        expected == actual
+        for original_part, translated_part in pairs
+        for expected, actual in zip_longest(_croniter_slots(croniter, original_part), _dhara_slots(translated_part))
     )
 
 
 def _split_line(line: str) -> list[str]:
-    """Minutes, hours and days as separate lines. Otherwise the slots of one day could fill the whole comparison."""
+    """Split a cron line into three: one each for its minutes, hours and days.
+
+    Without this, all the run times that are compared could fall on a single day.
+    """
     minute, hour, *days = line.split()
     return [f"{minute} * * * *", f"0 {hour} * * *", f"0 0 {' '.join(days)}"]
 

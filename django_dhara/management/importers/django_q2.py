@@ -1,4 +1,4 @@
-"""The schedules of django-q2, and the tasks of its ORM broker.
+"""Imports django-q2's schedules, and the tasks in its ORM broker.
 
 In django-q2's tables, a moved schedule is left with no repeats, and a moved task with a lock that never expires.
 """
@@ -27,7 +27,7 @@ from django_dhara.management.importers.translation import ScheduleSpec, Stays, T
 from django_dhara.schedules.options import Recurrence, cron, every, get_time_zone
 from django_dhara.tasks import registry
 
-#: Keyword arguments that `async_task` keeps for itself.
+#: Keyword arguments that `async_task` treats as its own options instead of passing them to the function.
 _OPTIONS = (
     "ack_failure", "broker", "cached", "chain", "cluster", "group", "hook", "iter_cached", "iter_count", "save", "sync",
     "task_name", "timeout",
@@ -38,7 +38,7 @@ _UNSUPPORTED_OPTIONS = {
     "chain": "is part of a chain. Let the cluster finish it.",
     "iter_count": "is part of an async_iter. Let the cluster finish it.",
 }
-#: Types of schedules that count in months.
+#: The interval in months for each month-based schedule type.
 _MONTHS = {"M": 1, "BM": 2, "Q": 3, "Y": 12}
 #: The maximum number of repeats. It is limited because the last slot is found by stepping through all slots.
 MAX_REPEATS = 100_000
@@ -47,7 +47,7 @@ _NEVER = "'9000-01-01T00:00Z'"
 
 def _translate_task(row: Any) -> Translation:
     if row.is_claimed:
-        raise Stays("A cluster runs it, or will retry it. Import again when its lock has ended.")
+        raise Stays("A cluster is running it, or will retry it. Import again after its lock has expired.")
     package = _load_signed_payload(row.payload)
     return _translate_call(
         _function_path(package["func"]), package["args"], package["kwargs"], {**package, "cluster": row.key}
@@ -102,18 +102,18 @@ def _cluster_setting(name: str, default: Any) -> Any:
 
 def _translate_schedule(row: Any) -> Translation:
     if row.next_run is None:
-        raise Stays("It has no next run, so it is switched off. Give it one to import it.")
+        raise Stays("It has no next run, so it is switched off. Set next_run to import it.")
     args, kwargs = _parse_arguments(row)
     options = {name: kwargs.pop(name) for name in _OPTIONS if name in kwargs} | kwargs.pop("q_options", {})
     options["hook"] = row.hook or options.get("hook")
     options["cluster"] = row.cluster or options.get("cluster") or options.get("broker_name")
-    found = _translate_call(row.func, args, kwargs, options)
+    translation = _translate_call(row.func, args, kwargs, options)
     if row.schedule_type == "O":
-        intended = {row.intended_date_kwarg: row.next_run.isoformat()} if row.intended_date_kwarg else {}
-        return replace(found, task=found.task.using(run_after=row.next_run), kwargs=kwargs | intended)
+        date_kwarg = {row.intended_date_kwarg: row.next_run.isoformat()} if row.intended_date_kwarg else {}
+        return replace(translation, task=translation.task.using(run_after=row.next_run), kwargs=kwargs | date_kwarg)
     if row.intended_date_kwarg:
         raise Stays(f"It has an intended_date_kwarg. Remove that, and read context.slot in {row.func}.")
-    return replace(found, repeat=_build_schedule_spec(row, found.notes))
+    return replace(translation, repeat=_build_schedule_spec(row, translation.notes))
 
 
 def _parse_arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -121,26 +121,28 @@ def _parse_arguments(row: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     try:
         args = ast.literal_eval(row.args or "()")
         call: Any = ast.parse(f"f({row.kwargs or ''})", mode="eval").body
-        named = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
-        return args if isinstance(args, tuple) else (args,), dict(*map(ast.literal_eval, call.args), **named)
+        kwargs = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
+        return args if isinstance(args, tuple) else (args,), dict(*map(ast.literal_eval, call.args), **kwargs)
     except (AttributeError, SyntaxError, TypeError, ValueError):
         raise Stays("Its arguments are not Python literals. Write them like 1, 'a' and x=1.") from None
 
 
 def _build_schedule_spec(row: Any, notes: list[str]) -> ScheduleSpec:
-    first = to_utc(row.next_run)
-    when = replace(_build_recurrence(row, first, notes), overlaps=True)
-    if when.line:
-        first = first.replace(second=0, microsecond=0)
-    if (second := when.after(first)) and second < to_utc(timezone.now()):
+    first_slot = to_utc(row.next_run)
+    recurrence = replace(_build_recurrence(row, first_slot, notes), overlaps=True)
+    if recurrence.line:
+        first_slot = first_slot.replace(second=0, microsecond=0)
+    if (second_slot := recurrence.after(first_slot)) and second_slot < to_utc(timezone.now()):
         notes.append("It has missed several runs. Only the most recent one will run.")
     if row.repeats > MAX_REPEATS:
         raise Stays(f"It has {row.repeats} repeats. Set them to -1, or to at most {MAX_REPEATS}.")
     if row.repeats > 0:
-        when = replace(when, end=max(islice(when.upcoming(first), row.repeats - 1), default=first))
-        notes.append(f"Its {row.repeats} repeats become an end time: {when.end:%Y-%m-%d %H:%M} UTC.")
-    name = row.name if row.name and not row.has_namesake else f"{row.name or row.func} {row.id}"
-    return ScheduleSpec(name, when, first)
+        recurrence = replace(
+            recurrence, end=max(islice(recurrence.upcoming(first_slot), row.repeats - 1), default=first_slot)
+        )
+        notes.append(f"Its {row.repeats} repeats become an end time: {recurrence.end:%Y-%m-%d %H:%M} UTC.")
+    name = row.name if row.name and not row.has_duplicate_name else f"{row.name or row.func} {row.id}"
+    return ScheduleSpec(name, recurrence, first_slot)
 
 
 def _build_recurrence(row: Any, first: datetime, notes: list[str]) -> Recurrence:
@@ -157,7 +159,7 @@ def _build_recurrence(row: Any, first: datetime, notes: list[str]) -> Recurrence
 
 
 def _cron_day_fields(kind: str, first: datetime, notes: list[str]) -> str:
-    """The last three fields of a cron line."""
+    """Return the last three fields of the cron line: day of month, month and day of week."""
     if kind in ("D", "W"):
         return "* * *" if kind == "D" else f"* * {first.isoweekday() % 7}"
     months = [month for month in range(1, 13) if (month - first.month) % _MONTHS[kind] == 0]
@@ -172,7 +174,7 @@ TASKS = Table(
     waiting=f"lock < {_NEVER}",
     columns="theirs.*, lock > clock_timestamp() AS is_claimed",
     translate=_translate_task,
-    # A cluster claims a row only if its lock is still the one that it has read.
+    # A cluster claims a row only if the `lock` column has not changed since the cluster read it.
     take=f"lock = {_NEVER}",
     taken=f"lock = {_NEVER}",
     give_back="lock = now()",
@@ -183,7 +185,7 @@ SCHEDULES = Table(
     waiting="repeats <> 0",
     order="next_run",  # the order in which a cluster locks them
     columns="""theirs.*,
-               name IN (SELECT name FROM django_q_schedule GROUP BY name HAVING count(*) > 1) AS has_namesake""",
+               name IN (SELECT name FROM django_q_schedule GROUP BY name HAVING count(*) > 1) AS has_duplicate_name""",
     translate=_translate_schedule,
     take="repeats = 0, task = concat('Moved to Dhara ', schedule)",
     taken="repeats = 0 AND starts_with(task, 'Moved to Dhara')",

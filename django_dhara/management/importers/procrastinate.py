@@ -30,7 +30,7 @@ def _check_lock(row: Any, task: Task) -> None:
     if not any(isinstance(limit, Limit) and limit.number == 1 for limit in task.limits):
         raise Stays(f"It has a lock. Give {row.task_name} limits=Limit(1, per=..., fifo=True) instead.")
     if row.is_blocked:
-        raise Stays("A running job has its lock. Import again when that job has ended.")
+        raise Stays("A running job holds its lock. Import again when that job has ended.")
 
 
 def _migration_notes(row: Any, task: Task) -> Iterator[str]:
@@ -39,7 +39,7 @@ def _migration_notes(row: Any, task: Task) -> Iterator[str]:
     if row.attempts:
         yield "Its earlier attempts count, but it gets at least one more."
     if row.lock is not None:
-        yield "The function's Limit replaces the lock. It does not see jobs that procrastinate runs."
+        yield "The function's Limit replaces the lock. It does not count jobs running in procrastinate."
     if row.queueing_lock is not None and task.unique is None:
         yield "The queueing lock is dropped. For new calls, give the function unique=Unique(...)."
 

@@ -21,11 +21,11 @@ class Report:
     """Collects entries, and writes them line by line.
 
     Args:
-        names_all: list the id of every row that is not moved.
+        names_all: whether to list the ids of all rows that are not moved, instead of only the first few.
     """
 
     def __init__(self, write: Callable[[str], object], *, names_all: bool) -> None:
-        self._write, self._names_all = write, names_all
+        self._write, self._list_all_ids = write, names_all
         self.totals: Counter[Kind] = Counter()
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._rows: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
@@ -35,7 +35,7 @@ class Report:
         self.totals[kind] += 1
         self._counts[entry] += 1
         rows = self._rows[entry]
-        if kind not in MOVED and (self._names_all or len(rows) < MAX_LISTED_IDS):
+        if kind not in MOVED and (self._list_all_ids or len(rows) < MAX_LISTED_IDS):
             rows.append(str(row))
         if max(len(self._counts), len(rows)) >= MAX_KEPT:
             self.flush()
@@ -51,9 +51,9 @@ class Report:
 
 
 def format_count(count: int, kind: str) -> str:
-    words = {"stays": ("row stays", "rows stay"), "needless": ("not needed", "not needed")}
-    one, many = words.get(kind, (kind, f"{kind}s"))
-    return f"{count:,} {one if count == 1 else many}"
+    labels = {"stays": ("row stays", "rows stay"), "needless": ("not needed", "not needed")}
+    singular, plural = labels.get(kind, (kind, f"{kind}s"))
+    return f"{count:,} {singular if count == 1 else plural}"
 
 
 def _format_row_ids(rows: Sequence[str], count: int) -> str:

@@ -1,4 +1,4 @@
-"""A table of another queue, and how it is read."""
+"""Describes a table of another task queue, and reads its rows."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Table:
     joins: str = ""
     translate: Callable[[Any], Translation]
     #: The SET clause that hides a row from the other queue's workers. In it, `schedule` is the id of the schedule that
-    #: the row has become, or NULL.
+    #: was created from the row, or NULL.
     take: str
     #: For --undo: the WHERE condition for a moved row that can be restored, and the SET clause that restores a task.
     taken: str
     give_back: str
-    #: For --undo: SQL for the id (as text) of the schedule that a row has become, and the SET clause that restores the
-    #: row. The clause can use the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
+    #: For --undo: SQL for the id (as text) of the schedule that was created from a row, and the SET clause that
+    #: restores the row. The clause can use the parameters `is_on`, `last_slot`, `next_slot` and `slots_left`.
     schedule_id: str = ""
     resume: str = ""
     #: A statement to run at the end of --undo.
@@ -45,25 +45,26 @@ class Table:
     undo_parameters: Callable[[], dict[str, Any]] = dict
 
     def exists(self, database: str) -> bool:
-        [[found]] = sql.on(database)("SELECT to_regclass(%(name)s) IS NOT NULL", {"name": self.name})
-        return bool(found)
+        [[table_exists]] = sql.on(database)("SELECT to_regclass(%(name)s) IS NOT NULL", {"name": self.name})
+        return bool(table_exists)
 
     def read(self, database: str, *, lock: bool) -> Iterator[list[Any]]:
         """Return the rows to move, in batches. With `lock`, no worker can claim them until the transaction ends."""
-        rows = f"FROM {self.name} AS theirs {self.joins} WHERE {self.waiting} ORDER BY {self.order}"
+        clauses = f"FROM {self.name} AS theirs {self.joins} WHERE {self.waiting} ORDER BY {self.order}"
         if lock:
-            # A cursor locks a row only when it reaches it. Locking all rows first lets it see every earlier claim.
-            rows += " FOR UPDATE OF theirs"
-            sql.on(database)(f"SELECT count(*) FROM (SELECT {rows}) AS locked", {})
-        return fetch_batches(database, f"SELECT {self.columns} {rows}", {})
+            # A cursor locks each row only when it fetches it. Lock all rows up front instead, so that the query below
+            # sees every claim that a worker made before the import.
+            clauses += " FOR UPDATE OF theirs"
+            sql.on(database)(f"SELECT count(*) FROM (SELECT {clauses}) AS locked", {})
+        return fetch_batches(database, f"SELECT {self.columns} {clauses}", {})
 
 
 def fetch_batches(database: str, query: str, parameters: Mapping[str, Any]) -> Iterator[list[Any]]:
-    """The rows of a query, with their columns as attributes. It needs a transaction."""
+    """Yield a query's rows in batches, with their columns as attributes. Must be called inside a transaction."""
     connection = connections[database]
     with connection.chunked_cursor() as cursor:
         cursor.execute(query, parameters)
         names = [column.name for column in cursor.description]
         while rows := cursor.fetchmany(BATCH):
             yield [SimpleNamespace(**dict(zip(names, row, strict=True))) for row in rows]
-            connection.queries_log.clear()  # with DEBUG it would keep the arguments of all tasks
+            connection.queries_log.clear()  # with DEBUG on, the log would keep every task's arguments in memory

@@ -12,21 +12,22 @@ _MARK = "'Moved to Dhara by dhara_import.'"
 
 
 def _translate(row: Any) -> Translation:
-    run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after  # its marker for "now"
+    # django-tasks-db stores a date in the far future to mean that the task has no run_after.
+    run_after = None if row.run_after is None or row.run_after.year >= 9998 else row.run_after
     task = find_task(row.task_path).using(queue_name=row.queue_name, priority=row.priority, run_after=run_after)
     arguments = json.loads(row.args_kwargs)
-    found = Translation(task, arguments["args"], arguments["kwargs"])
+    translation = Translation(task, arguments["args"], arguments["kwargs"])
     if task.max_attempts is None and get_max_attempts(task) > 1:
-        found.notes.append(
+        translation.notes.append(
             f"It gets {get_max_attempts(task)} attempts instead of one. To keep one, set max_attempts=1."
         )
-    return found
+    return translation
 
 
 TASKS = Table(
     name="django_tasks_database_dbtaskresult",
     id_type="uuid",
-    waiting="status IN ('READY', 'NEW')",  # NEW is the name in early releases
+    waiting="status IN ('READY', 'NEW')",  # early releases called the READY status NEW
     order="enqueued_at",
     translate=_translate,
     take=f"""status = 'FAILED', finished_at = now(), traceback = {_MARK},

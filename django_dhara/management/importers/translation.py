@@ -15,7 +15,7 @@ from django_dhara.tasks.backends import backend_of
 
 
 class Stays(Exception):
-    """Raised when a row cannot be moved. The message gives the reason and what to do."""
+    """Raised when a row cannot be moved and so stays in the old queue. The message gives the reason and what to do."""
 
 
 class Needless(Exception):
@@ -24,12 +24,12 @@ class Needless(Exception):
 
 @dataclass(frozen=True)
 class ScheduleSpec:
-    """The parts of a schedule other than its call."""
+    """The name, timing and state of a schedule to import. The task and its arguments are in `Translation`."""
 
     name: str
     when: Recurrence
-    #: The first slot that the other queue has not run; it may be in the past.
-    #: If None, the schedule starts with its next slot.
+    #: The first scheduled time that the other queue has not run yet, which may be in the past. If None, the schedule
+    #: starts at its next scheduled time.
     first: datetime | None = None
     is_paused: bool = False
 
@@ -52,10 +52,10 @@ class Translation:
 
 
 def find_task(name: str) -> Task:
-    """The task with this name or alias.
+    """Return the task with this name or alias.
 
     Raises:
-        Stays: there is none, or it belongs to another queue.
+        Stays: there is no such task, or its backend is not a DharaBackend.
     """
     try:
         task = registry.resolve(name)

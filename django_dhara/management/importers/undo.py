@@ -1,4 +1,4 @@
-"""Undoes an import: restores the original rows of imported schedules and of imported tasks that still wait."""
+"""Undoes an import: restores the original rows of imported schedules and of imported tasks that are still waiting."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from django_dhara.schedules import change
 from django_dhara.schedules.define import load_recurrence
 
 _TASKS = f"""/* dhara:imported_tasks */
-SELECT id, function, metadata -> '{ORIGIN_KEY}' ->> 'id' AS their_id FROM dhara_task AS ours
+SELECT id, function, metadata -> '{ORIGIN_KEY}' ->> 'id' AS source_id FROM dhara_task AS ours
 WHERE backend = %(backend)s AND state IN ('PENDING', 'HELD') AND metadata -> '{ORIGIN_KEY}' ->> 'table' = %(table)s
 """
 _SCHEDULES = """/* dhara:imported_schedules */
-SELECT ours.*, their_id FROM dhara_schedule AS ours
-JOIN (SELECT id AS their_id, {table.schedule_id} AS our_id FROM {table.name} AS theirs WHERE {table.taken}) AS taken
-  ON our_id = ours.id::text
+SELECT ours.*, source_id FROM dhara_schedule AS ours
+JOIN (SELECT id AS source_id, {table.schedule_id} AS schedule_id
+      FROM {table.name} AS theirs WHERE {table.taken}) AS taken
+  ON schedule_id = ours.id::text
 WHERE backend = %(backend)s
 """
 _RESTORABLE_SQL = """/* dhara:returnable */
@@ -38,22 +39,22 @@ _RESTORE_SQL = (
 
 @dataclass
 class Undo:
-    """Undoes the import into one backend. It needs a transaction."""
+    """Undoes the import into one backend. It must be used inside a transaction."""
 
     backend: DharaBackend
     report: Report
-    #: If False, this is a dry run that only reports.
+    #: Whether to apply the changes. If False, this is a dry run that only writes the report.
     applies: bool
 
     def table(self, table: Table) -> None:
-        database, given = self.backend.settings.database, {"backend": self.backend.alias, "table": table.name}
+        database, params = self.backend.settings.database, {"backend": self.backend.alias, "table": table.name}
         if table.resume:
             for schedules in fetch_batches(
-                database, self._with_row_lock(_SCHEDULES.format(table=table), "ours"), given
+                database, self._with_row_lock(_SCHEDULES.format(table=table), "ours"), params
             ):
                 for schedule in schedules:
                     self._restore_schedule(table, schedule)
-        for tasks in fetch_batches(database, self._with_row_lock(_TASKS, "ours"), given):
+        for tasks in fetch_batches(database, self._with_row_lock(_TASKS, "ours"), params):
             self._restore_tasks(table, tasks)
         if self.applies and table.after_undo:
             self._execute(table.after_undo, table.undo_parameters())
@@ -62,29 +63,29 @@ class Undo:
     def _execute(self) -> sql.Execute:
         return sql.on(self.backend.settings.database)
 
-    def _with_row_lock(self, query: str, rows: str) -> str:
-        return f"{query} FOR UPDATE OF {rows}" if self.applies else query
+    def _with_row_lock(self, query: str, table_alias: str) -> str:
+        return f"{query} FOR UPDATE OF {table_alias}" if self.applies else query
 
-    def _restore_schedule(self, table: Table, ours: Any) -> None:
-        self.report.add("schedule", ours.id, ours.name)
+    def _restore_schedule(self, table: Table, schedule: Any) -> None:
+        self.report.add("schedule", schedule.id, schedule.name)
         if self.applies:
             progress = {
-                "id": sql.array([ours.their_id]),
-                "is_on": ours.paused_at is None and ours.next_slot is not None,
-                "last_slot": ours.last_slot,
-                "next_slot": ours.next_slot,
-                "slots_left": _slots_left(ours) if "slots_left" in table.resume else None,
+                "id": sql.array([schedule.source_id]),
+                "is_on": schedule.paused_at is None and schedule.next_slot is not None,
+                "last_slot": schedule.last_slot,
+                "next_slot": schedule.next_slot,
+                "slots_left": _slots_left(schedule) if "slots_left" in table.resume else None,
             }
             self._execute(
                 _RESTORE_SQL.format(table=table, assignments=table.resume), progress | table.undo_parameters()
             )
-            change.remove(self._execute, ours.id)
+            change.remove(self._execute, schedule.id)
 
     def _restore_tasks(self, table: Table, tasks: Sequence[Any]) -> None:
         query = self._with_row_lock(_RESTORABLE_SQL.format(table=table), "theirs")
-        restorable = {id_ for [id_] in self._execute(query, {"id": sql.array([task.their_id for task in tasks])})}
+        restorable = {id_ for [id_] in self._execute(query, {"id": sql.array([task.source_id for task in tasks])})}
         for task in tasks:
-            if task.their_id in restorable:
+            if task.source_id in restorable:
                 self.report.add("task", task.id, task.function)
             else:
                 self.report.add("stays", task.id, "Its old row was deleted or cannot be requeued. Let Dhara run it.")
@@ -92,11 +93,11 @@ class Undo:
             self._execute(
                 _RESTORE_SQL.format(table=table, assignments=table.give_back), {"id": sql.array([*restorable])}
             )
-            cancel_all(self._execute, [task.id for task in tasks if task.their_id in restorable], wait=True)
+            cancel_all(self._execute, [task.id for task in tasks if task.source_id in restorable], wait=True)
 
 
-def _slots_left(ours: Any) -> int | None:
-    """Count the schedule's remaining slots. Returns None if it has no end or no next slot."""
-    if ours.ends_at is None or ours.next_slot is None:
+def _slots_left(schedule: Any) -> int | None:
+    """Count the schedule's remaining runs. Return None if it has no end time or no next run."""
+    if schedule.ends_at is None or schedule.next_slot is None:
         return None
-    return 1 + sum(1 for _ in islice(load_recurrence(ours).upcoming(to_utc(ours.next_slot)), MAX_REPEATS))
+    return 1 + sum(1 for _ in islice(load_recurrence(schedule).upcoming(to_utc(schedule.next_slot)), MAX_REPEATS))
