@@ -25,7 +25,7 @@ def to_seconds(value: object) -> float:
 
 
 def to_timedelta(value: object) -> timedelta | None:
-    """Return seconds or a timedelta as a timedelta. Any other value gives None, and so does a Unix timestamp."""
+    """Convert seconds or a timedelta to a timedelta. Return None for any other value, including a Unix timestamp."""
     if isinstance(value, timedelta):
         return value
     seconds = to_seconds(value)
@@ -33,12 +33,12 @@ def to_timedelta(value: object) -> timedelta | None:
 
 
 def parse_duration(value: object, name: str) -> timedelta:
-    """Return seconds or a timedelta as a timedelta.
+    """Convert seconds or a timedelta to a timedelta.
 
     Raises:
-        ValueError: the value is neither. The message refers to the argument as `name`.
+        ValueError: the value is not a valid duration. The message refers to the argument as `name`.
     """
-    length = to_timedelta(value)
-    if length is None:
+    duration = to_timedelta(value)
+    if duration is None:
         raise ValueError(f"{name}={value!r} is not a duration: use seconds or a timedelta.")
-    return length
+    return duration

@@ -19,19 +19,22 @@ __all__ = ["Hook", "Locale"]
 
 
 class Hook:
-    """Subclass it, and list the path of the class in the option `HOOKS`. All threads share one instance."""
+    """The base class for hooks. Add the dotted path of your subclass to `HOOKS`. All threads share one instance."""
 
     def metadata(self, task: DjangoTask) -> Mapping[str, Any]:
-        """Return what to add to the metadata of a task that is being enqueued. It is called in the caller's context."""
+        """Return extra metadata for a task that is being enqueued. This method is called in the caller's context."""
         return {}
 
     def around_run(self, context: Context) -> AbstractContextManager[object]:
-        """Return a context manager for a run. What it raises counts as if the function had raised it."""
+        """Return a context manager that wraps a run. Its exceptions are treated as if the function had raised them."""
         return nullcontext()
 
     @asynccontextmanager
     async def around_async_run(self, context: Context) -> AsyncIterator[None]:
-        """The same for `async def` functions, on the event loop. Override it if `around_run` queries the database."""
+        """Like `around_run`, but for `async def` functions.
+
+        This runs on the event loop, so override it if `around_run` queries the database.
+        """
         with self.around_run(context):
             yield
 
@@ -45,9 +48,9 @@ class Locale(Hook):
 
     @contextmanager
     def around_run(self, context: Context) -> Iterator[None]:
-        given = context.metadata
-        language = given.get("language", translation.get_language())
-        with translation.override(language), timezone.override(given.get("time_zone")):
+        metadata = context.metadata
+        language = metadata.get("language", translation.get_language())
+        with translation.override(language), timezone.override(metadata.get("time_zone")):
             yield
 
 
@@ -59,20 +62,20 @@ def load(path: str) -> Hook:
         ImproperlyConfigured: the path cannot be imported, or is not a subclass of `Hook`.
     """
     try:
-        found = import_string(path)
+        hook_class = import_string(path)
     except ImportError as error:
         raise ImproperlyConfigured(f"{path!r} in HOOKS cannot be imported: {error}.") from error
-    if not (isinstance(found, type) and issubclass(found, Hook)):
+    if not (isinstance(hook_class, type) and issubclass(hook_class, Hook)):
         raise ImproperlyConfigured(f"{path!r} in HOOKS must be a subclass of django_dhara.hooks.Hook.")
-    return found()
+    return hook_class()
 
 
 def collect_metadata(task: DjangoTask, paths: tuple[str, ...]) -> Mapping[str, Any] | None:
     """Merge the metadata from these hooks with the task's own metadata, which takes precedence."""
-    found: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     for path in paths:
         added: object = load(path).metadata(task)
         if not isinstance(added, Mapping | None):
             raise TypeError(f"{path}.metadata() must return a dict, not {added!r:.80}. Nothing was enqueued.")
-        found |= added or {}
-    return {**found, **(getattr(task, "metadata", None) or {})} or None
+        merged |= added or {}
+    return {**merged, **(getattr(task, "metadata", None) or {})} or None

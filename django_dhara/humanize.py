@@ -34,18 +34,18 @@ def format_duration(seconds: float) -> str:
     """Format a duration: "0.4 s", "40 s", "5 min", "3 h 20 min", "2 d 4 h"."""
     if 0 < seconds < 1:
         return _("%s s") % localize_decimal(f"{max(seconds, 0.001):.3f}".rstrip("0"))
-    whole = round(seconds)
-    if whole < _MINUTE:
-        return _("%s s") % whole
-    if whole < _HOUR:
-        return _("%s min") % (whole // _MINUTE)
-    if whole < _DAY:
-        return _join_units(_("%s h") % (whole // _HOUR), _("%s min"), whole % _HOUR // _MINUTE)
-    return _join_units(_("%s d") % (whole // _DAY), _("%s h"), whole % _DAY // _HOUR)
+    rounded = round(seconds)
+    if rounded < _MINUTE:
+        return _("%s s") % rounded
+    if rounded < _HOUR:
+        return _("%s min") % (rounded // _MINUTE)
+    if rounded < _DAY:
+        return _join_units(_("%s h") % (rounded // _HOUR), _("%s min"), rounded % _HOUR // _MINUTE)
+    return _join_units(_("%s d") % (rounded // _DAY), _("%s h"), rounded % _DAY // _HOUR)
 
 
-def _join_units(large: str, unit: str, small: int) -> str:
-    return f"{large} {unit % small}" if small else large
+def _join_units(larger_part: str, unit: str, remainder: int) -> str:
+    return f"{larger_part} {unit % remainder}" if remainder else larger_part
 
 
 #: Unicode's directional isolates. They stop a right-to-left name from reordering the text around it.
@@ -58,12 +58,12 @@ def isolate_name(name: object) -> str:
 
 
 def truncate_name(name: object, length: int = 100) -> str:
-    """The first `length` characters of a name, with invisible ones escaped."""
+    """Return the first `length` characters of a name, with invisible characters escaped."""
     text = escape_invisible(str(name)[: length + 1])
     return text if len(text) <= length else f"{text[:length]}…"
 
 
-#: A space that does not break a line.
+#: A non-breaking space.
 NO_BREAK = "\u00a0"
 
 
@@ -83,12 +83,12 @@ def localize_decimal(text: str) -> str:
 
 
 def format_capped_count(count: int, limit: int) -> str:
-    """Format a count that stopped at `limit`: "1,234", "10,000+"."""
+    """Format a count that is capped at `limit`: "1,234", "10,000+"."""
     return f"{format_number(count)}+" if count >= limit else format_number(count)
 
 
 def gettext_noop(message: str) -> str:
-    """Mark a string for translation. Django's function reads the settings, which may not be configured at import."""
+    """Mark a string for translation. Unlike Django's version, this works before the settings are configured."""
     return message
 
 

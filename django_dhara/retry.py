@@ -2,7 +2,7 @@
 
 A policy is a callable `backoff(exception, task_result)` that returns the time to wait, or None for no retry. The
 name and the arguments follow Django's open proposals for retries. `task_result.attempts` is the number of the attempt
-that failed. Each length of time is a number of seconds or a timedelta.
+that failed. Each duration is a number of seconds or a timedelta.
 """
 
 import math
@@ -22,7 +22,7 @@ __all__ = ["MAX_DELAY", "NEVER", "Backoff", "by_exception", "constant", "delay_f
 #: Returns the time until the next attempt, or None for no retry.
 Backoff: TypeAlias = Callable[[BaseException, "TaskResult[..., Any]"], float | timedelta | None]
 
-#: The longest delay, in seconds. A longer one is refused: it is probably in milliseconds, or a timestamp.
+#: The longest delay, in seconds. A larger value is rejected, because it is probably milliseconds or a timestamp.
 MAX_DELAY = 31 * 24 * 3600.0
 
 #: The delay, in seconds, if both the task's policy and the default one fail.
@@ -63,7 +63,7 @@ class Exponential:
     def __post_init__(self) -> None:
         if not 0 < to_seconds(self.base) <= to_seconds(self.cap) <= MAX_DELAY:
             raise ValueError(
-                f"exponential backoff needs 0 < base <= cap in seconds, not {self.base!r} and {self.cap!r}"
+                f"exponential backoff requires 0 < base <= cap, in seconds, but got {self.base!r} and {self.cap!r}"
             )
 
     def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float:
@@ -79,7 +79,7 @@ class Constant:
     def __post_init__(self) -> None:
         if not 0 <= to_seconds(self.seconds) <= MAX_DELAY:
             raise ValueError(
-                f"a constant backoff is a number of seconds from 0 to {MAX_DELAY:.0f}, not {self.seconds!r}"
+                f"a constant backoff must be a number of seconds from 0 to {MAX_DELAY:.0f}, not {self.seconds!r}"
             )
 
     def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float:
@@ -106,8 +106,8 @@ class ByException:
     default: Backoff = field(default_factory=Exponential)
 
     def __call__(self, exception: BaseException, task_result: "TaskResult[..., Any]") -> float | timedelta | None:
-        for kind, policy in self.policies:
-            if isinstance(exception, kind):
+        for exception_class, policy in self.policies:
+            if isinstance(exception, exception_class):
                 return policy(exception, task_result)
         return self.default(exception, task_result)
 
@@ -129,7 +129,7 @@ def constant(seconds: float | timedelta) -> Constant:
     """Return a policy that always waits the same time, without jitter.
 
     Raises:
-        ValueError: if `seconds` is not a length of time from 0 to `MAX_DELAY`.
+        ValueError: if `seconds` is not a duration from 0 to `MAX_DELAY`.
     """
     return Constant(seconds)
 
@@ -138,24 +138,26 @@ def by_exception(
     mapping: Mapping[type[BaseException], Backoff | float | timedelta | None],
     default: Backoff | float | timedelta | None = None,
 ) -> ByException:
-    """Return a policy that depends on the exception: the first class in `mapping` that it is an instance of decides.
+    """Return a policy that depends on the exception. The first matching class in `mapping` is used.
 
     Args:
         mapping: exception classes, each with a policy, seconds or a timedelta, or None for no retry.
         default: the policy for all other exceptions; `exponential()` if omitted.
 
     Raises:
-        TypeError: a key is not an exception class, or a value is none of the above.
+        TypeError: a key is not an exception class, or a value is not a policy, a duration or None.
         ValueError: a number of seconds is out of range.
     """
-    policies = tuple((_check_exception_class(kind), _to_policy(value)) for kind, value in mapping.items())
+    policies = tuple(
+        (_check_exception_class(exception_class), _to_policy(value)) for exception_class, value in mapping.items()
+    )
     return ByException(policies) if default is None else ByException(policies, _to_policy(default))
 
 
-def _check_exception_class(kind: object) -> type[BaseException]:
-    if isinstance(kind, type) and issubclass(kind, BaseException):
-        return kind
-    raise TypeError(f"by_exception maps exception classes to policies; {kind!r} is not an exception class")
+def _check_exception_class(exception_class: object) -> type[BaseException]:
+    if isinstance(exception_class, type) and issubclass(exception_class, BaseException):
+        return exception_class
+    raise TypeError(f"by_exception maps exception classes to policies; {exception_class!r} is not an exception class")
 
 
 def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
@@ -165,13 +167,13 @@ def _to_policy(value: Backoff | float | timedelta | None) -> Backoff:
         return value
     if isinstance(value, int | float) or to_timedelta(value) is not None:
         return Constant(value)
-    raise TypeError(f"a backoff policy is a callable, a number of seconds or None, not {value!r}")
+    raise TypeError(f"a backoff policy must be a callable, a number of seconds or None, not {value!r}")
 
 
 def delay_from(
     backoff: Backoff, exception: BaseException, task_result: "TaskResult[..., Any]", *, default: Backoff
 ) -> tuple[float | None, BaseException | None]:
-    """Ask a policy for the delay before the next attempt. It always returns a usable answer.
+    """Call a backoff policy and return the delay before the next attempt. This never raises an exception.
 
     If the policy raises an exception or returns an invalid delay, `default` is used for this attempt, and if that fails
     too, `FALLBACK_DELAY`. KeyboardInterrupt and SystemExit are caught as well, because the failed run must be settled.
@@ -180,33 +182,33 @@ def delay_from(
     Args:
         backoff: the task's policy.
         exception: the exception that ended the run.
-        task_result: the task; `attempts` includes the failed one.
+        task_result: the task's result. Its `attempts` includes the failed attempt.
         default: the backend's policy.
 
     Returns:
-        The seconds to wait, or None for no retry; and the exception from `backoff` for the log, or None.
+        A tuple of the seconds to wait (None for no retry) and the error to log if `backoff` failed (otherwise None).
     """
-    delay, problem = _call_backoff_policy(backoff, exception, task_result)
-    if problem is None:
+    delay, policy_error = _call_backoff_policy(backoff, exception, task_result)
+    if policy_error is None:
         return delay, None
-    delay, also = _call_backoff_policy(default, exception, task_result)
-    return delay if also is None else FALLBACK_DELAY, problem
+    delay, default_error = _call_backoff_policy(default, exception, task_result)
+    return delay if default_error is None else FALLBACK_DELAY, policy_error
 
 
 def _call_backoff_policy(
     policy: Backoff, exception: BaseException, task_result: "TaskResult[..., Any]"
 ) -> tuple[float | None, BaseException | None]:
     try:
-        answer: object = policy(exception, task_result)
-        return (None if answer is None else _validate_delay(answer)), None
-    except BaseException as problem:  # noqa: BLE001 - user code; the failed run must be settled in any case
-        return None, problem
+        value: object = policy(exception, task_result)
+        return (None if value is None else _validate_delay(value)), None
+    except BaseException as error:  # noqa: BLE001 - user code; the failed run must be settled in any case
+        return None, error
 
 
-def _validate_delay(answer: object) -> float:
-    seconds = to_seconds(answer)
-    if math.isnan(seconds) and type(answer) not in (int, float):
-        raise TypeError(f"a backoff policy must return seconds, a timedelta or None, not a {type(answer).__qualname__}")
+def _validate_delay(value: object) -> float:
+    seconds = to_seconds(value)
+    if math.isnan(seconds) and type(value) not in (int, float):
+        raise TypeError(f"a backoff policy must return seconds, a timedelta or None, not a {type(value).__qualname__}")
     if not 0 <= seconds < math.inf:
         raise ValueError(f"a backoff policy must return zero or more seconds, not {seconds}")
     if seconds > MAX_DELAY:

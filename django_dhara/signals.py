@@ -1,4 +1,4 @@
-"""Signals of django_dhara. Django's own three (enqueued, started, finished) are sent as well, with Django's meaning.
+"""The signals that django_dhara sends, in addition to Django's `task_enqueued`, `task_started` and `task_finished`.
 
 The sender is the backend's class. Receivers get the keyword arguments listed here. Signals are sent with `send_robust`:
 if a receiver raises, the exception is logged and has no other effect. Workers send signals after the database has
@@ -23,33 +23,41 @@ from django.utils.log import RequireDebugFalse, RequireDebugTrue
 if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
-#: The transaction of an enqueue committed: `task_result`. (Django sends `task_enqueued` before the commit.)
+#: Sent when the transaction that enqueued a task has committed. Django's `task_enqueued` is sent before the commit.
+#: Arguments: `task_result`.
 task_committed = Signal()
-#: A run failed or timed out: `task_result`, `error`, `delay` (seconds until the retry, or None if the task is DEAD).
-#: `sys.exc_info()` returns the exception, if there is one.
+#: Sent when a run has failed or timed out. Arguments: `task_result`, `error`, `delay` (seconds until the retry, or None
+#: if the task is DEAD). `sys.exc_info()` returns the exception, if there is one.
 attempt_failed = Signal()
-#: A failed task will run again after `delay` seconds: `task_result`, `delay`.
+#: Sent when a failed task will be retried after `delay` seconds. Arguments: `task_result`, `delay`.
 task_retried = Signal()
-#: A task is DEAD: `task_result`. `sys.exc_info()` returns the exception of its last run, if there is one.
-#: (Django's `task_finished` is sent too, but also for every COMPLETED task, so a receiver of it costs more.)
+#: Sent when a task becomes DEAD. Arguments: `task_result`. `sys.exc_info()` returns the exception of its last run, if
+#: there is one. Django's `task_finished` is sent too, but connecting to it costs more, because it is also sent for
+#: every COMPLETED task.
 task_dead = Signal()
-#: A task is CANCELED: `task_result`.
+#: Sent when a task becomes CANCELED. Arguments: `task_result`.
 task_canceled = Signal()
-#: A task whose lease had expired was rescued: `task_id`, `function`, `queue`, `state` (its new state).
+#: Sent when a task whose lease had expired is rescued. Arguments: `task_id`, `function`, `queue`, `state` (the task's
+#: new state).
 task_rescued = Signal()
-#: The database refused a write by a run that no longer owns its task: `task_id`, `function`, `queue`, `lease`.
+#: Sent when the database rejects a write by a run that has lost its lease. Arguments: `task_id`, `function`, `queue`,
+#: `lease`.
 lease_lost = Signal()
-#: Sent by a worker each minute and when it stops: `worker` (its name), `settled`, `failed` (runs since the last one).
+#: Sent by a worker each minute and when it stops. Arguments: `worker` (its name), `settled` and `failed` (the numbers
+#: of runs since the previous summary).
 summed_up = Signal()
-#: A worker starts: `worker` (its name), `processes` (0 with threads). Its first claim waits for the receivers.
+#: Sent when a worker starts. It claims no tasks until the receivers have returned. Arguments: `worker` (its name),
+#: `processes` (0 if it uses threads).
 worker_started = Signal()
-#: A worker has stopped claiming tasks and is waiting for its running functions: `worker`, `processes`.
+#: Sent when a worker has stopped claiming tasks and is waiting for its running functions. Arguments: `worker`,
+#: `processes`.
 worker_stopping = Signal()
-#: A worker has settled its last run: `worker`, `processes`. It exits when the receivers have returned.
+#: Sent when a worker has settled its last run. It exits after the receivers have returned. Arguments: `worker`,
+#: `processes`.
 worker_stopped = Signal()
 #: Sent in a child process before its first run, with the sender None.
 child_started = Signal()
-#: Sent in a child process that exits cleanly, with the sender None. The receivers have one second.
+#: Sent in a child process that exits cleanly, with the sender None. The receivers have one second to finish.
 child_stopping = Signal()
 
 
@@ -84,20 +92,20 @@ def _would_log(logger: logging.Logger, level: int) -> bool:
     """
     if not logger.isEnabledFor(level):
         return False
-    at: logging.Logger | None = logger
+    current: logging.Logger | None = logger
     is_handled = False
-    while at is not None:
-        for handler in at.handlers:
+    while current is not None:
+        for handler in current.handlers:
             is_handled = True
             if handler.level <= level and not (handler.filters and _is_handler_disabled(handler)):
                 return True
-        at = at.parent if at.propagate else None
+        current = current.parent if current.propagate else None
     return not is_handled and level >= logging.WARNING  # Python's `logging.lastResort`
 
 
 def _is_handler_disabled(handler: logging.Handler) -> bool:
-    kind = RequireDebugFalse if settings.DEBUG else RequireDebugTrue
-    return any(isinstance(each, kind) for each in handler.filters)
+    blocking_filter = RequireDebugFalse if settings.DEBUG else RequireDebugTrue
+    return any(isinstance(each, blocking_filter) for each in handler.filters)
 
 
 def calls_user_code(signal: Signal) -> bool:
@@ -112,11 +120,11 @@ _loggers: dict[Signal, tuple[list[Any], list[logging.Logger | None]]] = {}
 
 def _get_receiver_loggers(signal: Signal) -> list[logging.Logger | None]:
     """The logger that each receiver writes to, or None for user code."""
-    known = _loggers.get(signal)
-    if known is None or known[0] != signal.receivers:
+    cached = _loggers.get(signal)
+    if cached is None or cached[0] != signal.receivers:
         receivers = list(signal.receivers)
-        known = _loggers[signal] = receivers, list(_find_loggers(receivers))
-    return known[1]
+        cached = _loggers[signal] = receivers, list(_find_loggers(receivers))
+    return cached[1]
 
 
 def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
@@ -129,7 +137,7 @@ def _find_loggers(receivers: list[Any]) -> Iterator[logging.Logger | None]:
 
 #: The task whose function is running in this context. It becomes the parent of the tasks that the function enqueues.
 current_task: ContextVar[UUID | None] = ContextVar("dhara_current_task", default=None)
-#: The run of that task.
+#: The current run of `current_task`.
 current_run: ContextVar[Run | None] = ContextVar("dhara_current_run", default=None)
 #: Set in a worker, where repeated records are replaced by a summary each minute. Other processes log every record.
 summaries_enabled = threading.Event()
@@ -138,5 +146,5 @@ current_log_fields: ContextVar[Mapping[str, Any]] = ContextVar("dhara_facts", de
 
 
 def send_signal(signal: Signal, sender: type | None, **named: Any) -> None:
-    """Send a signal. Django logs what receivers raise (logger `django.dispatch`)."""
+    """Send a signal. Django logs any exception that a receiver raises to the logger `django.dispatch`."""
     signal.send_robust(sender, **named)

@@ -30,19 +30,19 @@ QUEUED = (State.PENDING, State.HELD)
 FINAL = (State.COMPLETED, State.DEAD, State.CANCELED)
 REVIVABLE = (State.DEAD, State.CANCELED)
 
-#: Reasons for which a task is CANCELED, as they are stored.
+#: The texts that are stored in the `reason` column when a task is canceled automatically.
 EXPIRED = "It expired before it could start."
 REPLACED = "A newer call has replaced its arguments, and has already started."
 NOT_NEEDED = "None of the tasks that it waited for is dead."
 IN_CYCLE = "It is a part of a task that it waits for, directly or through others: they would wait for each other."
-#: The reason of a DEAD task that was deleted or pruned, and whose row stays because another task still needs it.
+#: The `reason` of a DEAD task that was deleted or pruned, but whose row is kept because another task still needs it.
 DISCARDED = "It was discarded."
-#: The prefixes of the warning and of the task's reason for a result that could not be stored. The cause follows.
+#: If a result cannot be stored, the warning and the task's `reason` start with these prefixes, followed by the cause.
 STORED_AS_NULL, NOT_STORED = "stored as null: ", "Its result could not be stored: "
 
 
-class Arrow(NamedTuple):
-    """An allowed transition."""
+class Transition(NamedTuple):
+    """An allowed change of state. `verb` is the name of the operation that causes it."""
 
     source: State
     verb: str
@@ -50,46 +50,46 @@ class Arrow(NamedTuple):
 
 
 #: All transitions. The table in docs/guarantees.md is generated from them.
-ARROWS: tuple[Arrow, ...] = (
-    Arrow(State.PENDING, "claim", State.RUNNING),
-    Arrow(State.PENDING, "cancel", State.CANCELED),
-    Arrow(State.PENDING, "expire", State.CANCELED),
-    Arrow(State.PENDING, "hold", State.HELD),
-    Arrow(State.HELD, "take", State.RUNNING),
-    Arrow(State.HELD, "release", State.PENDING),
-    Arrow(State.HELD, "release", State.CANCELED),
-    Arrow(State.HELD, "cancel", State.CANCELED),
-    Arrow(State.HELD, "expire", State.CANCELED),
-    Arrow(State.RUNNING, "complete", State.COMPLETED),
-    Arrow(State.RUNNING, "call off", State.CANCELED),
-    Arrow(State.RUNNING, "fail", State.PENDING),
-    Arrow(State.RUNNING, "fail", State.HELD),
-    Arrow(State.RUNNING, "fail", State.DEAD),
-    Arrow(State.RUNNING, "fail", State.CANCELED),
-    Arrow(State.RUNNING, "time out", State.PENDING),
-    Arrow(State.RUNNING, "time out", State.HELD),
-    Arrow(State.RUNNING, "time out", State.DEAD),
-    Arrow(State.RUNNING, "time out", State.CANCELED),
-    Arrow(State.RUNNING, "discard", State.DEAD),
-    Arrow(State.RUNNING, "discard", State.CANCELED),
-    Arrow(State.RUNNING, "snooze", State.PENDING),
-    Arrow(State.RUNNING, "snooze", State.HELD),
-    Arrow(State.RUNNING, "snooze", State.CANCELED),
-    Arrow(State.RUNNING, "interrupt", State.PENDING),
-    Arrow(State.RUNNING, "interrupt", State.HELD),
-    Arrow(State.RUNNING, "interrupt", State.DEAD),
-    Arrow(State.RUNNING, "interrupt", State.CANCELED),
-    Arrow(State.RUNNING, "hand back", State.PENDING),
-    Arrow(State.RUNNING, "hand back", State.HELD),
-    Arrow(State.RUNNING, "hand back", State.CANCELED),
-    Arrow(State.RUNNING, "rescue", State.PENDING),
-    Arrow(State.RUNNING, "rescue", State.HELD),
-    Arrow(State.RUNNING, "rescue", State.DEAD),
-    Arrow(State.RUNNING, "rescue", State.CANCELED),
-    Arrow(State.DEAD, "revive", State.PENDING),
-    Arrow(State.DEAD, "revive", State.HELD),
-    Arrow(State.CANCELED, "revive", State.PENDING),
-    Arrow(State.CANCELED, "revive", State.HELD),
+TRANSITIONS: tuple[Transition, ...] = (
+    Transition(State.PENDING, "claim", State.RUNNING),
+    Transition(State.PENDING, "cancel", State.CANCELED),
+    Transition(State.PENDING, "expire", State.CANCELED),
+    Transition(State.PENDING, "hold", State.HELD),
+    Transition(State.HELD, "take", State.RUNNING),
+    Transition(State.HELD, "release", State.PENDING),
+    Transition(State.HELD, "release", State.CANCELED),
+    Transition(State.HELD, "cancel", State.CANCELED),
+    Transition(State.HELD, "expire", State.CANCELED),
+    Transition(State.RUNNING, "complete", State.COMPLETED),
+    Transition(State.RUNNING, "call off", State.CANCELED),
+    Transition(State.RUNNING, "fail", State.PENDING),
+    Transition(State.RUNNING, "fail", State.HELD),
+    Transition(State.RUNNING, "fail", State.DEAD),
+    Transition(State.RUNNING, "fail", State.CANCELED),
+    Transition(State.RUNNING, "time out", State.PENDING),
+    Transition(State.RUNNING, "time out", State.HELD),
+    Transition(State.RUNNING, "time out", State.DEAD),
+    Transition(State.RUNNING, "time out", State.CANCELED),
+    Transition(State.RUNNING, "discard", State.DEAD),
+    Transition(State.RUNNING, "discard", State.CANCELED),
+    Transition(State.RUNNING, "snooze", State.PENDING),
+    Transition(State.RUNNING, "snooze", State.HELD),
+    Transition(State.RUNNING, "snooze", State.CANCELED),
+    Transition(State.RUNNING, "interrupt", State.PENDING),
+    Transition(State.RUNNING, "interrupt", State.HELD),
+    Transition(State.RUNNING, "interrupt", State.DEAD),
+    Transition(State.RUNNING, "interrupt", State.CANCELED),
+    Transition(State.RUNNING, "hand back", State.PENDING),
+    Transition(State.RUNNING, "hand back", State.HELD),
+    Transition(State.RUNNING, "hand back", State.CANCELED),
+    Transition(State.RUNNING, "rescue", State.PENDING),
+    Transition(State.RUNNING, "rescue", State.HELD),
+    Transition(State.RUNNING, "rescue", State.DEAD),
+    Transition(State.RUNNING, "rescue", State.CANCELED),
+    Transition(State.DEAD, "revive", State.PENDING),
+    Transition(State.DEAD, "revive", State.HELD),
+    Transition(State.CANCELED, "revive", State.PENDING),
+    Transition(State.CANCELED, "revive", State.HELD),
 )
 
 
@@ -105,7 +105,7 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The function returned. `result` is JSON text. `warning` says what was changed to store it, or is None."""
+    """The function returned. `result` is JSON text. `warning` describes what was changed to store it, or is None."""
 
     result: str
     warning: str | None = None
@@ -121,7 +121,7 @@ class Completed:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The function raised. The task runs again after `delay` seconds if it has attempts left."""
+    """The function raised an exception. The task runs again after `delay` seconds if it has attempts left."""
 
     error: Error
     delay: float
@@ -155,7 +155,10 @@ class Snoozed:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """The worker stopped before the function ended: the task is PENDING again. It counts only for `MAX_INTERRUPTED`."""
+    """The worker stopped before the function finished.
+
+    The task is PENDING again. The run does not use up an attempt, but counts toward `MAX_INTERRUPTED`.
+    """
 
     error: Error
     verb = "interrupt"
@@ -178,7 +181,7 @@ class HandedBack:
 
 @dataclass(frozen=True, slots=True)
 class CalledOff:
-    """The function raised `Cancel`, or the task had expired when it was claimed: it is CANCELED."""
+    """The function raised `Cancel`, or the task had expired when it was claimed. The task becomes CANCELED."""
 
     reason: str
     verb = "call off"

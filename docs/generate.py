@@ -88,7 +88,7 @@ def reasons(cls: type) -> dict[str, str]:
 def arrows_table() -> str:
     """Every allowed change of state."""
     targets: dict[tuple[str, str], list[str]] = {}
-    for arrow in states.ARROWS:
+    for arrow in states.TRANSITIONS:
         targets.setdefault((arrow.source, arrow.verb), []).append(arrow.target)
     rows = ["| from | verb | to |", "|---|---|---|"]
     return "\n".join(rows + [f"| {source} | {verb} | {', '.join(to)} |" for (source, verb), to in targets.items()])

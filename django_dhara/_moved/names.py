@@ -656,7 +656,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Repeats": "telemetry.log_lines.LogThrottle",
         "field": "telemetry.log_lines.to_log_value",
     },
-    "execution": {"result": "build_run_result"},
+    "execution": {"judge": "outcome_for_exception", "result": "build_run_result"},
     "fleet": {
         "Held": "ActiveCounts",
         "MOST_HELD": "MAX_ACTIVE",
@@ -933,6 +933,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "run.children": {"MOST_FAILURES": "MAX_FAILURES"},
     "run.context": {"result": "build_run_result"},
+    "run.execution": {"judge": "outcome_for_exception"},
     "run.executors": {"Done": "DoneCallback", "Fail": "FailCallback", "PATIENCE_SECONDS": "MAX_WAIT_SECONDS"},
     "run.isolation": {
         "fresh_numbers": "reset_decimal_context",
@@ -1015,6 +1016,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "sums_up": "summaries_enabled",
     },
     "sql": {"compiled": "compile_queryset", "utc": "database.times.to_utc"},
+    "states": {"ARROWS": "TRANSITIONS", "Arrow": "Transition"},
     "stats": {
         "By": "GroupBy",
         "Died": "DeadTasks",

@@ -22,6 +22,6 @@ def explain_isolation_errors() -> Iterator[None]:
         if getattr(error.__cause__, "sqlstate", None) != "40001":
             raise
         raise SerializationFailure(
-            "This transaction is above READ COMMITTED and conflicts with a concurrent one, for example over an "
-            "idempotency key, a unique task or a task to wait for: retry the whole transaction."
+            "This transaction uses an isolation level above READ COMMITTED and conflicts with a concurrent one, for "
+            "example over an idempotency key, a unique task or a dependency. Please retry the whole transaction."
         ) from error

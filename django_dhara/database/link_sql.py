@@ -9,7 +9,7 @@ NOT_COMPLETED = f"status IN ({OPEN}, {DEAD}, {CANCELED})"
 
 
 def has_link(owner: str, kind: str, status: int) -> str:
-    """SQL: whether the owner has a link of this kind and status.
+    """Return an SQL condition that is true if the task `owner` has a link of this kind and status.
 
     The index is scanned backward, because the first members of a large set finish first.
     """
@@ -20,14 +20,15 @@ def has_link(owner: str, kind: str, status: int) -> str:
 #: Whether a failure handler is still waiting for a set or step that the row `link` belongs to. This is evaluated for
 #: each dead member of a set, so it checks only a limited number of the tasks that wait for the set.
 _HAS_HELD_HANDLER = """EXISTS (
-            WITH RECURSIVE whole(id) AS (
+            WITH RECURSIVE ancestor(id) AS (
                 SELECT link.owner_id
                 UNION
-                SELECT up.owner_id FROM whole CROSS JOIN LATERAL (
-                    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = whole.id ORDER BY owner_id LIMIT 10) AS up
+                SELECT up.owner_id FROM ancestor CROSS JOIN LATERAL (
+                    SELECT owner_id, kind FROM dhara_link WHERE upstream_id = ancestor.id
+                    ORDER BY owner_id LIMIT 10) AS up
                 WHERE up.kind = 'PART')
-            SELECT FROM whole CROSS JOIN LATERAL (
-                SELECT owner_id, kind FROM dhara_link WHERE upstream_id = whole.id ORDER BY owner_id LIMIT 10) AS up
+            SELECT FROM ancestor CROSS JOIN LATERAL (
+                SELECT owner_id, kind FROM dhara_link WHERE upstream_id = ancestor.id ORDER BY owner_id LIMIT 10) AS up
             WHERE up.kind = 'AFTER'
               AND (SELECT state = 'HELD' AND awaits = 'dead' FROM dhara_task WHERE id = up.owner_id))"""
 #: Whether a finished task must be kept. Pruning, discarding and deleting all check this. A task is kept while:
@@ -73,8 +74,9 @@ REOPEN = f""", reopened AS (
             SELECT ctid FROM dhara_link WHERE upstream_id = held.id AND status + 0 IN ({DEAD}, {CANCELED})
             FOR NO KEY UPDATE SKIP LOCKED) AS link))
 )"""
-#: CTEs for the statement with the CTE `copied`. A copy takes the place of its original, and waits for the same tasks.
-#: Tasks that were released already keep the original. Either end of a link, or both, may have been copied.
+#: CTEs that update links after tasks are copied. The statement must define the CTE `copied`. A copy replaces its
+#: original as a dependency, and waits for the same tasks. Tasks that have already been released stay linked to the
+#: original. Either end of a link, or both, may have been copied.
 RELINK = f""", redirected AS (
     UPDATE dhara_link AS link SET upstream_id = copied.id, status = {OPEN}
     FROM copied WHERE link.upstream_id = copied.parent_id AND (

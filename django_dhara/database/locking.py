@@ -37,7 +37,7 @@ class RowsLocked(Exception):
 
 @contextmanager
 def lock_tasks(database: str, ids: Iterable[UUID], strength: Strength) -> Iterator[None]:
-    """An atomic block in which the rows of these tasks are locked. Ids that do not exist are ignored."""
+    """Open an atomic block in which the rows of these tasks are locked. Ids that do not exist are ignored."""
     execute, ordered = sql.on(database), sorted(ids)
     busy = ordered  # sorted, so that two callers with the same tasks wait for the same row first
     while True:
@@ -54,7 +54,7 @@ def lock_more(database: str, ids: list[UUID], strength: Strength) -> None:
     """Lock more tasks in a transaction that already holds row locks, and therefore must not wait for others.
 
     Raises:
-        RowsLocked
+        RowsLocked: another transaction has locked one of the rows.
     """
     if _lock_available_rows(sql.on(database), ids, strength):
         raise RowsLocked

@@ -41,11 +41,11 @@ REPEAT_SECONDS = 60.0
 _NOTIFY = "SELECT pg_notify(%(channel)s, queue) FROM unnest(%(queues)s::text[]) AS queue"
 _NOTIFY_ONE = "SELECT pg_notify(%(channel)s, %(queue)s)"
 _NOTIFY_TASK = f"{_NOTIFY_ONE}, pg_notify(%(channel)s, %(task)s)"
-_TOKEN_MARK = "\x01"
+_TOKEN_PREFIX = "\x01"
 #: Workers of the first release ignore this notification, because it looks like another worker's test token.
-_TASK_MARK = f"{_TOKEN_MARK}task "
+_TASK_PREFIX = f"{_TOKEN_PREFIX}task "
 
-_sent: dict[tuple[str, str], float] = {}
+_last_sent_at: dict[tuple[str, str], float] = {}
 
 
 def channel(alias: str) -> str:
@@ -61,18 +61,18 @@ def send(database: str, alias: str, queues: Iterable[str], *, prepare: bool = Fa
         database: the alias whose connection has just committed; it sends the notification.
         alias: the alias of the task backend.
         queues: the names of the queues.
-        prepare: see `prepared.py`.
+        prepare: whether to use a prepared statement; see `prepared.py`.
         only_task: the id of the task, if the transaction has enqueued no other.
     """
     now = monotonic()
-    due = [queue for queue in queues if now - _sent.get((alias, queue), -1.0) >= QUIET_SECONDS]
+    due = [queue for queue in queues if now - _last_sent_at.get((alias, queue), -1.0) >= QUIET_SECONDS]
     if not due:
         return
-    if now - _sent.get((alias, due[0]), -1.0) < 1.5 * QUIET_SECONDS:
+    if now - _last_sent_at.get((alias, due[0]), -1.0) < 1.5 * QUIET_SECONDS:
         only_task = ""  # tasks are arriving steadily, so this is unlikely to be the only one waiting
-    if len(_sent) > 10_000:
-        _sent.clear()
-    _sent.update({(alias, queue): now for queue in due})
+    if len(_last_sent_at) > 10_000:
+        _last_sent_at.clear()
+    _last_sent_at.update({(alias, queue): now for queue in due})
     send_on(sql.on(database, prepare=prepare), alias, due, only_task)
 
 
@@ -80,7 +80,7 @@ def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str 
     """Wake the workers of these queues through `execute`, which may belong to a worker's own session."""
     match list(queues):
         case [queue] if only_task:
-            execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_MARK + only_task})
+            execute(_NOTIFY_TASK, {"channel": channel(alias), "queue": queue, "task": _TASK_PREFIX + only_task})
         case [queue]:
             execute(_NOTIFY_ONE, {"channel": channel(alias), "queue": queue})
         case several:
@@ -90,30 +90,30 @@ def send_on(execute: Execute, alias: str, queues: Iterable[str], only_task: str 
 class Listener:
     """A listening session that tests whether notifications arrive.
 
-    Behind a pooler in transaction mode LISTEN succeeds, but no notification arrives. Other software on the way may
-    behave the same. So a token is sent from another session after each LISTEN. `hears` is None until the token arrives,
-    and False if it does not arrive in time.
+    Behind a pooler in transaction mode, LISTEN succeeds but no notifications arrive. Other proxies may behave the same
+    way. So a test token is sent from another session after each LISTEN. The attribute `hears` is the result of that
+    test: None while it is pending, True once the token has arrived, and False if the token did not arrive in time.
     """
 
     def __init__(self, connection: psycopg.Connection, alias: str) -> None:
         self.connection = connection
         self.hears: bool | None = None
-        #: The id of the task that the last call of `heard` received, if it received exactly one announcement.
+        #: If the last call to `heard()` received a notification for exactly one task, this is the id of that task.
         self.only_task: UUID | None = None
         self._channel = channel(alias)
-        self._token = _TOKEN_MARK + secrets.token_hex(8)
-        self._overdue = monotonic() + SELF_TEST_SECONDS
+        self._token = _TOKEN_PREFIX + secrets.token_hex(8)
+        self._test_deadline = monotonic() + SELF_TEST_SECONDS
         #: When to repeat the self-test, by the monotonic clock.
         self.test_at = inf
         connection.execute(f'LISTEN "{self._channel.replace(chr(34), chr(34) * 2)}"')
 
     def test(self, other: Session) -> None:
         """Send the test token from another session."""
-        self._overdue, self.test_at = monotonic() + SELF_TEST_SECONDS, inf
+        self._test_deadline, self.test_at = monotonic() + SELF_TEST_SECONDS, inf
         other.execute("SELECT pg_notify(%(channel)s, %(token)s)", {"channel": self._channel, "token": self._token})
 
     def heard(self) -> list[str]:
-        """The queues that were announced since the last call. It reads what has arrived and does not wait.
+        """Return the queues for which notifications have arrived since the last call. This does not block.
 
         Raises:
             psycopg.OperationalError: the connection is lost.
@@ -121,26 +121,26 @@ class Listener:
         pgconn = self.connection.pgconn
         pgconn.consume_input()
         queues: list[str] = []
-        hears, task = False, None
+        received_any, task = False, None
         while notification := pgconn.notifies():
-            hears = True
+            received_any = True
             text = notification.extra.decode("utf-8", "replace")
             if text == self._token:
                 self.hears = True
-            elif text.startswith(_TASK_MARK) and queues:  # a task id follows the notification for its queue
+            elif text.startswith(_TASK_PREFIX) and queues:  # a task id follows the notification for its queue
                 with suppress(ValueError):
-                    task = UUID(text.removeprefix(_TASK_MARK))
-            elif not text.startswith(_TOKEN_MARK):
+                    task = UUID(text.removeprefix(_TASK_PREFIX))
+            elif not text.startswith(_TOKEN_PREFIX):
                 queues.append(text)
         self.only_task = task if len(queues) == 1 else None
-        if hears and self.hears:
-            self._overdue, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
+        if received_any and self.hears:
+            self._test_deadline, self.test_at = inf, monotonic() + REPEAT_SECONDS * random.uniform(1.0, 1.5)
         return queues
 
     def overdue(self) -> bool:
         """Whether the test token has failed to arrive in time. Returns True only once per test."""
-        if monotonic() <= self._overdue:
+        if monotonic() <= self._test_deadline:
             return False
-        self._overdue = inf
+        self._test_deadline = inf
         self.hears = self.hears or False
         return True

@@ -24,17 +24,17 @@ def run(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[
         connection.close_if_health_check_failed()
     connection.ensure_connection()
     raw = connection.connection
-    known = getattr(raw, __name__, None)
-    if known is None:
+    cursors = getattr(raw, __name__, None)
+    if cursors is None:
         if not isinstance(raw, psycopg.Connection):
             return None
-        setattr(raw, __name__, known := _Cursors(raw))
-    if not known.may_prepare:
+        setattr(raw, __name__, cursors := _Cursors(raw))
+    if not cursors.may_prepare:
         with connection.wrap_database_errors:
-            known.count_down()
+            cursors.count_down()
         return None
-    cursor: _Cursor = known[statement]
-    connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - what `cursor()` does to a new one
+    cursor: _Cursor = cursors[statement]
+    connection._prepare_cursor(cursor).execute(statement, parameters)  # noqa: SLF001 - wrap it as `cursor()` does
     return cursor.fetchall()
 
 
@@ -52,14 +52,14 @@ class _Cursors(dict[str, "_Cursor"]):
     """The cursors of one connection, keyed by statement. Each cursor caches the type adapters for its statement."""
 
     def __init__(self, raw: psycopg.Connection[Any]) -> None:
-        self._raw, self.left, self.may_prepare = raw, PREPARE_AFTER_STATEMENTS, False
+        self._raw, self.remaining, self.may_prepare = raw, PREPARE_AFTER_STATEMENTS, False
 
     def __missing__(self, statement: str) -> _Cursor:
         return self.setdefault(statement, _Cursor(self._raw))
 
     def count_down(self) -> None:
-        self.left -= 1
-        if not self.left:  # detect a pooler, which reports a different process id than the server
+        self.remaining -= 1
+        if not self.remaining:  # detect a pooler, which reports a different process id than the server
             self.may_prepare = self._raw.execute("SELECT pg_backend_pid()").fetchone() == (self._raw.info.backend_pid,)
 
 
@@ -71,7 +71,7 @@ class _Cursor(psycopg.RawCursor[Any]):
             return super().execute(text, [*map(params.__getitem__, names)])
         except psycopg.errors.InvalidSqlStatementName as error:
             getattr(raw, __name__).may_prepare = False
-            error.add_note("Something has discarded the session's prepared statements: set PREPARED_ENQUEUES to False.")
+            error.add_note("The session's prepared statements were discarded. Set PREPARED_ENQUEUES to False.")
             raise
         finally:
             raw.prepare_threshold = threshold

@@ -24,14 +24,15 @@ from django_dhara.telemetry import counters
 #: The SQLSTATEs for a deadlock, a serialization failure, a lock timeout and a statement timeout. The statement had no
 #: effect and can be retried.
 TRY_AGAIN = frozenset({"40P01", "40001", "55P03", "57014"})
-#: A prepared statement is unknown or exists already, because a pooler has switched the server session. Continue without
-#: prepared statements.
+#: The SQLSTATEs for a prepared statement that is unknown or already exists, because a pooler has switched the server
+#: session. The session then continues without prepared statements.
 NOT_PREPARED = frozenset({"26000", "42P05"})
-#: The server is read-only (a standby, or the old primary after a failover): connect again to find the primary.
+#: The SQLSTATE for a read-only server (a standby, or the old primary after a failover). The session then reconnects to
+#: find the primary.
 READ_ONLY = "25006"
-#: The server cancels a statement after this fraction of the client's deadline. The worker then knows that a statement
-#: that was waiting for a lock did nothing. This also stops a statement from claiming tasks after the worker has given
-#: up on it.
+#: The server cancels a statement after this fraction of the client's deadline. The worker can then be sure that a
+#: statement that was waiting for a lock had no effect. This also stops a statement from claiming tasks after the worker
+#: has given up on it.
 SERVER_TIMEOUT_FRACTION = 0.8
 
 _BACKEND_PID = "/* dhara:pooler */ SELECT pg_backend_pid()"
@@ -48,21 +49,21 @@ class Disconnected(Exception):
 
     @property
     def is_shortage(self) -> bool:
-        """Did the server report a lack of disk, memory or connections?"""
+        """Whether the server reported that it is out of disk space, memory or connections."""
         return (getattr(self.__cause__, "sqlstate", None) or "").startswith("53")
 
     @property
     def is_overdue(self) -> bool:
-        """Was the connection open, but no answer came in time?"""
-        return isinstance(self.__cause__, _Overdue)
+        """Whether the connection was open, but the server did not respond before the deadline."""
+        return isinstance(self.__cause__, _DeadlineExceeded)
 
     @property
     def is_silence(self) -> bool:
         """Whether a statement or a connection attempt timed out. If so, a retry may take just as long."""
-        return isinstance(self.__cause__, (_Overdue, psycopg.errors.ConnectionTimeout))
+        return isinstance(self.__cause__, (_DeadlineExceeded, psycopg.errors.ConnectionTimeout))
 
 
-#: Pause after a statement that failed for a temporary reason.
+#: How many seconds to wait before retrying a statement that failed for a temporary reason.
 BUSY_SECONDS = 0.1
 
 
@@ -71,7 +72,7 @@ class Busy(Exception):
 
     @property
     def is_overdue(self) -> bool:
-        """Did the server cancel it because it took too long?"""
+        """Whether the server canceled the statement because it took too long."""
         return isinstance(self.__cause__, psycopg.errors.QueryCanceled)
 
 
@@ -97,14 +98,14 @@ class Session:
         self._connection: _Connection | None = None
         self._cursors: dict[str, psycopg.RawCursor[Any]] = {}
         #: The session's purpose, used as a metric label: the second word of a name such as "dhara worker 0198...".
-        self._what = (*name.split(), "")[1]
+        self._metric_label = (*name.split(), "")[1]
 
     def hurry(self) -> None:
         """Limit every statement, including the current one, to 2 seconds. Called when the worker is stopping."""
         self.deadline_seconds = min(self.deadline_seconds, 2.0)
 
     def is_overdue(self, since: float) -> bool:
-        """Has a statement that was sent at `since` exceeded its deadline?"""
+        """Return whether a statement that was sent at the monotonic time `since` has exceeded its deadline."""
         return monotonic() - since > self.deadline_seconds
 
     @property
@@ -122,23 +123,23 @@ class Session:
         """Connect to a server that accepts writes, unless the session is open.
 
         Raises:
-            Disconnected: with psycopg's message.
+            Disconnected: the connection failed. The message is psycopg's.
         """
         if self._connection is not None:
             return
         try:
             connection = _connect(self)
         except Disconnected:
-            counters.DATABASE_ERRORS.add(self._what, "connect")
+            counters.DATABASE_ERRORS.add(self._metric_label, "connect")
             raise
         try:
             _configure_session(connection)
         except (psycopg.Error, OSError) as error:
             connection.close()
-            counters.DATABASE_ERRORS.add(self._what, "connect")
+            counters.DATABASE_ERRORS.add(self._metric_label, "connect")
             raise Disconnected(_one_line(error)) from error
         self._connection = connection
-        counters.CONNECTS.add(self._what)
+        counters.CONNECTS.add(self._metric_label)
 
     def execute(self, statement: str, parameters: Mapping[str, Any] | None = None) -> Sequence[tuple[Any, ...]]:
         """Run one statement in its own transaction and return its rows.
@@ -159,13 +160,13 @@ class Session:
             if error.sqlstate in NOT_PREPARED:
                 self.prepares = False
             if error.sqlstate in TRY_AGAIN | NOT_PREPARED:
-                counters.DATABASE_ERRORS.add(self._what, "busy")
+                counters.DATABASE_ERRORS.add(self._metric_label, "busy")
                 raise Busy(_one_line(error)) from error
             if self.raw.closed or _is_server_side(error):  # this includes statements past their deadline
-                counters.DATABASE_ERRORS.add(self._what, "lost")
+                counters.DATABASE_ERRORS.add(self._metric_label, "lost")
                 self.close()
                 raise Disconnected(_one_line(error)) from error
-            counters.DATABASE_ERRORS.add(self._what, "refused")
+            counters.DATABASE_ERRORS.add(self._metric_label, "refused")
             raise
 
     def _cursor(self, statement: str) -> psycopg.RawCursor[Any]:
@@ -183,11 +184,11 @@ class Session:
         """
         if not self.is_pooled:
             return False
-        ours, theirs = set(), set()
+        own_pids, other_pids = set(), set()
         for _ in range(POOLER_CHECKS):
-            ours |= set(self.execute(_BACKEND_PID))
-            theirs |= set(other.execute(_BACKEND_PID))
-        return len(ours) > 1 or bool(ours & theirs)
+            own_pids |= set(self.execute(_BACKEND_PID))
+            other_pids |= set(other.execute(_BACKEND_PID))
+        return len(own_pids) > 1 or bool(own_pids & other_pids)
 
     def close(self) -> None:
         """Close the connection without waiting for the server."""
@@ -197,7 +198,7 @@ class Session:
             connection.close()
 
 
-class _Overdue(psycopg.OperationalError):
+class _DeadlineExceeded(psycopg.OperationalError):
     """A statement exceeded its deadline."""
 
 
@@ -215,7 +216,7 @@ def _enforce_deadline(session: Session, gen: Any) -> Any:
         ready = yield next(gen)
         while True:
             if not ready and session.is_overdue(since):
-                raise _Overdue(f"no answer within {session.deadline_seconds:g} s")
+                raise _DeadlineExceeded(f"no response within {session.deadline_seconds:g} s")
             ready = yield gen.send(ready)
     except StopIteration as end:
         return end.value
@@ -233,8 +234,8 @@ def _connect(session: Session) -> _Connection:
     if session.dsn:
         parameters = {"conninfo": session.dsn, "application_name": session.name, "context": parameters["context"]}
     try:
-        given = conninfo_to_dict(session.dsn) if session.dsn else parameters
-        parameters |= _timeout_parameters(given, session.deadline_seconds)
+        configured = conninfo_to_dict(session.dsn) if session.dsn else parameters
+        parameters |= _timeout_parameters(configured, session.deadline_seconds)
         connection = _Connection.connect(autocommit=True, **parameters)
     except (psycopg.Error, OSError) as error:
         raise Disconnected(_one_line(error)) from error
@@ -254,28 +255,28 @@ def serializable_parameters(alias: str, seconds: float) -> dict[str, str | int]:
         seconds: the connection timeout.
     """
     try:
-        given = connections[alias].get_connection_params()
-    except Exception:  # noqa: BLE001 - a custom engine may raise anything, as above
+        configured = connections[alias].get_connection_params()
+    except Exception:  # noqa: BLE001 - a custom database engine may raise any exception
         return {}
     return {
         name: value
-        for name, value in {**given, **_timeout_parameters(given, seconds)}.items()
+        for name, value in {**configured, **_timeout_parameters(configured, seconds)}.items()
         if type(value) in (str, int)
     }
 
 
-def _timeout_parameters(given: Mapping[str, Any], seconds: float) -> dict[str, Any]:
-    """Return the timeout, keepalive and failover parameters to add to the connection parameters `given`.
+def _timeout_parameters(configured: Mapping[str, Any], seconds: float) -> dict[str, Any]:
+    """Return the timeout, keepalive and failover parameters to add to the connection parameters `configured`.
 
     All hosts are tried within about `seconds`, but each gets at least 2 seconds. If there are several hosts, one that
     accepts writes is chosen.
     """
-    hosts = str(given.get("host") or given.get("hostaddr") or "").count(",") + 1
-    most, own = max(2, int(seconds / hosts)), str(given.get("connect_timeout") or 0)
-    added: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in given}
-    if own.isdecimal():  # otherwise psycopg reports the invalid value
-        added["connect_timeout"] = min(int(own) or most, most)
-    if hosts > 1 and not given.get("target_session_attrs"):
+    hosts = str(configured.get("host") or configured.get("hostaddr") or "").count(",") + 1
+    max_timeout, configured_timeout = max(2, int(seconds / hosts)), str(configured.get("connect_timeout") or 0)
+    added: dict[str, Any] = {name: value for name, value in _KEEPALIVES.items() if name not in configured}
+    if configured_timeout.isdecimal():  # otherwise psycopg reports the invalid value
+        added["connect_timeout"] = min(int(configured_timeout) or max_timeout, max_timeout)
+    if hosts > 1 and not configured.get("target_session_attrs"):
         added["target_session_attrs"] = "read-write"
     return added
 

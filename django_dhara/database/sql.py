@@ -56,7 +56,7 @@ def condition(value: str) -> Placeholder:
 
 
 def compile_queryset(queryset: models.QuerySet[Any], alias: str, *, limit: str | None = None) -> str:
-    """The SQL of a queryset with its values as literals.
+    """Return the SQL of a queryset, with its parameters inlined as literals.
 
     Args:
         limit: the text of its LIMIT, such as "%(limit)s".
@@ -81,14 +81,14 @@ def array(values: Sequence[object]) -> str:
     Args:
         values: None, strings, numbers, UUIDs, datetimes or bytes.
     """
-    kinds = set(map(type, values))
-    if kinds <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
+    types = set(map(type, values))
+    if types <= {type(None)}:  # most columns have no values, or values of one type that need no escapes
         return "{" + ",".join(["NULL"] * len(values)) + "}"
-    if kinds == {UUID}:  # str() would run Python code for each
+    if types == {UUID}:  # faster than calling str() on each UUID
         return "{" + b"".join([id_.int.to_bytes(16) for id_ in cast("Sequence[UUID]", values)]).hex(",", 16) + "}"
-    if kinds <= {int, float, bool}:
+    if types <= {int, float, bool}:
         return "{" + ",".join(map(str, values)) + "}"
-    if kinds == {str}:
+    if types == {str}:
         texts = '","'.join(cast("Sequence[str]", values))
         if "\\" not in texts and texts.count('"') == 2 * len(values) - 2:
             return '{"' + texts + '"}'
@@ -105,7 +105,7 @@ def _format_array_element(value: object) -> str:
 
 
 def on(alias: str, *, prepare: bool = False) -> Execute:
-    """Run statements on this thread's Django connection, in the transaction that is open there, if any."""
+    """Return a function that runs statements on this thread's Django connection, in its open transaction, if any."""
     return lambda statement, parameters: run(connections[alias], statement, parameters, prepare=prepare)
 
 
@@ -114,8 +114,8 @@ def run(
 ) -> Sequence[tuple[Any, ...]]:
     """Run one statement on a Django connection, and return its rows."""
     try:
-        if prepare and (found := prepared.run(connection, statement, parameters)) is not None:
-            return found
+        if prepare and (prepared_rows := prepared.run(connection, statement, parameters)) is not None:
+            return prepared_rows
         with connection.cursor() as cursor:
             cursor.execute(statement, parameters)
             rows: Sequence[tuple[Any, ...]] = [] if cursor.rownumber is None else cursor.fetchall()
@@ -143,22 +143,22 @@ def explain_setup_errors(alias: str) -> Iterator[None]:
         if remedy is None:
             raise
         message, *_ = str(error).splitlines() or [""]
-        raise type(error)(f"{remedy} The database says: {message}") from error.__cause__
+        raise type(error)(f"{remedy} Original error: {message}") from error.__cause__
 
 
-def _get_setup_hint(alias: str, state: str | None) -> str | None:
+def _get_setup_hint(alias: str, sqlstate: str | None) -> str | None:
     if connections[alias].vendor != "postgresql":
         return (
             f"The queue needs PostgreSQL, but DATABASES[{alias!r}] is {connections[alias].display_name}. Change its "
             "ENGINE, set OPTIONS['DATABASE'] in TASKS to a PostgreSQL alias, or use "
             "django_dhara.testing.InlineBackend in tests."
         )
-    if state in NOT_MIGRATED:
-        return f"DATABASES[{alias!r}] is missing tables of django_dhara: run `manage.py migrate --database {alias}`."
+    if sqlstate in NOT_MIGRATED:
+        return f"DATABASES[{alias!r}] is missing django_dhara's tables. Run `manage.py migrate --database {alias}`."
     return None
 
 
-#: Rows of `pg_stat_activity` whose details are hidden from a role without pg_read_all_stats.
+#: SQL condition for the rows of `pg_stat_activity` whose details are hidden from a role without pg_read_all_stats.
 HIDDEN_SESSION = "(backend_type IS NULL AND usename IS NOT NULL AND datname IS NOT NULL)"
 
 
@@ -179,19 +179,19 @@ def time_limit(alias: str, seconds: float, **settings: str) -> Iterator[None]:
     is_nested = connections[alias].in_atomic_block
     try:
         with transaction.atomic(using=alias):
-            before = _set_local(
+            previous = _set_local(
                 alias, {"statement_timeout": f"{round(seconds * 1000)}ms", **settings}, _SHORTER_TIMEOUT
             )
             yield
             if is_nested:  # otherwise the settings are reset when the transaction ends
-                _set_local(alias, before, "%(statement_timeout)s::text")
+                _set_local(alias, previous, "%(statement_timeout)s::text")
     except OperationalError as error:
         if getattr(error.__cause__, "sqlstate", None) != "57014":
             raise
         raise TooSlow from error
 
 
-#: The shorter of the new limit and the current one; 0 means none.
+#: SQL for the shorter of the new statement timeout and the current one. A current value of 0 means no timeout.
 _SHORTER_TIMEOUT = """CASE WHEN current_setting('statement_timeout') = '0' THEN %(statement_timeout)s::text
     ELSE (1000 * extract(epoch FROM least(
         current_setting('statement_timeout')::interval, %(statement_timeout)s::text::interval)))::int::text END"""

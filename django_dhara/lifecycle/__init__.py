@@ -4,33 +4,33 @@ Only this package, `limits/claim.py` (held -> running) and `flows/release.py` (t
 
     insert.py      new -> pending or held
     claim.py       pending -> running
-    claim_one.py   the same, for a task whose id is known
+    claim_one.py   pending -> running, for a single task by id
     reclaim.py     repeats a claim that a server crash has undone
     settle.py      writes a run's start, lease renewals, progress and outcome
-    checkpoint.py  the checkpoint that a function's own transaction writes
+    checkpoint.py  writes a checkpoint in the task function's own transaction
     rescue.py      the reaper's statements: rescue lost runs, and prune old tasks
     expire.py      cancels the tasks that have not started in time
     change.py      operator actions: cancel, revive, copy, run now, snooze, move, delete
-    wake.py        a `run_now()` for a task that is due or running
-    wait_again.py  holds a released task again when its upstreams are revived
+    wake.py        handles `run_now()` for a task that is already due or running
+    wait_again.py  makes a released task wait again when a task that it depends on is revived
     remove.py      deletes finished tasks
-    pins.py        keeps the upstreams of a new task until its transaction commits
+    pins.py        protects the dependencies of a new task from deletion until the enqueue commits
     followers.py   enqueues the `@on` followers when any of the above ends a task
-    held.py        what these statements need to know about held tasks
+    held.py        shared definitions for HELD tasks
     contents.py    reads the large columns of claimed tasks
-    lanes.py       the part of the index that a claim scans
+    lanes.py       finds the (queue, priority) pairs that a claim scans
     suspicion.py   how strongly a task is suspected of killing its workers
 
 These rules make concurrent statements safe:
 
-- The WHERE clause checks the state, and the returned rows say what was changed. No function reads a row, checks it and
+- The WHERE clause checks the state, and the returned rows show what was changed. No function reads a row, checks it and
   then writes it. Where a decision needs an earlier read, as with limits, the statement checks that it is still true.
 - Every write by a run includes its lease number as a fencing token. Each claim increases that number, so the writes of
   a run that has lost its lease match no row.
-- A statement that changes many rows first locks them (`held`) in the order of their ids. It skips rows that another
-  transaction has locked, so it neither waits nor deadlocks. The caller tries those again later.
-- Each change is one statement, and its returned rows prove the commit. An `atomic()` block that ended without an
-  exception would not.
+- A statement that changes many rows first locks them in id order, in a CTE named `held`. It skips rows that another
+  transaction has locked, so it neither waits nor deadlocks. The caller retries those rows later.
+- Each change is one statement, and its returned rows prove that it was committed. An `atomic()` block can end without
+  an exception even though nothing was committed.
 - The time is `statement_timestamp()`: the clock of the database, constant within a statement, and usable in the
   condition of an index scan.
 

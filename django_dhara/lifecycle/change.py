@@ -18,8 +18,9 @@ from django_dhara.lifecycle.followers import FOLLOWERS_PLACEHOLDER, with_followe
 from django_dhara.lifecycle.remove import IS_REMOVABLE, remove
 from django_dhara.lifecycle.wait_again import wait_for_revived
 
-#: `canceled`: the task was pending and will not start. `requested`: it is running, its worker asks it to stop, and it
-#: will not be retried. `finished`: it had already finished, and nothing was changed.
+#: The result of `cancel()`. "canceled" means that the task was waiting and will not start. "requested" means that the
+#: task is running; its worker will signal it to stop, and it will not be retried. "finished" means that the task had
+#: already finished, so nothing was changed.
 CancelAnswer = Literal["canceled", "requested", "finished"]
 
 
@@ -27,7 +28,7 @@ CancelAnswer = Literal["canceled", "requested", "finished"]
 class Tally:
     """The result of a bulk change."""
 
-    #: The changed tasks, by what was done to them, such as "canceled".
+    #: The ids of the changed tasks, keyed by the action that was taken, such as "canceled".
     changed: dict[str, list[UUID]]
     #: Backends and queues whose workers should be woken: a task has become ready, or a run should stop.
     wake: set[tuple[str, str]] = field(default_factory=set)
@@ -37,11 +38,12 @@ class Tally:
     busy: int = 0
     #: Number of ids that match no task.
     missing: int = 0
-    #: For `copy_all`: each copied task and its copy.
+    #: For `copy_all`: maps the id of each copied task to the id of its copy.
     copies: dict[UUID, UUID] = field(default_factory=dict)
 
 
-#: A running task keeps its state until its run ends. A row in `dhara_command` tells its worker to stop it.
+#: Canceling does not change the state of a running task. Instead, a row is inserted into `dhara_command`, which
+#: instructs the task's worker to stop it.
 _CANCEL = """/* dhara:cancel */
 WITH held AS MATERIALIZED (
     SELECT id, state, worker_id, cancel_requested_at IS NULL AS is_new FROM dhara_task
@@ -61,13 +63,13 @@ command AS (
     SELECT worker_id, 'CANCEL', jsonb_build_object('task', id, 'lease', lease), statement_timestamp()
     FROM changed WHERE state = 'RUNNING' AND is_new
 )
-{after_the_end}
+{followers_cte}
 SELECT id, CASE state WHEN 'RUNNING' THEN 'requested' ELSE 'canceled' END, backend,
        CASE state WHEN 'RUNNING' THEN queue END
 FROM changed
 """
 
-#: The tasks that `_CANCEL` has ended, as opposed to running tasks that it only asked to stop.
+#: Selects the tasks that `_CANCEL` has canceled immediately, which excludes running tasks.
 _CANCELED = "SELECT id, 'CANCELED' AS state FROM changed WHERE state IN ('PENDING', 'HELD')"
 
 #: Reviving a task resets its counters and removes its expiry time, but keeps the rows of earlier attempts.
@@ -77,7 +79,7 @@ WITH held AS MATERIALIZED (
     ORDER BY id FOR NO KEY UPDATE {skip_locked}
 ){reopen}
 UPDATE dhara_task AS task
-SET state = {waits_as}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
+SET state = {waiting_state}, run_at = statement_timestamp(), finished_at = NULL, cancel_requested_at = NULL,
     worker_id = NULL, lease_until = NULL, failures = 0, lost = 0, interrupted = 0, snoozed = 0, progress = NULL{reset}
 FROM held WHERE task.id = held.id AND task.state IN ('DEAD', 'CANCELED')
 RETURNING task.id, 'revived', task.backend, task.queue
@@ -103,7 +105,7 @@ WITH held AS MATERIALIZED (
 )
 UPDATE dhara_task AS task SET {change}
 FROM held WHERE task.id = held.id AND task.state IN ('PENDING', 'HELD')
-RETURNING task.id, '{answer}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
+RETURNING task.id, '{action}', task.backend, CASE WHEN task.run_at <= statement_timestamp() THEN task.queue END
 """
 
 _IS_IN_ANOTHER_QUEUE = "state IN ('PENDING', 'HELD') AND queue <> %(queue)s AND backend <> ALL (%(without)s::text[])"
@@ -111,23 +113,23 @@ _HAS_ANOTHER_PRIORITY = "state IN ('PENDING', 'HELD') AND priority <> %(priority
 _IS_DUE_SOONER = "state IN ('PENDING', 'HELD') AND run_at < statement_timestamp() + make_interval(secs => %(seconds)s)"
 
 _CHANGE_QUEUE = _MOVE.format(
-    verb="change_queue", applies=_IS_IN_ANOTHER_QUEUE, change="queue = %(queue)s", answer="moved"
+    verb="change_queue", applies=_IS_IN_ANOTHER_QUEUE, change="queue = %(queue)s", action="moved"
 )
 _CHANGE_PRIORITY = _MOVE.format(
-    verb="change_priority", applies=_HAS_ANOTHER_PRIORITY, change="priority = %(priority)s", answer="moved"
+    verb="change_priority", applies=_HAS_ANOTHER_PRIORITY, change="priority = %(priority)s", action="moved"
 )
 _SNOOZE = _MOVE.format(
     verb="put_off",
     applies=_IS_DUE_SOONER,
     change="run_at = statement_timestamp() + make_interval(secs => %(seconds)s)",
-    answer="snoozed",
+    action="snoozed",
 )
 
 _IS_FINISHED = "state IN ('COMPLETED', 'DEAD', 'CANCELED')"
 _TO_DELETE = """SELECT id, finished_at FROM dhara_task
 WHERE id = ANY (%(id)s::uuid[]) AND {applies} ORDER BY id FOR UPDATE {skip_locked}"""
 
-#: The idempotency key of a copy. Because of it, a task is copied only once after each run, even by concurrent requests.
+#: The idempotency key of a copy. It ensures that a task is copied at most once per run, even by concurrent requests.
 _COPY_KEY = "'copy of ' || {task}.id || ' after run ' || {task}.lease"
 
 #: A copy has no attempts, errors or checkpoint. The original keeps its state and its idempotency key.
@@ -141,7 +143,7 @@ INSERT INTO dhara_task (id, backend, function, queue, priority, payload, payload
                         timeout, metadata, parent_id, enqueued_at, run_at, state{{waits_for}})
 SELECT pair.copy, backend, function, queue, priority, payload, payload_hash, {_COPY_KEY.format(task="held")},
        max_attempts, timeout, metadata, held.id, statement_timestamp(), statement_timestamp(),
-       {{waits_as}}{{waits_for}}
+       {{waiting_state}}{{waits_for}}
 FROM held JOIN unnest(%(id)s::uuid[], %(copy)s::uuid[]) AS pair (id, copy) ON pair.id = held.id
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id, parent_id, backend, queue
@@ -152,22 +154,22 @@ HAS_NO_COPY = f"""state IN ('DEAD', 'CANCELED') AND NOT EXISTS (
     SELECT FROM dhara_task AS copy
     WHERE copy.function = dhara_task.function AND copy.idempotency_key = {_COPY_KEY.format(task="dhara_task")})"""
 
-#: The SQL fragments for schemas that support held tasks, and below them for older schemas.
+#: The SQL fragments for schemas that support held tasks. `_WITHOUT_HELD` has the equivalents for older schemas.
 _WITH_HELD = {
-    "waits_as": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
+    "waiting_state": "CASE WHEN line IS NULL AND awaits IS NULL THEN 'PENDING' ELSE 'HELD' END",
     "waits_for": ", line, awaits",
     "reset": ", expires_at = NULL, reason = NULL",
     "relink": RELINK,
     "reopen": REOPEN,
 }
-_WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waits_as": "'PENDING'"}
+_WITHOUT_HELD = {**dict.fromkeys(_WITH_HELD, ""), "waiting_state": "'PENDING'"}
 
 
 def cancel(execute: Execute, id_: UUID) -> CancelAnswer | None:
     """Cancel a pending or held task, or ask a running one to stop. Return None if the task does not exist."""
     tally = cancel_all(execute, [id_], wait=True)
-    answer: Any = next(iter(tally.changed), "finished")
-    return None if tally.missing else answer
+    result: Any = next(iter(tally.changed), "finished")
+    return None if tally.missing else result
 
 
 def revive(execute: Execute, id_: UUID) -> bool | None:
@@ -189,9 +191,9 @@ def cancel_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
     """Like `cancel`, but for many tasks.
 
     Args:
-        wait: whether to wait for rows that another transaction has locked; a claim or a settle locks them only for a
-            moment. Otherwise they are skipped and counted as `busy`. Wait for one row only: two calls that wait for
-            many could deadlock.
+        wait: whether to wait for rows that another transaction has locked; workers lock rows only for a moment.
+            If False, locked rows are skipped and counted as `busy`. Only pass True with a single id, because two calls
+            that wait for several rows could deadlock.
     """
     return _apply_change(execute, _CANCEL, list(ids), "state IN ('PENDING', 'HELD', 'RUNNING')", wait=wait)
 
@@ -222,10 +224,10 @@ def change_queue_all(
 
     Args:
         without: backends that do not have this queue. Their tasks are not changed.
-        wait: as in `cancel_all`.
+        wait: see `cancel_all`.
     """
-    given = {"queue": queue, "without": list(without)}
-    return _apply_change(execute, _CHANGE_QUEUE, list(ids), _IS_IN_ANOTHER_QUEUE, wait=wait, **given)
+    parameters = {"queue": queue, "without": list(without)}
+    return _apply_change(execute, _CHANGE_QUEUE, list(ids), _IS_IN_ANOTHER_QUEUE, wait=wait, **parameters)
 
 
 def change_priority_all(execute: Execute, ids: Iterable[UUID], *, priority: int, wait: bool = False) -> Tally:
@@ -243,16 +245,21 @@ def delete_all(execute: Execute, ids: Iterable[UUID], *, wait: bool = False) -> 
 
     A DEAD task that is still needed is "discarded": its row stays, but nothing waits for its success any longer.
     """
-    has_links, rest = supports_held_tasks(execute), set(ids)
+    has_links, remaining = supports_held_tasks(execute), set(ids)
     applies = f"{_IS_FINISHED} AND {IS_REMOVABLE}" if has_links else _IS_FINISHED
-    locked = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
-    deleted, discarded, *_ = remove(execute, "delete", locked, {"id": list(rest)}, has_links=has_links)
-    if deleted and (kept := rest.difference(deleted)):  # the deleted tasks may be the ones that needed these
-        again = remove(execute, "delete", locked, {"id": list(kept)}, has_links=has_links)
-        deleted, discarded = deleted + again.deleted, list({*discarded, *again.discarded}.difference(again.deleted))
-    tally = Tally({answer: done for answer, done in (("deleted", deleted), ("discarded", discarded)) if done})
-    if rest := rest.difference(deleted, discarded):
-        _count_unchanged(execute, tally, applies, {"id": list(rest)})
+    lock_query = _TO_DELETE.format(applies=applies, skip_locked="" if wait else "SKIP LOCKED")
+    deleted, discarded, *_ = remove(execute, "delete", lock_query, {"id": list(remaining)}, has_links=has_links)
+    if deleted and (kept := remaining.difference(deleted)):  # only the deleted tasks may have needed these
+        second_pass = remove(execute, "delete", lock_query, {"id": list(kept)}, has_links=has_links)
+        deleted, discarded = (
+            deleted + second_pass.deleted,
+            list({*discarded, *second_pass.discarded}.difference(second_pass.deleted)),
+        )
+    tally = Tally(
+        {action: changed_ids for action, changed_ids in (("deleted", deleted), ("discarded", discarded)) if changed_ids}
+    )
+    if remaining := remaining.difference(deleted, discarded):
+        _count_unchanged(execute, tally, applies, {"id": list(remaining)})
     return tally
 
 
@@ -263,8 +270,8 @@ def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = Fals
     requests create only one copy. While that copy exists, the task can be copied again only after another run.
 
     Args:
-        copies: the id of each task, and the id for its copy.
-        wait: as in `cancel_all`.
+        copies: maps the id of each task to the id to use for its copy.
+        wait: see `cancel_all`.
     """
     ids = list(copies)
     tally = _apply_change(execute, _COPY, ids, HAS_NO_COPY, wait=wait, copy=[copies[id_] for id_ in ids])
@@ -273,29 +280,29 @@ def copy_all(execute: Execute, copies: Mapping[UUID, UUID], *, wait: bool = Fals
 
 
 def _apply_change(
-    execute: Execute, statement: str, ids: Sequence[UUID], applies: str, *, wait: bool, **given: object
+    execute: Execute, statement: str, ids: Sequence[UUID], applies: str, *, wait: bool, **extra_parameters: object
 ) -> Tally:
     tally = Tally({})
-    done = set()
-    parameters = {"id": ids, **given}
-    parts = _WITH_HELD if statement in (_REVIVE, _COPY) and supports_held_tasks(execute) else _WITHOUT_HELD
+    changed_ids = set()
+    parameters = {"id": ids, **extra_parameters}
+    fragments = _WITH_HELD if statement in (_REVIVE, _COPY) and supports_held_tasks(execute) else _WITHOUT_HELD
     statement = statement.format(
-        skip_locked="" if wait else "SKIP LOCKED", after_the_end=FOLLOWERS_PLACEHOLDER, **parts
+        skip_locked="" if wait else "SKIP LOCKED", followers_cte=FOLLOWERS_PLACEHOLDER, **fragments
     )
     statement, followers = with_followers(statement, _CANCELED)
     rows = execute(statement, parameters | followers)
-    for id_, answer, backend, queue in rows:
-        tally.changed.setdefault(answer, []).append(id_)
-        done.add(id_)
+    for id_, action, backend, queue in rows:
+        tally.changed.setdefault(action, []).append(id_)
+        changed_ids.add(id_)
         if queue is not None:
             tally.wake.add((backend, queue))
-    if rest := [id_ for id_ in ids if id_ not in done]:
-        _count_unchanged(execute, tally, applies.format(**parts), {**parameters, "id": rest})
+    if unchanged := [id_ for id_ in ids if id_ not in changed_ids]:
+        _count_unchanged(execute, tally, applies.format(**fragments), {**parameters, "id": unchanged})
     return tally
 
 
 def _count_unchanged(execute: Execute, tally: Tally, applies: str, parameters: Mapping[str, Any]) -> None:
-    """Count why the other tasks were not changed.
+    """Count the tasks that were not changed as missing, busy or refused.
 
     If a task was skipped although the change applies to it, another transaction had its row locked.
     """

@@ -1,4 +1,4 @@
-"""The checkpoint that a function's own transaction writes just before its commit. See `run/checkpoints.py`."""
+"""Writes a checkpoint in the task function's own transaction, just before it commits. See `run/checkpoints.py`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from uuid import UUID
 
 from django_dhara.database.sql import Execute
 
-#: Above READ COMMITTED the update would fail if the lease was renewed during the transaction. The function may also
-#: have made its transaction read-only, or have changed the role or the search path.
+#: Checks whether the open transaction can update the task. At isolation levels above READ COMMITTED, the update would
+#: fail if the lease was renewed during the transaction. The function may also have made its transaction read-only, or
+#: have changed the role or the search path.
 _CAN_WRITE = """/* dhara:can_checkpoint */
 SELECT current_setting('transaction_isolation') = 'read committed' AND current_setting('transaction_read_only') = 'off'
        AND has_table_privilege(to_regclass('dhara_task'), 'UPDATE')

@@ -1,6 +1,6 @@
 """The statement with which a worker claims ready tasks.
 
-A lane is a pair of queue and priority with pending tasks. The claim scans each lane separately.
+A "lane" is a (queue, priority) pair that has pending tasks. The claim scans each lane separately.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class WorkerCommand(NamedTuple):
 
 
 class ClaimView(NamedTuple):
-    """Where a claim starts to scan the index. By default it is a full scan.
+    """The index positions at which a claim starts scanning each lane (a queue and priority). The default scans all.
 
     Args:
         since: the scan of a lane that is not in `places` starts at this `run_at`. With "-infinity", all lanes are
@@ -111,9 +111,9 @@ FULL_SCAN = ClaimView()
 class ClaimResult(NamedTuple):
     """The result of a claim.
 
-    `claims` are the tasks, in the order to start them. `orders` are the commands to this worker. `due_in` is the number
-    of seconds until the next task is due. `view` is for the next claim of the same worker: it skips the part of the
-    index in which no task was pending.
+    `claims` are the claimed tasks, in the order in which to start them. `orders` are the commands for this worker.
+    `due_in` is the number of seconds until the next task is due. `view` should be passed to the worker's next claim,
+    which then skips the part of the index in which no task was pending.
     """
 
     claims: list[Claim]
@@ -155,23 +155,23 @@ def claim(
 
     Args:
         limit: if 0, only the commands are read.
-        suspects: how many of the tasks may have a lost run.
+        suspects: the maximum number of claimed tasks that have had a lost run, and so may have killed a worker.
         lease_seconds: the length of the new leases.
         unknown: paths of functions that this process does not have. Their tasks are left for other workers.
         view: the `view` of an earlier claim. It keeps the scan cheap while PostgreSQL cannot remove the index entries
             of claimed tasks. `worker/claim_scope.py` decides when a full scan is due.
         with_contents: False omits the columns that `read_contents` reads. If the server cannot convert such a value to
             text, the whole statement fails.
-        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `start` for claims
-            with `tells_start`.
-        notes: exchanges information about held tasks, and is updated in place. None if the schema does not support held
-            tasks, in which case expiry and paused functions are ignored.
+        max_lost: the number of lost runs that makes a task DEAD. Pass None unless the worker calls `record_starts`
+            for claims that have `tells_start` set.
+        notes: passes information about held tasks in and out, and is updated in place. None if the schema does not
+            support held tasks, in which case expiry and paused functions are ignored.
         durable: if False, the commit does not wait for the flush to disk; see `reclaim.py`.
         suspicion: the highest suspicion level to accept; see `suspicion.py`. At most one claimed task is REPEATED.
     """
     parameters = _build_parameters(wanted, unknown, view, limit, suspects)
     statement = _build_claim_statement(
-        alias, named=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None
+        alias, has_queue_list=bool(wanted.queues), with_contents=with_contents, can_hold=notes is not None
     )
     parameters |= {"durable": durable, "suspicion": suspicion}
     if notes:
@@ -194,16 +194,18 @@ def get_due_tasks(
 ) -> list[DueTask]:
     """Return the tasks that a claim would take if none were locked. It changes nothing and waits for no lock."""
     parameters = _build_parameters(wanted, unknown, FULL_SCAN, limit, limit)
-    return [DueTask(*row) for row in execute(_build_due_statement(alias, named=bool(wanted.queues)), parameters)]
+    return [
+        DueTask(*row) for row in execute(_build_due_statement(alias, has_queue_list=bool(wanted.queues)), parameters)
+    ]
 
 
 def _build_parameters(
-    wanted: QueueSelection, unknown: Collection[str], view: ClaimView, limit: int, suspects: int
+    selection: QueueSelection, unknown: Collection[str], view: ClaimView, limit: int, suspects: int
 ) -> dict[str, Any]:
     return {
-        "backend": wanted.backend,
-        "queues": array(list(dict.fromkeys(wanted.queues))),  # a duplicate would get a second share
-        "exclude": array(wanted.exclude),
+        "backend": selection.backend,
+        "queues": array(list(dict.fromkeys(selection.queues))),  # a repeated queue would get twice as many tasks
+        "exclude": array(selection.exclude),
         "unknown": array(list(unknown)),
         "limit": limit,
         "lowest": MIN_PRIORITY,
@@ -216,21 +218,23 @@ def _build_parameters(
 
 
 def _parse_claim_rows(rows: Sequence[tuple[Any, ...]], notes: ClaimNotes | None) -> ClaimResult:
-    """Parse the rows: one for each claimed task, and one with everything else."""
-    [(others, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
+    """Parse the rows of a claim: one for each claimed task, plus a summary row with commands and scan positions."""
+    [(summary_json, since, places, now)] = [row[:4] for row in rows if row[0] is not None]
     claims: list[Any] = [Claim(*row[4:]) for row in rows if row[0] is None]
     for each in claims:
         each.run_at, each.started_at, each.attempted_at = each.run_at or each.enqueued_at, each.started_at or now, now
     claims.sort(key=lambda claim: (-claim.priority, claim.run_at, claim.id.int))
-    found = json.loads(others)
+    summary = json.loads(summary_json)
     if notes:
-        notes.has_lower, notes.has_links = found["has_lower"], bool(found["has_links"])
+        notes.has_lower, notes.has_links = summary["has_lower"], bool(summary["has_links"])
     view = FULL_SCAN if places is None else ClaimView(since, places)
-    return ClaimResult(claims, [_parse_command(*command) for command in found["commands"] or ()], found["due_in"], view)
+    return ClaimResult(
+        claims, [_parse_command(*command) for command in summary["commands"] or ()], summary["due_in"], view
+    )
 
 
 def _parse_command(id_: int, verb: str, argument: str | None) -> WorkerCommand:
-    """Other programs may write commands, too. An argument that Python's json module cannot read becomes None."""
+    """Parse a command. Other programs may write commands too, so an argument that cannot be decoded becomes None."""
     try:
         return WorkerCommand(id_, verb, None if argument is None else json.loads(argument))
     except (ValueError, RecursionError):
@@ -250,20 +254,20 @@ _MUST_RECORD_START = f"(%(max_lost)s::int IS NOT NULL AND {is_last_loss('task')}
 #: A `ClaimView` starts at least this many seconds before the scan that returned it. So the next claim also finds tasks
 #: that were enqueued in that time by a transaction that had not committed yet.
 LATE_SECONDS = 0.25
-#: A `ClaimView` drops lanes that have been empty for `EMPTY_SECONDS`. With more than `MAX_LANES` lanes it drops all of
-#: them, and the next claim is a full scan.
+#: A `ClaimView` drops lanes (queue and priority pairs) that have been empty for `EMPTY_SECONDS`. If there are more than
+#: `MAX_LANES` lanes, it drops all of them, and the next claim is a full scan.
 EMPTY_SECONDS, MAX_LANES = 600, 1000
 
 #: Chooses and locks the tasks:
 #:
-#: - `place`: the known lanes, and where to start in each.
-#: - `first_pending`: each lane with its first pending task, where the next claim starts.
+#: - `place`: the known lanes (queue and priority pairs), and where to start scanning each.
+#: - `first_pending`: each lane with its first pending task, which is where the next claim starts scanning.
 #: - `due`: the lanes whose first task is due. The highest priority comes first; lanes of equal priority come in random
 #:   order and get equal shares of `limit`.
-#: - `trusted`: the tasks of each lane, up to its share, until `limit` tasks are locked.
+#: - `trusted`: each lane's tasks that have no lost run, up to the lane's share, until `limit` tasks are locked.
 #: - `full_share`: the lanes that used their whole share, if others of the same priority did not and the claim is not
 #:   full yet (`room`). If the highest priority has filled the claim, this step is skipped, which saves a sort.
-#: - `rest`: more tasks of these lanes. They come before tasks of a lower priority.
+#: - `rest`: more tasks from the `full_share` lanes. They take precedence over tasks of a lower priority.
 #: - `suspect`: tasks with a lost run, which have an index of their own.
 #: - `chosen`: the first `limit` of all these.
 #:
@@ -323,8 +327,8 @@ _START_RUN = """
     UPDATE dhara_task AS task
     SET state = 'RUNNING', lease = task.lease + 1, worker_id = %(worker)s,
         lease_until = statement_timestamp() + make_interval(secs => %(lease)s),
-        attempted_at = CASE WHEN {tells_start} THEN NULL ELSE statement_timestamp() END,
-        started_at = CASE WHEN task.started_at IS NULL AND NOT {tells_start} THEN statement_timestamp()
+        attempted_at = CASE WHEN {must_record_start} THEN NULL ELSE statement_timestamp() END,
+        started_at = CASE WHEN task.started_at IS NULL AND NOT {must_record_start} THEN statement_timestamp()
                           ELSE task.started_at END
     WHERE id = ANY (ARRAY(SELECT id FROM chosen))
     RETURNING task.id, task.lease, task.function, task.queue, task.priority, {payload}, task.failures,
@@ -362,7 +366,7 @@ SELECT jsonb_build_object(
     'due_in', (SELECT extract(epoch FROM min(run_at) - statement_timestamp()) FROM first_pending
                WHERE is_open AND run_at > statement_timestamp()))::text,
     (SELECT start::text FROM latest),
-    (SELECT CASE WHEN count(*) <= {most_lanes} THEN coalesce(jsonb_agg(to_jsonb(next_place)), '[]')::text END
+    (SELECT CASE WHEN count(*) <= {max_lanes} THEN coalesce(jsonb_agg(to_jsonb(next_place)), '[]')::text END
      FROM next_place),
     statement_timestamp(), {nulls}
 """
@@ -381,25 +385,29 @@ _HAS_LINKS = "(SELECT true FROM dhara_link ORDER BY upstream_id DESC LIMIT 1)"
 
 
 def start_run_sql(*, with_contents: bool, times: str = _TIMES, **columns: str) -> str:
-    """The UPDATE that gives the tasks of the CTE `chosen` to a worker, and returns the fields of `Claim`.
+    """Return an UPDATE that assigns the tasks in the CTE `chosen` to a worker and returns the fields of `Claim`.
 
     Args:
-        columns: SQL for the last three fields, or for contents.
+        columns: SQL expressions that override `line`, `is_expired`, `is_paused` or any of the `CONTENTS` columns.
     """
     contents = CONTENTS if with_contents else dict.fromkeys(CONTENTS, "NULL::text")
     columns = {**contents, "line": "NULL::text", "is_expired": "false", "is_paused": "false", **columns}
-    return _START_RUN.format(tells_start=_MUST_RECORD_START, times=times, **columns)
+    return _START_RUN.format(must_record_start=_MUST_RECORD_START, times=times, **columns)
 
 
 @cache
-def _build_claim_statement(alias: str, *, named: bool, with_contents: bool = True, can_hold: bool = False) -> str:
+def _build_claim_statement(
+    alias: str, *, has_queue_list: bool, with_contents: bool = True, can_hold: bool = False
+) -> str:
     """Build the claim statement. Like the admin and the metrics, it uses `Task.objects.ready()` to define "ready"."""
     statement = _STATEMENT.format(
-        **_build_sql_fragments(_ready_queryset().select_for_update(skip_locked=True), alias, named=named),
+        **_build_sql_fragments(
+            _ready_queryset().select_for_update(skip_locked=True), alias, has_queue_list=has_queue_list
+        ),
         flush=FLUSH,
         late_seconds=LATE_SECONDS,
         empty_seconds=EMPTY_SECONDS,
-        most_lanes=MAX_LANES,
+        max_lanes=MAX_LANES,
         start_of_run=start_run_sql(
             with_contents=with_contents, times=_TIMES_UNLESS_DERIVABLE, **(MUST_NOT_START if can_hold else {})
         ),
@@ -410,9 +418,9 @@ def _build_claim_statement(alias: str, *, named: bool, with_contents: bool = Tru
 
 
 @cache
-def _build_due_statement(alias: str, *, named: bool) -> str:
-    """Build the statement for `due`, which selects the same tasks as a claim but locks nothing."""
-    return _DUE.format(**_build_sql_fragments(_ready_queryset(), alias, named=named))
+def _build_due_statement(alias: str, *, has_queue_list: bool) -> str:
+    """Build the statement for `get_due_tasks`, which selects the same tasks as a claim but locks nothing."""
+    return _DUE.format(**_build_sql_fragments(_ready_queryset(), alias, has_queue_list=has_queue_list))
 
 
 def _ready_queryset() -> Any:
@@ -422,14 +430,14 @@ def _ready_queryset() -> Any:
     return ready.values_list("id", "queue", "priority", "run_at")
 
 
-def _build_sql_fragments(ready: Any, alias: str, *, named: bool) -> dict[str, str]:
+def _build_sql_fragments(ready: Any, alias: str, *, has_queue_list: bool) -> dict[str, str]:
     suspect = ready.suspects().filter(condition(f"coalesce({IS_OPEN.format(queue='queue')}, true)"))
     suspicion = suspicion_level_sql("dhara_task")
     suspect = suspect.annotate(suspicion=number(suspicion)).filter(_opaque_exclude(f"{suspicion} > %(suspicion)s::int"))
-    if named:
+    if has_queue_list:
         suspect = suspect.filter(condition("queue = ANY (%(queues)s::text[])"))
     return {
-        "lanes": NAMED_QUEUE_LANES if named else ALL_QUEUE_LANES,
+        "lanes": NAMED_QUEUE_LANES if has_queue_list else ALL_QUEUE_LANES,
         "in_ready_index": IN_READY_INDEX,
         "lane_is_open": IS_OPEN.format(queue="lane.queue"),
         "tasks_of_due": _lane_tasks_sql(ready, alias, "due", "(run_at, id) >= (due.run_at, due.id)", limit="due.share"),
@@ -450,7 +458,9 @@ def _opaque_exclude(text_: str) -> Any:
     return condition(f"coalesce(NOT ({text_}), true)")
 
 
-def _lane_tasks_sql(ready: Any, alias: str, lane: str, begins: str, *, limit: str) -> str:
-    """Return SQL that selects the ready tasks for the current row of the CTE `lane`, starting at `begins`."""
-    tasks = ready.trusted().filter(condition(begins), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority"))
+def _lane_tasks_sql(ready: Any, alias: str, lane: str, start_condition: str, *, limit: str) -> str:
+    """Return SQL that selects the ready tasks for the current row of the CTE `lane`, from `start_condition` on."""
+    tasks = ready.trusted().filter(
+        condition(start_condition), queue=text(f"{lane}.queue"), priority=number(f"{lane}.priority")
+    )
     return compile_queryset(tasks.order_by("run_at", "id"), alias, limit=limit)

@@ -15,7 +15,8 @@ from django_dhara.lifecycle.claim import FLUSH, IS_OPEN, MUST_NOT_START, Claim, 
 from django_dhara.lifecycle.lanes import IN_READY_INDEX
 from django_dhara.lifecycle.suspicion import REPEATED
 
-#: `coalesce` hides the conditions from the planner, which could prefer the index of ready tasks to the primary key.
+#: `coalesce` hides the conditions from the planner, which might otherwise use the index of ready tasks instead of
+#: the primary key.
 _CLAIM_ONE = FrequentStatement(f"""/* dhara:claim */ WITH chosen AS MATERIALIZED (
     SELECT id, {FLUSH} FROM dhara_task
     WHERE id = %(id)s AND coalesce(

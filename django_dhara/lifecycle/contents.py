@@ -9,7 +9,7 @@ from django_dhara.database.sql import Execute, array
 if TYPE_CHECKING:
     from django_dhara.lifecycle.claim import Claim
 
-#: Limit for all tracebacks of one task that a claim reads, in bytes.
+#: The maximum total size, in bytes, of the tracebacks that a claim reads for one task.
 TRACEBACK_BYTES = 1_000_000
 #: Every attempt is included with its error class and worker, but older tracebacks are left empty, because together
 #: they could exceed PostgreSQL's maximum field size. `octet_length` does not read the tracebacks.

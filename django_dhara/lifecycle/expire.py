@@ -11,7 +11,7 @@ from django_dhara.states import EXPIRED
 
 
 class DecidedTask(NamedTuple):
-    """A task that was released, or canceled for `reason`."""
+    """A task whose wait has ended: it was either released to run, or canceled for `reason`."""
 
     id: UUID
     backend: str

@@ -37,8 +37,8 @@ _PER_ENDED_TASK = {
 }
 _COLUMNS = ", ".join(f"{_PER_ENDED_TASK.get(name, 'follower.' + name)} AS {name}" for name in NewTask._fields)
 
-#: `ended` has the id and the new state of each task. The function of a task is read from its row, which no statement
-#: changes.
+#: Selects the followers to insert. `ended` has the id and new state of each task that ended. The task's function can be
+#: read from `dhara_task`, because no statement changes that column.
 _FOLLOWERS = f"""
     SELECT follower.backend, task.id AS parent,
            {_COLUMNS}
@@ -58,7 +58,7 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
     """
     if FOLLOWERS_PLACEHOLDER not in statement:
         return statement, {}
-    with suppress(Exception):  # a site that cancels a task, or a reaper, may not have imported the subscribers yet
+    with suppress(Exception):  # a web process or a reaper may not have imported the `@on` functions yet
         registry.discover()
     if not registry.followers:
         return statement, {}
@@ -66,7 +66,7 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
         _Subscription(path, state, id(each), each, options)
         for (path, state), followers in registry.followers.items()
         for each in followers.values()
-        if (options := getattr(each.get_backend(), "settings", None))  # a system check reports the others
+        if (options := getattr(each.get_backend(), "settings", None))  # a system check reports other backends
     )
     return (
         (_add_followers_cte(statement, ended), _follower_parameters(subscriptions))
@@ -77,8 +77,10 @@ def with_followers(statement: str, ended: str) -> tuple[str, dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Subscription:
-    """Everything that a follower's row depends on. `identity` is needed because tasks with different options can
-    compare equal."""
+    """The values that determine a follower's row, used as a cache key.
+
+    `identity` is needed because tasks with different options can compare equal.
+    """
 
     path: str
     state: str
@@ -106,14 +108,16 @@ def follower_row(follower: Task, ended: UUID | None = None) -> Row:
 
 
 def ignored_options(follower: Task) -> list[str]:
-    """The options that have no effect on a follower. Followers are never merged, since each belongs to a different
-    ended task."""
+    """Return the names of the options that have no effect on a follower.
+
+    They include `unique`, because each follower is triggered by a different task and so is never a duplicate.
+    """
     names = [*one_time_options(follower), *["unique"] * (follower.unique is not None)]
     return names if _has_valid_metadata(follower) else [*names, "metadata"]
 
 
 def _has_valid_metadata(follower: Task) -> bool:
-    """Invalid metadata must not fail the statement that ends other tasks."""
+    """Check the follower's metadata, so that invalid metadata cannot break the statement that ends other tasks."""
     try:
         if follower.metadata:
             encode_metadata(follower.metadata, max_bytes=follower.get_backend().settings.max_payload_bytes)

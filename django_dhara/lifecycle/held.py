@@ -1,4 +1,4 @@
-"""What the other statements need to know about HELD tasks.
+"""Definitions for HELD tasks that are shared by the statements in this package.
 
 A task is HELD while it waits for other tasks (`awaits`), and whenever it waits under a limit (`line`, which stores its
 limit keys). The tables of the first release have neither column, and this version has to work on them, too.
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from django_dhara.database.schema import optional_column
 
-#: The state in which the row `task` waits for its next run.
+#: SQL for the state, PENDING or HELD, in which the row `task` waits for its next run.
 WAITING_STATE = f"CASE WHEN {optional_column('task', 'line')} IS NULL THEN 'PENDING' ELSE 'HELD' END"
 
 

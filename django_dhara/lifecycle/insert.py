@@ -15,18 +15,19 @@ _INSERT_INTO = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, run_at, payload, payload_hash,
                         idempotency_key, max_attempts, timeout, metadata, state, enqueued_at)
 """
-_UNLESS_KEY_IS_TAKEN = """
+_SKIP_DUPLICATE_KEYS = """
 ON CONFLICT (function, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING
 RETURNING id::text, enqueued_at
 """
-#: For one task: PostgreSQL plans a row of values in half the time of an array.
+#: Inserts a single task. PostgreSQL plans a VALUES row in half the time that it needs for arrays.
 _INSERT_ONE = f"""{_INSERT_INTO}
 VALUES (%(backend)s, %(parent)s, %(id)s, %(function)s, %(queue)s, %(priority)s,
         coalesce(%(run_at)s::timestamptz,
                  statement_timestamp() + make_interval(secs => coalesce(%(delay)s::float8, 0))),
         %(payload)s, %(hash)s, %(key)s, %(max_attempts)s, %(timeout)s, %(metadata)s, 'PENDING', statement_timestamp())
-{_UNLESS_KEY_IS_TAKEN}"""
-#: Most calls have no key, time or metadata. Each value, default and clause that is left out saves some parsing.
+{_SKIP_DUPLICATE_KEYS}"""
+#: Inserts a task with no idempotency key, start time or metadata, which is the most common case. Omitting the unused
+#: values and clauses, and spelling out the defaults, makes the statement faster to parse.
 INSERT_PLAIN = """
 INSERT INTO dhara_task (backend, parent_id, id, function, queue, priority, payload, max_attempts, timeout,
                         state, enqueued_at, run_at, failures, lost, interrupted, snoozed, lease)
@@ -37,7 +38,7 @@ RETURNING enqueued_at
 _ARRAYS = """%(id)s::uuid[], %(function)s::text[], %(queue)s::text[], %(priority)s::smallint[],
             %(run_at)s::timestamptz[], %(delay)s::float8[], %(payload)s::text[]::jsonb[], %(hash)s::bytea[],
             %(key)s::text[], %(max_attempts)s::int[], %(timeout)s::float8[], %(metadata)s::text[]::jsonb[]"""
-#: For many tasks: an array for each column. COPY cannot be used, because it cannot skip duplicate idempotency keys.
+#: Inserts many tasks, using one array per column. COPY is not used because it cannot skip duplicate idempotency keys.
 INSERT_CALLS = f"""{_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.priority,
        coalesce(call.run_at, statement_timestamp() + make_interval(secs => coalesce(call.delay, 0))),
@@ -46,12 +47,12 @@ SELECT %(backend)s, %(parent)s::uuid, call.id, call.function, call.queue, call.p
 FROM unnest({_ARRAYS})
      AS call(id, function, queue, priority, run_at, delay, payload, hash, key, max_attempts, timeout, metadata)
 """
-_INSERT_KEYED = f"{INSERT_CALLS}{_UNLESS_KEY_IS_TAKEN}"
-#: Without keys every row is inserted, so one timestamp is returned for all of them.
+_INSERT_KEYED = f"{INSERT_CALLS}{_SKIP_DUPLICATE_KEYS}"
+#: Without idempotency keys no row is skipped, so this returns a single timestamp for all of them.
 _INSERT_KEYLESS = f"""WITH inserted AS ({INSERT_CALLS} RETURNING 1)
 SELECT statement_timestamp() FROM inserted LIMIT 1"""
-#: For plain calls of one task. The payloads are sent as one newline-separated string, which needs no escaping because
-#: the JSON contains no newlines.
+#: Inserts many calls of one task that differ only in their arguments. The payloads are sent as one newline-separated
+#: string, which needs no escaping because the JSON contains no newlines.
 _INSERT_SIMILAR = f"""WITH inserted AS ({_INSERT_INTO}
 SELECT %(backend)s, %(parent)s::uuid, unnest(%(id)s::uuid[]), %(function)s, %(queue)s, %(priority)s,
        coalesce(%(run_at)s::timestamptz,
@@ -66,13 +67,15 @@ _TYPES = (
 
 
 def unnest_arguments_sql(prefix: str = "") -> str:
-    """SQL for the arguments of `unnest`: one parameter for each field of `NewTask`, with the values of
-    `column_parameters`."""
+    """Return SQL for the arguments of `unnest`: one array parameter for each field of `NewTask`.
+
+    `column_parameters` returns the values of these parameters.
+    """
     return ", ".join(f"%({prefix}{name})s::{type_}" for name, type_ in zip(NewTask._fields, _TYPES, strict=True))
 
 
 def insert_from_sql(source: str, now: str = "statement_timestamp()") -> str:
-    """The INSERT for tasks with any options.
+    """Return a general INSERT statement that supports all task options.
 
     Args:
         source: a query with the columns `backend` and `parent`, and one for each field of `NewTask`.
@@ -90,11 +93,11 @@ FROM ({source}) AS new_task"""
 #: A source for `insert_from_sql`. Its parameters are `backend`, `parent` and those of `column_parameters`.
 CALLS = f"""SELECT %(backend)s::text AS backend, %(parent)s::uuid AS parent, call.*
 FROM unnest({unnest_arguments_sql()}) AS call({", ".join(NewTask._fields)})"""
-_INSERT_ANY = insert_from_sql(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _UNLESS_KEY_IS_TAKEN
+_INSERT_ANY = insert_from_sql(CALLS, "coalesce(%(now)s::timestamptz, statement_timestamp())") + _SKIP_DUPLICATE_KEYS
 
 
-_RARE_FIELDS = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
-_NONE = (None,) * 8
+_OPTIONAL_FIELDS = attrgetter("key", "run_at", "delay", "metadata", "line", "awaits", "expires_at", "expires_in")
+_ALL_NONE = (None,) * 8
 
 
 def insert(
@@ -104,10 +107,10 @@ def insert(
 
     Args:
         parent: the task whose run enqueues them.
-        now: the time of their enqueue, by the database's clock. By default it is the time of the statement.
+        now: the enqueue time, according to the database's clock. It defaults to the time of the statement.
     """
     common = {"backend": backend, "parent": parent}
-    if now is None and len(tasks) == 1 and _RARE_FIELDS(task := tasks[0]) == _NONE:
+    if now is None and len(tasks) == 1 and _OPTIONAL_FIELDS(task := tasks[0]) == _ALL_NONE:
         return {task.id: execute(INSERT_PLAIN, common | task._asdict())[0][0]}
     if now is not None or any(task[-4:] != (None, None, None, None) for task in tasks):
         return dict(execute(_INSERT_ANY, {**common, **column_parameters(tasks), "now": now}))
@@ -123,8 +126,8 @@ def insert_similar(
     execute: Execute, backend: str, parent: UUID | None, like: NewTask, payloads: Mapping[str, str]
 ) -> datetime:
     """Insert pending tasks that differ only in id and payload, and have no idempotency key, limit or expiry."""
-    own = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
-    now: datetime = execute(_INSERT_SIMILAR, {**like._asdict(), "backend": backend, "parent": parent, **own})[0][0]
+    per_task = {"id": "{" + ",".join(payloads) + "}", "payload": "\n".join(payloads.values())}
+    now: datetime = execute(_INSERT_SIMILAR, {**like._asdict(), "backend": backend, "parent": parent, **per_task})[0][0]
     return now
 
 

@@ -5,11 +5,13 @@ from django_dhara.models import WAITING
 #: The condition of the index `dhara_task_ready`.
 IN_READY_INDEX = f"{WAITING} AND backend = %(backend)s"
 
-#: Finds the lanes. The recursive query jumps along the index `dhara_task_ready` from the first task of a lane to the
+#: Finds the (queue, priority) pairs that have pending tasks, called lanes.
+#:
+#: The recursive query jumps along the index `dhara_task_ready` from the first task of a lane to the
 #: first of the next lane, and does not read the tasks in between. So a million scheduled tasks of a higher priority do
 #: not slow down a claim. The known lanes come from `place`, and this query searches the gaps between them for new ones.
 #: Before version 18, PostgreSQL does not stop at the end of a gap that is written as `(queue, priority) < (...)`, and
-#: reads the whole lane behind it. So queue and priority are compared one by one.
+#: reads the whole lane that follows it. So queue and priority are compared one by one.
 NAMED_QUEUE_LANES = f"""gap AS MATERIALIZED (
     SELECT queue, priority, lead(priority, 1, 101::smallint) OVER (PARTITION BY queue ORDER BY priority) AS until
     FROM (SELECT queue, priority FROM place

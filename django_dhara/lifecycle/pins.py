@@ -1,7 +1,8 @@
-"""Pins keep the upstreams of an enqueue from being deleted until it commits, when its links become visible.
+"""Protects ("pins") the tasks that a new task depends on from deletion until the enqueue commits.
 
-A lock on the row of an unfinished upstream would keep workers from claiming it. So a pin is a shared advisory lock,
-which nothing ever waits for: a deletion looks up the pins in `pg_locks`.
+Until the commit, other transactions cannot see the links to those upstream tasks. Locking the row of an unfinished
+upstream would keep workers from claiming it. So a pin is a shared advisory lock, which nothing ever waits for: a
+deletion only checks for pins in `pg_locks`.
 
 The server can only hold a limited number of locks. A transaction with many upstreams therefore pins the minutes in
 which they were enqueued instead: the fourth byte of their ids, which has 256 values. This also delays the deletion of
@@ -17,26 +18,29 @@ from django.db import connections
 
 from django_dhara.database import sql
 
-#: The first half of the key of each pin.
+#: The first of the two integers that form the key of each advisory lock.
 NAMESPACE = int.from_bytes(b"dhar")
-#: Tasks are pinned individually only if neither their number nor the number of the transaction's on-commit callbacks
-#: exceeds this.
+#: Each task gets its own advisory lock only if there are at most this many tasks, and the transaction has at most this
+#: many on-commit callbacks. Otherwise tasks share locks, as described in the module docstring.
 MAX_INDIVIDUAL_PINS = 12
 
 _TASK_PIN_KEY, _MINUTE_PIN_KEY = "uuid_hash(id)", "get_byte(uuid_send(id), 3)"
-#: The transaction that wrote a row. `xmin` has only the lower 32 bits of its id, so that id must be a recent one.
-_WRITER = """(pg_current_xact_id()::text::bigint
+#: SQL for the id of the transaction that wrote a row. `xmin` holds only the lower 32 bits of the id, so this is only
+#: correct for recent transactions.
+_WRITER_XID = """(pg_current_xact_id()::text::bigint
     + ((xmin::text::bigint - pg_current_xact_id()::text::bigint + 2147483648) & 4294967295) - 2147483648)::text::xid8"""
-#: If a row is visible while its writer is in progress, that is this transaction or one of its savepoints.
-_IS_OWN = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statement_timestamp()
-    THEN pg_xact_status({_WRITER}) = 'in progress' END"""
+#: SQL condition: this transaction inserted the row. A visible row whose writer is still in progress can only have been
+#: written by this transaction or one of its savepoints.
+_IS_WRITTEN_BY_THIS_TRANSACTION = f"""CASE WHEN enqueued_at BETWEEN transaction_timestamp() AND statement_timestamp()
+    THEN pg_xact_status({_WRITER_XID}) = 'in progress' END"""
 _PIN = f"""/* dhara:pin */
 SELECT pg_advisory_xact_lock_shared({NAMESPACE}, key) FROM (
     SELECT DISTINCT CASE WHEN count(*) OVER () <= %(max_single)s THEN {_TASK_PIN_KEY} ELSE {_MINUTE_PIN_KEY} END AS key
     FROM unnest(%(id)s::uuid[]) AS given(id)
-    WHERE (SELECT {_IS_OWN} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
+    WHERE (SELECT {_IS_WRITTEN_BY_THIS_TRANSACTION} FROM dhara_task WHERE id = given.id) IS NOT TRUE) AS keys
 """
-#: SQL: has another transaction pinned the task `id`? A transaction ignores its own pins, since it sees its own links.
+#: SQL condition: another transaction has protected the task `id` from deletion with `pin()`. A transaction ignores its
+#: own pins, because it can see its own links.
 IS_PINNED = f"""ARRAY[{_TASK_PIN_KEY}, {_MINUTE_PIN_KEY}] && ARRAY(
     SELECT objid::int FROM pg_locks
     WHERE locktype = 'advisory' AND classid = {NAMESPACE} AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()
@@ -44,8 +48,9 @@ IS_PINNED = f"""ARRAY[{_TASK_PIN_KEY}, {_MINUTE_PIN_KEY}] && ARRAY(
 
 
 def pin(database: str, ids: Sequence[str]) -> None:
-    """Pin tasks until the end of the transaction. Check afterwards that they exist."""
-    # Each enqueue registers a callback, and Django empties that list at the end of the transaction.
+    """Protect tasks from deletion until the transaction ends. The caller must then check that they still exist."""
+    # The number of callbacks shows how many enqueues this transaction has made: each enqueue registers one, and Django
+    # empties the list at the end of the transaction.
     max_single = MAX_INDIVIDUAL_PINS if len(connections[database].run_on_commit) <= MAX_INDIVIDUAL_PINS else 0
     if ids:
         sql.on(database)(_PIN, {"id": sql.array(ids), "max_single": max_single})

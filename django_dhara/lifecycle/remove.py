@@ -32,9 +32,9 @@ class RemovalResult(NamedTuple):
 
     deleted: list[UUID]
     discarded: list[UUID]
-    #: How many tasks were locked and not pinned, including those that had to be left as they are.
+    #: How many candidates were locked and not protected by `pins.py`, including those that were left unchanged.
     found: int = 0
-    #: When the newest of those ended, in seconds since 1970.
+    #: The latest `finished_at` of the tasks counted in `found`, as a Unix timestamp.
     last_ended: float = -inf
 
 
@@ -43,19 +43,19 @@ WITH held(id, finished_at) AS MATERIALIZED ({{locked}})
 SELECT id, (SELECT xmax::text FROM dhara_task WHERE id = held.id), date_part('epoch', finished_at)
 FROM held WHERE NOT {IS_PINNED}
 """
-_STILL_HELD = """/* dhara:remove */
+_LOCK_IF_UNCHANGED = """/* dhara:remove */
 WITH held AS MATERIALIZED (
     SELECT task.* FROM unnest(%(id)s::uuid[], %(locker)s::text[]) AS given(id, locker) CROSS JOIN LATERAL (
         SELECT id, state FROM dhara_task WHERE id = given.id AND xmax::text = given.locker
         FOR UPDATE SKIP LOCKED) AS task
 )"""
-#: The attempts have no foreign key that could delete them.
+#: Attempts are deleted explicitly, because they have no foreign key that would cascade.
 _DELETE = """deleted AS (DELETE FROM dhara_task WHERE id = ANY (ARRAY({})) RETURNING id),
 history AS (DELETE FROM dhara_attempt WHERE task_id = ANY (ARRAY(SELECT id FROM deleted)))"""
 
 #: A task is only deleted together with all its links, since nothing would delete leftover links later. If a link is
 #: locked or has changed since the snapshot, the task is kept for now.
-_REMOVE = f"""{_STILL_HELD},
+_REMOVE = f"""{_LOCK_IF_UNCHANGED},
 unneeded AS MATERIALIZED (SELECT id FROM held AS dhara_task WHERE NOT {IS_NEEDED}),
 own AS MATERIALIZED (SELECT id, link.* FROM unneeded AS dhara_task CROSS JOIN LATERAL ({OWN_LINKS}) AS link(place)),
 locked AS MATERIALIZED (
@@ -70,7 +70,7 @@ discarded AS (
 )
 SELECT id, true FROM deleted UNION ALL SELECT id, false FROM discarded
 """
-_REMOVE_WITHOUT_LINKS = f"{_STILL_HELD}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
+_REMOVE_WITHOUT_LINKS = f"{_LOCK_IF_UNCHANGED}, {_DELETE.format('SELECT id FROM held')} SELECT id, true FROM deleted"
 
 
 def remove(
@@ -81,12 +81,15 @@ def remove(
     Args:
         verb: the name of the statement in the server's log.
         locked: a query that returns `id` and `finished_at` of finished tasks, and locks their rows FOR UPDATE.
-        has_links: False for the tables of the first release.
+        has_links: whether the table `dhara_link` exists. The first release's schema does not have it.
     """
     rows = execute(_LOCK.format(verb=verb, locked=locked), parameters)
     if not rows:
         return RemovalResult([], [])
-    ids, lockers, ends = zip(*rows, strict=True)
+    ids, lockers, finish_times = zip(*rows, strict=True)
     rows = execute(_REMOVE if has_links else _REMOVE_WITHOUT_LINKS, {"id": array(ids), "locker": array(lockers)})
-    deleted, discarded = [id_ for id_, is_gone in rows if is_gone], [id_ for id_, is_gone in rows if not is_gone]
-    return RemovalResult(deleted, discarded, len(ids), max(ends))
+    deleted, discarded = (
+        [id_ for id_, is_deleted in rows if is_deleted],
+        [id_ for id_, is_deleted in rows if not is_deleted],
+    )
+    return RemovalResult(deleted, discarded, len(ids), max(finish_times))

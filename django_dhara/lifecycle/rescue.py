@@ -32,17 +32,17 @@ class RescuedTask(NamedTuple):
 class ReaperCheckIn(NamedTuple):
     """The result of a reaper's check-in with the database."""
 
-    #: The database's time, in seconds since 1970.
+    #: The database's current time, as a Unix timestamp.
     now: float
     #: Seconds until tasks may be rescued. If it is 0 or less, they may be rescued immediately.
     grace_seconds: float
-    #: Are there runs whose lease has ended?
+    #: Whether any running task has an expired lease.
     has_abandoned: bool
 
 
 #: After an outage, live workers get a grace period in which they can renew their leases. An outage is a time in which
 #: no reaper reached the database. `dhara_reaper` has a row for each backend with the last contact of any reaper, so a
-#: reaper that has just started knows about the outage, too. `pg_postmaster_start_time()` is not enough: it does not
+#: reaper that has just started can detect the outage, too. `pg_postmaster_start_time()` is not enough: it does not
 #: change when the server recovers from the crash of a session, and a standby has its own.
 #:
 #: The row is read but not written if another transaction has it locked, or if it was written a moment ago. Otherwise
@@ -51,7 +51,7 @@ class ReaperCheckIn(NamedTuple):
 _CHECK_IN = """/* dhara:meet */
 WITH moment AS MATERIALIZED (
     SELECT statement_timestamp() + make_interval(secs => %(lease)s) AS full_grace,
-           statement_timestamp() - make_interval(secs => %(gap)s) AS a_gap_ago
+           statement_timestamp() - make_interval(secs => %(gap)s) AS outage_cutoff
 ),
 inserted AS (
     INSERT INTO dhara_reaper (backend, seen_at, grace_until)
@@ -68,12 +68,12 @@ held AS MATERIALIZED (
 updated AS (
     UPDATE dhara_reaper AS reaper
     SET seen_at = statement_timestamp(),
-        grace_until = CASE WHEN seen_at < a_gap_ago THEN full_grace ELSE least(grace_until, full_grace) END
+        grace_until = CASE WHEN seen_at < outage_cutoff THEN full_grace ELSE least(grace_until, full_grace) END
     FROM held, moment WHERE reaper.backend = held.backend
     RETURNING grace_until
 ),
 existing AS (
-    SELECT CASE WHEN seen_at < a_gap_ago THEN full_grace ELSE least(grace_until, full_grace) END AS grace_until
+    SELECT CASE WHEN seen_at < outage_cutoff THEN full_grace ELSE least(grace_until, full_grace) END AS grace_until
     FROM dhara_reaper, moment WHERE backend = %(backend)s
 )
 SELECT date_part('epoch', statement_timestamp()),
@@ -101,7 +101,7 @@ def check_in_reaper(
 
 
 def has_abandoned(execute: Execute, alias: str, backend: str) -> bool:
-    """Return whether there are runs whose lease has ended."""
+    """Return whether any running task has an expired lease."""
     return bool(execute(_any_abandoned_sql(alias), {"backend": backend}))
 
 
@@ -116,16 +116,16 @@ def _any_abandoned_sql(alias: str) -> str:
 #: task itself may kill its workers before its function is called.
 MAX_UNSTARTED = 20
 
-#: A rescued task keeps its `run_at`, and so its position in the queue. Nothing is rescued for one lease after a start
-#: of the server, so that live workers can reconnect and renew first.
+#: A rescued task keeps its `run_at`, and so its position in the queue. Nothing is rescued for one lease period after
+#: the server starts, so that live workers can reconnect and renew their leases first.
 #:
 #: A lost run may not be the fault of the task. So losses have their own limit, `max_lost`, and do not use up
 #: `max_attempts`, except where that is 1 and the task has no `max_lost` of its own.
 #:
-#: `is_last`: another loss makes the task DEAD. Such a run stores its start; see `tells_start` in `claim.py`. If
-#: `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as interrupted and not as
-#: lost. A late worker normally learns of its loss from the LOST attempt (see `_READ_BACK` in `settle.py`). A free run
-#: has no such attempt, so the lease number is increased instead.
+#: `is_last` is true if another lost run would make the task DEAD. Such a run records its start; see `tells_start` in
+#: `claim.py`. If `attempted_at` is still NULL, the function was not called, and the run is `free`: it counts as
+#: interrupted rather than lost. A slow worker normally detects that it has lost a run from the LOST attempt (see
+#: `_READ_BACK` in `settle.py`). No attempt is stored for a free run, so the lease number is increased instead.
 _RESCUE = """/* dhara:rescue */
 WITH held AS MATERIALIZED ({abandoned}),
 decided AS MATERIALIZED (
@@ -135,12 +135,12 @@ decided AS MATERIALIZED (
                 ELSE 'PENDING' END AS next
     FROM held CROSS JOIN LATERAL (SELECT {is_last} AS is_last) AS budget
     CROSS JOIN LATERAL (
-        SELECT is_last AND attempted_at IS NULL AND cancel_requested_at IS NULL AND interrupted < {most_unstarted}
+        SELECT is_last AND attempted_at IS NULL AND cancel_requested_at IS NULL AND interrupted < {max_unstarted}
                AS is_free) AS start
 ),
 rescued AS (
     UPDATE dhara_task AS task
-    SET state = CASE held.next WHEN 'PENDING' THEN {waits_as} ELSE held.next END,
+    SET state = CASE held.next WHEN 'PENDING' THEN {waiting_state} ELSE held.next END,
         finished_at = CASE WHEN held.next <> 'PENDING' THEN statement_timestamp() END,
         worker_id = CASE WHEN held.next <> 'PENDING' THEN task.worker_id END,
         lost = task.lost + 1 - held.free, interrupted = task.interrupted + held.free, lease = task.lease + held.free,
@@ -160,7 +160,7 @@ history AS (
            'Worker ' || worker_id || ' died or was out of reach: its lease ran out at ' || lease_until || '.', ''
     FROM rescued WHERE free = 0
 )
-{after_the_end}
+{followers_cte}
 SELECT id, function, queue, state FROM rescued
 """
 
@@ -177,7 +177,7 @@ def rescue(
 ) -> list[RescuedTask]:
     """Take back running tasks whose lease has expired. Each becomes pending, held, dead or canceled.
 
-    A worker that still writes heartbeats has one more lease to renew them.
+    If a task's worker is still writing heartbeats, it gets one extra lease period in which to renew the lease.
 
     Args:
         max_lost: the number of lost runs that makes a task DEAD.
@@ -218,9 +218,9 @@ def _build_extend_statement(alias: str) -> str:
     return _EXTEND_EXPIRED_LEASES.format(abandoned=_lock_abandoned_sql(alias, Task.objects.abandoned()))
 
 
-#: On a slow server a live worker may renew late. If it still writes heartbeats, it has one more lease for that. This
-#: does not delay the rescue after a worker's death: a heartbeat counts for one lease, and when the worker's leases end,
-#: its last heartbeat is older than that.
+#: On a slow server, a live worker may renew its leases late. As long as it still writes heartbeats, it gets one extra
+#: lease period. This does not delay the rescue of a dead worker's tasks: a heartbeat is valid for one lease period, so
+#: the last one has expired by the time the leases do.
 _HAS_NO_HEARTBEAT = """
 NOT EXISTS (
     SELECT FROM dhara_worker AS worker
@@ -234,25 +234,25 @@ NOT EXISTS (
 @cache
 def _build_rescue_statement(alias: str) -> str:
     up_long_enough = condition("statement_timestamp() - pg_postmaster_start_time() > make_interval(secs => %(grace)s)")
-    in_time = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
-    tasks = Task.objects.abandoned().filter(up_long_enough, in_time, condition(_HAS_NO_HEARTBEAT))
-    budget = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at", "metadata")
-    abandoned = _lock_abandoned_sql(alias, tasks, *budget)
+    before_deadline = condition("statement_timestamp() < to_timestamp(%(until)s::float8)")
+    tasks = Task.objects.abandoned().filter(up_long_enough, before_deadline, condition(_HAS_NO_HEARTBEAT))
+    columns = ("cancel_requested_at", "lost", "interrupted", "max_attempts", "attempted_at", "metadata")
+    abandoned = _lock_abandoned_sql(alias, tasks, *columns)
     return _RESCUE.format(
         abandoned=abandoned,
         is_last=is_last_loss("held"),
-        most_unstarted=MAX_UNSTARTED,
+        max_unstarted=MAX_UNSTARTED,
         metadata=METADATA_AFTER_LOSS,
-        waits_as=WAITING_STATE,
-        after_the_end=FOLLOWERS_PLACEHOLDER,
+        waiting_state=WAITING_STATE,
+        followers_cte=FOLLOWERS_PLACEHOLDER,
     )
 
 
 def _lock_abandoned_sql(alias: str, tasks: TaskQuerySet, *columns: str) -> str:
     """Select and lock the `tasks` of one backend in the order of their ids. SQL parameters: `backend`, `limit`."""
-    mine = tasks.filter(backend=text("%(backend)s")).order_by("id")
-    held = mine.values_list("id", "worker_id", "lease_until", *columns)
-    return compile_queryset(held.select_for_update(skip_locked=True, no_key=True), alias, limit="%(limit)s")
+    backend_tasks = tasks.filter(backend=text("%(backend)s")).order_by("id")
+    rows = backend_tasks.values_list("id", "worker_id", "lease_until", *columns)
+    return compile_queryset(rows.select_for_update(skip_locked=True, no_key=True), alias, limit="%(limit)s")
 
 
 def prune(
@@ -315,18 +315,20 @@ def _retention_parameters(backend: str, older_than: float, keyed_older_than: flo
 
 @cache
 def _lock_prunable_sql(alias: str, state: State, *, has_links: bool = True) -> str:
-    """Return SQL that locks the tasks to prune. It excludes pinned tasks before the limit is applied, because they
-    could otherwise fill every batch."""
+    """Return SQL that locks the tasks to prune.
+
+    Tasks that are protected by `pins.py` are excluded before the limit is applied, or they could fill every batch.
+    """
     expired = _tasks_past_retention(state, f"NOT {IS_PINNED} AND {IS_REMOVABLE}" if has_links else "true")
-    rest = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
-    return compile_queryset(rest.select_for_update(skip_locked=True), alias, limit="%(limit)s")
+    rows = expired.filter(condition("finished_at >= to_timestamp(%(since)s::float8)")).values_list("id", "finished_at")
+    return compile_queryset(rows.select_for_update(skip_locked=True), alias, limit="%(limit)s")
 
 
-def _tasks_past_retention(state: State, applies: str) -> TaskQuerySet:
-    """Tasks of a backend whose retention in `state` is over. SQL parameters: `backend`, `age`, `keyed_age`."""
+def _tasks_past_retention(state: State, extra_condition: str) -> TaskQuerySet:
+    """Select a backend's tasks in `state` that are past their retention. Parameters: `backend`, `age`, `keyed_age`."""
     old = condition("finished_at < statement_timestamp() - make_interval(secs => %(age)s)")
     unkeyed_or_older = condition(
         "(idempotency_key IS NULL OR finished_at < statement_timestamp() - make_interval(secs => %(keyed_age)s))"
     )
     ended = Task.objects.finished().filter(old, unkeyed_or_older, state=state, backend=text("%(backend)s"))
-    return ended.filter(condition(applies)).order_by("finished_at")
+    return ended.filter(condition(extra_condition)).order_by("finished_at")

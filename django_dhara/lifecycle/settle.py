@@ -47,9 +47,9 @@ class Ending(NamedTuple):
     ended: float | None = None
 
     def minimal(self) -> Ending:
-        """The same ending without the data that the database may have rejected.
+        """Return a copy of this ending without the result or error details, which the database may have rejected.
 
-        Otherwise the task would run again although its work is done.
+        Without this fallback, the task would run again although its work is done.
         """
         outcome: Outcome
         match self.outcome:
@@ -85,8 +85,8 @@ _WITH_NEW_COLUMNS = """state = CASE WHEN held.next <> 'PENDING' THEN held.next
         line = CASE held.verb WHEN 'hold' THEN coalesce(nullif(held.message, ''), task.line, '') ELSE task.line END,
         reason = CASE WHEN held.verb IN ('call off', 'complete') THEN held.message END"""
 
-#: The state 'RUNNING' is a column of `ending`, so that the planner does not see the constant in the condition.
-#: Otherwise it would read the index of running tasks, and if it expected few of them, once for each row of `ending`.
+#: 'RUNNING' is passed as a column of `ending` to hide the constant from the planner. Otherwise the planner would use
+#: the index of running tasks and, if it expected few of them, would scan that index once for each row of `ending`.
 #:
 #: `next` is the new state. The statement decides it while the row is locked, since the task may have been canceled
 #: after the claim. A canceled task is COMPLETED if its run succeeded, and otherwise CANCELED. An interrupted or handed
@@ -191,12 +191,12 @@ def settle(execute: Execute, worker: UUID, endings: Sequence[Ending], *, max_int
     statement, parameters = _statement_for_successes(endings) or _statement_for_any_outcomes(execute, endings)
     statement, followers = with_followers(statement, "SELECT id, state FROM settled")
     rows = execute(statement, parameters | followers | {"worker": worker, "max_interrupted": max_interrupted})
-    answers: list[SettleResult | None] = [None] * len(endings)
+    results: list[SettleResult | None] = [None] * len(endings)
     for number, state in rows:
-        answers[number - 1] = _SETTLED[state]
+        results[number - 1] = _SETTLED[state]
     if len(rows) < len(endings):
-        return _resolve_unsettled(execute, worker, endings, answers)
-    return [answer for answer in answers if answer is not None]
+        return _resolve_unsettled(execute, worker, endings, results)
+    return [result for result in results if result is not None]
 
 
 def _statement_for_successes(endings: Sequence[Ending]) -> tuple[str, dict[str, Any]] | None:
@@ -242,8 +242,8 @@ _COLUMNS = ("id", "lease", "verb", "seconds", "ago", "delay", "result", "class",
 
 def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
     outcome, ago = ending.outcome, 0.0 if ending.ended is None else now - ending.ended
-    if isinstance(outcome, Completed):  # the usual outcome, so it skips the rest
-        times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than all 17 digits
+    if isinstance(outcome, Completed):  # fast path for the most common outcome
+        times = None if ending.seconds is None else f"{ending.seconds:f}", f"{ago:f}"  # faster than `repr()`
         return ending.id, ending.lease, "complete", *times, None, outcome.result, None, outcome.reason, None, None
     error: Error | None = None
     delay: float | None = None
@@ -259,8 +259,8 @@ def _ending_to_row(ending: Ending, now: float) -> tuple[Any, ...]:
             delay = outcome.delay or None
         case _:
             delay = outcome.delay
-    described = (error.class_path, error.message, error.traceback, error.fingerprint) if error else (None,) * 4
-    return ending.id, ending.lease, outcome.verb, ending.seconds, ago, delay, None, *described
+    error_columns = (error.class_path, error.message, error.traceback, error.fingerprint) if error else (None,) * 4
+    return ending.id, ending.lease, outcome.verb, ending.seconds, ago, delay, None, *error_columns
 
 
 def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> State:
@@ -269,22 +269,23 @@ def settle_in_transaction(execute: Execute, worker: UUID, ending: Ending) -> Sta
     Raises:
         LeaseLost: the run has lost its lease. The caller must roll back.
     """
-    # `settle` skips a locked row. This waits for the lock first, which is held only for a moment.
-    before = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
-    [answer] = settle(execute, worker, [ending], max_interrupted=1)
-    if answer.state is not State.COMPLETED or (State.RUNNING,) not in before:
+    # `settle` skips locked rows, so take the lock first. Other transactions hold it only for a moment.
+    previous_states = execute("SELECT state FROM dhara_task WHERE id = %(id)s FOR NO KEY UPDATE", {"id": ending.id})
+    [result] = settle(execute, worker, [ending], max_interrupted=1)
+    if result.state is not State.COMPLETED or (State.RUNNING,) not in previous_states:
         raise LeaseLost(
             f"task {ending.id} no longer belongs to this run (lease {ending.lease}); its work is rolled back"
         )
-    return answer.state
+    return result.state
 
 
-#: A rescue inserts a LOST attempt with the number of the lease. So if a task has our lease, is not running and has no
-#: such attempt, we have settled it ourselves, with a statement that got no response.
+#: Detects runs that this worker has already settled, with a statement whose response never arrived. A rescue inserts a
+#: LOST attempt with the run's lease number. So if a task still has that lease number, is not running and has no such
+#: attempt, it was this worker that settled it.
 _READ_BACK = """/* dhara:read_back */
 SELECT task.id, task.lease, task.state
-FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS mine(id, lease)
-  ON task.id = mine.id AND task.lease = mine.lease
+FROM dhara_task AS task JOIN unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
+  ON task.id = own_run.id AND task.lease = own_run.lease
 WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
                   WHERE attempt.task_id = task.id AND attempt.lease = task.lease AND attempt.ended = 'LOST')
   AND coalesce(task.worker_id = %(worker)s, true)
@@ -292,32 +293,32 @@ WHERE NOT EXISTS (SELECT FROM dhara_attempt AS attempt
 
 
 def _resolve_unsettled(
-    execute: Execute, worker: UUID, endings: Sequence[Ending], known: Sequence[SettleResult | None]
+    execute: Execute, worker: UUID, endings: Sequence[Ending], results: Sequence[SettleResult | None]
 ) -> list[SettleResult]:
     """Find out what happened to the endings that changed no row.
 
     Either another transaction has the row locked, or an earlier statement has settled the run, or the run has lost its
     lease.
     """
-    missing = [ending for ending, answer in zip(endings, known, strict=True) if answer is None]
+    missing = [ending for ending, result in zip(endings, results, strict=True) if result is None]
     parameters = {"id": [e.id for e in missing], "lease": [e.lease for e in missing], "worker": worker}
-    found = {
+    read_back = {
         (id_, lease): SettleResult(None if state == State.RUNNING else State(state))
         for id_, lease, state in execute(_READ_BACK, parameters)
     }
     return [
-        answer or found.get((ending.id, ending.lease), SettleResult(None, refused=True))
-        for ending, answer in zip(endings, known, strict=True)
+        result or read_back.get((ending.id, ending.lease), SettleResult(None, refused=True))
+        for ending, result in zip(endings, results, strict=True)
     ]
 
 
 _START = """/* dhara:start */
-WITH mine AS MATERIALIZED (
-    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS mine(id, lease)
+WITH own_run AS MATERIALIZED (
+    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
 held AS MATERIALIZED (
-    SELECT mine.* FROM dhara_task AS task JOIN mine ON task.id = mine.id AND task.lease = mine.lease
-    WHERE task.state = mine.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
+    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
 )
 UPDATE dhara_task AS task
 SET attempted_at = statement_timestamp(), started_at = coalesce(task.started_at, statement_timestamp())
@@ -329,18 +330,19 @@ RETURNING task.id, task.lease
 def record_starts(execute: Execute, leases: Sequence[tuple[UUID, int]]) -> set[tuple[UUID, int]]:
     """Record that the functions of these runs are about to be called, and return the runs that may start.
 
-    Only claims with `tells_start` need it. If such a run is lost before this, it does not count as an attempt.
+    This is only needed for claims that have `tells_start` set. If such a run is lost before its start is recorded, it
+    does not count as an attempt.
     """
     parameters = {"id": [id_ for id_, _ in leases], "lease": [lease for _, lease in leases]}
     return {(id_, lease) for id_, lease in execute(_START, parameters)}
 
 
 class Renewal(NamedTuple):
-    """The answer to a renewal: the renewed leases, the refused ones, and whether the worker's row exists.
+    """The result of a renewal: the renewed leases, the refused ones, and whether the worker's row exists.
 
     A lease can be in neither set for two reasons. Another transaction may have been locking or changing the row, in
     which case the lease is renewed next time. Or the task is completed. Since the lease number is unchanged, this run
-    must have completed it, either by the COMMIT of an atomic function or by a settle whose response has not arrived
+    must have completed it, either by the COMMIT of an atomic function or by a `settle()` whose response has not arrived
     yet.
     """
 
@@ -355,12 +357,12 @@ _HEARTBEAT = """
     WHERE id = (SELECT id FROM dhara_worker WHERE id = %(worker)s FOR NO KEY UPDATE SKIP LOCKED)
 """
 _RENEW = f"""/* dhara:renew */
-WITH mine AS MATERIALIZED (
-    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS mine(id, lease)
+WITH own_run AS MATERIALIZED (
+    SELECT *, 'RUNNING' AS state FROM unnest(%(id)s::uuid[], %(lease)s::bigint[]) AS own_run(id, lease)
 ),
 held AS MATERIALIZED (
-    SELECT mine.* FROM dhara_task AS task JOIN mine ON task.id = mine.id AND task.lease = mine.lease
-    WHERE task.state = mine.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
+    SELECT own_run.* FROM dhara_task AS task JOIN own_run ON task.id = own_run.id AND task.lease = own_run.lease
+    WHERE task.state = own_run.state ORDER BY task.id FOR NO KEY UPDATE OF task SKIP LOCKED
 ),
 renewed AS (
     UPDATE dhara_task AS task SET lease_until = statement_timestamp() + make_interval(secs => %(seconds)s)
@@ -368,9 +370,9 @@ renewed AS (
     RETURNING task.id, task.lease
 ),
 beat AS ({_HEARTBEAT})
-SELECT mine.id, mine.lease, (mine.id, mine.lease) IN (SELECT id, lease FROM renewed),
+SELECT own_run.id, own_run.lease, (own_run.id, own_run.lease) IN (SELECT id, lease FROM renewed),
        coalesce(task.state IN ('RUNNING', 'COMPLETED'), false)
-FROM mine LEFT JOIN dhara_task AS task ON task.id = mine.id AND task.lease = mine.lease
+FROM own_run LEFT JOIN dhara_task AS task ON task.id = own_run.id AND task.lease = own_run.lease
 UNION ALL
 SELECT NULL, NULL, EXISTS (SELECT FROM dhara_worker WHERE id = %(worker)s), NULL
 """
@@ -448,5 +450,5 @@ SELECT id, lease FROM dhara_task WHERE state = 'RUNNING' AND worker_id = %(worke
 
 
 def get_owned_runs(execute: Execute, worker: UUID) -> set[tuple[UUID, int]]:
-    """Return all runs that the worker has in the database, even those of a claim that got no response."""
+    """Return all runs that the database has assigned to the worker, including claims whose response never arrived."""
     return {(id_, lease) for id_, lease in execute(_OWNED, {"worker": worker})}

@@ -9,7 +9,8 @@ from __future__ import annotations
 from django_dhara.encoding import rare_options
 from django_dhara.encoding.payload import OPTIONS_KEY
 
-#: The suspicion levels. FIRST means one lost run. REPEATED means several, or that one more would make the task DEAD.
+#: The suspicion levels. CLEARED means that a run has ended normally since the last lost run. FIRST means one lost
+#: run. REPEATED means several lost runs, or that one more would make the task DEAD.
 CLEARED, FIRST, REPEATED = 0, 1, 2
 
 _NAME = "cleared_losses"
@@ -25,8 +26,10 @@ def get_suspicion_level(lost: int, metadata: str | None, *, is_last_loss: bool) 
 
 
 def suspicion_level_sql(row: str) -> str:
-    """The SQL version of `get_suspicion_level`, for a row with a lost run. It compares jsonb, since a cast could fail.
-    Parameter: `max_lost`."""
+    """Return the SQL version of `get_suspicion_level`, for a row with a lost run.
+
+    It compares jsonb values, because a cast could fail. The SQL takes the parameter `max_lost`.
+    """
     return f"""CASE WHEN {is_cleared_sql(row)} THEN {CLEARED}
         WHEN (%(max_lost)s::int IS NOT NULL AND {rare_options.is_last_loss(row)})
              OR ({row}.lost > 1 AND to_jsonb({row}.lost - 1) IS DISTINCT FROM {row}.metadata #> {_PATH}) THEN {REPEATED}
@@ -34,7 +37,7 @@ def suspicion_level_sql(row: str) -> str:
 
 
 def is_cleared_sql(row: str) -> str:
-    """SQL: has a run of this task ended normally since its last lost run?"""
+    """Return an SQL condition that is true if a run of the task has ended normally since its last lost run."""
     return f"coalesce(to_jsonb({row}.lost) = {row}.metadata #> {_PATH}, false)"
 
 

@@ -1,4 +1,4 @@
-"""Holds a released task again when one of its upstreams is revived."""
+"""Makes a released task wait again when one of the tasks that it depends on (its upstreams) is revived."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ WHERE id = ANY (ARRAY(
     WHERE is_waiter))
 RETURNING id
 """
-#: A revive sets `run_at` to the time of its statement.
+#: SQL condition: this task was also revived. It relies on `run_at` being set to the time of the reviving statement.
 _WAS_REVIVED_TOO = """coalesce(run_at BETWEEN coalesce(
     %(since)s::timestamptz, (SELECT run_at FROM dhara_task WHERE id = (%(id)s::uuid[])[1])
 ) AND statement_timestamp(), false)"""
@@ -56,7 +56,7 @@ def wait_for_revived(execute: Execute, revived: Sequence[UUID], since: datetime 
 
     Args:
         revived: tasks that one statement of this transaction has revived.
-        since: tasks that were revived since this time wait for them, too.
+        since: also hold dependent tasks that were revived at or after this time.
     """
     parameters = {"id": array(revived), "is_revived": array([True] * len(revived)), "since": since}
     execute(_WAIT_AGAIN.format(applies=_WAS_REVIVED_TOO), parameters)

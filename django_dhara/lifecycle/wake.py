@@ -16,7 +16,8 @@ from django_dhara.encoding.rare_options import RUN_NOW
 IS_FLAGGED = f"coalesce(task.metadata #> ARRAY['{OPTIONS_KEY}', '{RUN_NOW}'] = 'true', false)"
 WITHOUT_FLAG = f"task.metadata #- ARRAY['{OPTIONS_KEY}', '{RUN_NOW}']"
 
-#: A task that is not due yet needs no flag. But it is locked, too, since it may become due before the caller commits.
+#: A task that is not due yet needs no flag. Its row is still locked, because it may become due before the caller
+#: commits.
 _SET_FLAG = f"""/* dhara:wake */
 WITH held AS MATERIALIZED (
     SELECT id, run_at, state, coalesce(nullif(metadata, 'null'), '{{}}') AS metadata FROM dhara_task

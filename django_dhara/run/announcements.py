@@ -73,16 +73,16 @@ def clear_locals(exception: BaseException) -> None:
     """Clear the local variables in the tracebacks of an exception and its causes. File names and line numbers stay."""
     chain = [exception]
     with suppress(BaseException):  # reading an exception's attributes can run user code
-        for error in chain:  # the loop appends to it
+        for error in chain:  # the list grows as causes are found
             if isinstance(error, TaskTimeout):  # the function that timed out may still be running
                 error.__traceback__ = None
-            place = error.__traceback__
-            while place is not None:
-                _clear_frame(place.tb_frame)
-                place = place.tb_next
+            traceback = error.__traceback__
+            while traceback is not None:
+                _clear_frame(traceback.tb_frame)
+                traceback = traceback.tb_next
             group = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-            found = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
-            chain += [each for each in found if each not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
+            related = [each for each in (error.__cause__, error.__context__, *group) if each is not None]
+            chain += [each for each in related if each not in chain][: MAX_CHAINED_EXCEPTIONS - len(chain)]
 
 
 def _clear_frame(frame: FrameType) -> None:
@@ -90,17 +90,17 @@ def _clear_frame(frame: FrameType) -> None:
 
     Before Python 3.13, clearing a generator's frame closes the generator.
     """
-    last = frame.f_code.co_code[frame.f_lasti] if frame.f_lasti >= 0 else None
-    if last != opmap["YIELD_VALUE"]:
+    last_opcode = frame.f_code.co_code[frame.f_lasti] if frame.f_lasti >= 0 else None
+    if last_opcode != opmap["YIELD_VALUE"]:
         with suppress(RuntimeError):
             frame.clear()
 
 
 def settled_run_signals(run: Run, outcome: Outcome, state: State, raised: HeldException | None = None) -> list[Call]:
-    """The signals for a run that ended in `state`, as calls for the signal thread.
+    """Return the calls that send the signals for a run whose task is now in `state`. The signal thread runs them.
 
     Args:
-        raised: the run's exception, if it has been moved off the run. The last of the returned calls releases it.
+        raised: the run's exception, if it is held separately from the run. The last returned call releases it.
     """
     calls: list[Call] = [
         partial(_call_with_log_fields, call, run, outcome, state)
@@ -145,7 +145,7 @@ def _call_with_log_fields(call: Call, run: Run, outcome: Outcome, state: State) 
 
 
 def run_log_fields(run: Run, outcome: Outcome, state: State) -> dict[str, Any]:
-    """The fields of every log event about the end of a run."""
+    """Return the fields that are added to every log event about the end of a run."""
     error = getattr(outcome, "error", None)
     return {
         "task_id": run.claim.id,
@@ -165,9 +165,7 @@ def _send_failure_signals(
 ) -> None:
     task_result, delay = _build_final_result(run, outcome, state), getattr(outcome, "delay", None)
     delay = delay if state in QUEUED else None
-    _announce_with_exception(
-        signals.attempt_failed, run, source, task_result=task_result, error=outcome.error, delay=delay
-    )
+    _send_with_exception(signals.attempt_failed, run, source, task_result=task_result, error=outcome.error, delay=delay)
     if state in QUEUED:
         send_signal(signals.task_retried, run.backend, task_result=task_result, delay=delay)
 
@@ -179,22 +177,22 @@ def _send_finished_signals(run: Run, outcome: Outcome, state: State, source: Run
     else:
         # The order matters: an error tracker sees the exception in `task_dead` before Django's `task_finished` receiver
         # logs it, and so reports it only once.
-        _announce_with_exception(signals.task_dead, run, source, task_result=task_result)
-        _announce_with_exception(task_finished, run, source, task_result=task_result)
+        _send_with_exception(signals.task_dead, run, source, task_result=task_result)
+        _send_with_exception(task_finished, run, source, task_result=task_result)
 
 
-def _announce_with_exception(signal: Signal, run: Run, source: Run | HeldException, **named: Any) -> None:
+def _send_with_exception(signal: Signal, run: Run, source: Run | HeldException, **kwargs: Any) -> None:
     """Send the signal from inside an `except` block, because Django's receiver logs the current exception."""
     exception = source.exception
     if exception is None:
-        send_signal(signal, run.backend, **named)
+        send_signal(signal, run.backend, **kwargs)
         return
-    where = exception.__traceback__
+    traceback = exception.__traceback__
     try:
         raise exception
     except BaseException as error:
-        error.__traceback__ = where  # keep this frame out of the traceback; each signal would add it again
-        send_signal(signal, run.backend, **named)
+        error.__traceback__ = traceback  # keep this frame out of the traceback; each signal would add it again
+        send_signal(signal, run.backend, **kwargs)
 
 
 def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:
@@ -202,15 +200,15 @@ def _build_final_result(run: Run, outcome: Outcome, state: State) -> Any:
     errors = [TaskError(exception_class_path=error.class_path, traceback=error.traceback)] if error else []
     if state is State.CANCELED:
         append_canceled_error(errors)
-    ended = timezone.now() if state not in QUEUED else None
+    finished_at = timezone.now() if state not in QUEUED else None
     value = json.loads(outcome.result) if isinstance(outcome, Completed) else None
     return build_run_result(
-        run, state, *errors, finished_at=ended, return_value=value, reason=getattr(outcome, "reason", None)
+        run, state, *errors, finished_at=finished_at, return_value=value, reason=getattr(outcome, "reason", None)
     )
 
 
 def rescued_task_signals(backend: type, database: str, rescued: list[RescuedTask]) -> list[Call]:
-    """The signals for tasks that the reaper rescued, as calls for the signal thread.
+    """Return the calls that send the signals for tasks that the reaper rescued. The signal thread runs them.
 
     Args:
         database: the alias of the queue's database, from which finished tasks are read.
@@ -219,8 +217,8 @@ def rescued_task_signals(backend: type, database: str, rescued: list[RescuedTask
 
 
 def _send_rescued_with_fields(backend: type, database: str, task: RescuedTask) -> None:
-    named = {"task_id": task.id, "function": task.function, "queue": task.queue, "state": task.state.value}
-    token = signals.current_log_fields.set({**named, "outcome": "lost"})
+    log_fields = {"task_id": task.id, "function": task.function, "queue": task.queue, "state": task.state.value}
+    token = signals.current_log_fields.set({**log_fields, "outcome": "lost"})
     try:
         _send_rescued_signals(backend, database, task)
     finally:
@@ -229,14 +227,14 @@ def _send_rescued_with_fields(backend: type, database: str, task: RescuedTask) -
 
 def _send_rescued_signals(backend: type, database: str, task: RescuedTask) -> None:
     if has_active_receivers(signals.task_rescued, logging.WARNING):
-        named = {"task_id": str(task.id), "function": task.function, "queue": task.queue, "state": task.state}
-        send_signal(signals.task_rescued, backend, **named)
-    heard = [
+        kwargs = {"task_id": str(task.id), "function": task.function, "queue": task.queue, "state": task.state}
+        send_signal(signals.task_rescued, backend, **kwargs)
+    active_signals = [
         signal for signal, level in _FINAL_STATE_SIGNALS.get(task.state, ()) if has_active_receivers(signal, level)
     ]
-    if heard:
+    if active_signals:
         for _, task_result in read_results(Task.objects.using(database).filter(id=task.id), imports=False):
-            for signal in heard:
+            for signal in active_signals:
                 send_signal(signal, backend, task_result=task_result)
 
 
@@ -248,30 +246,34 @@ _FINAL_STATE_SIGNALS = {
 
 
 def scheduled_task_signals(backend: type, database: str, started: Sequence[StartedTask]) -> list[Call]:
-    """The signals for tasks that schedules have enqueued, as calls for the signal thread."""
-    heard = [
+    """Return the calls that send the signals for tasks enqueued by schedules. The signal thread runs them."""
+    active_signals = [
         signal for signal in (task_enqueued, signals.task_committed) if has_active_receivers(signal, logging.DEBUG)
     ]
-    return [partial(_send_enqueued_signals, backend, database, heard, [task.id for task in started])] if heard else []
+    return (
+        [partial(_send_enqueued_signals, backend, database, active_signals, [task.id for task in started])]
+        if active_signals
+        else []
+    )
 
 
-def _send_enqueued_signals(backend: type, database: str, heard: list[Signal], ids: list[UUID]) -> None:
+def _send_enqueued_signals(backend: type, database: str, active_signals: list[Signal], ids: list[UUID]) -> None:
     for _, task_result in read_results(Task.objects.using(database).filter(id__in=ids), imports=False):
-        for signal in heard:
+        for signal in active_signals:
             send_signal(signal, backend, task_result=task_result)
 
 
 def lost_lease_signals(run: Run) -> list[Call]:
-    """The signals for a run that has lost its lease, as calls for the signal thread."""
+    """Return the calls that send the signals for a run that has lost its lease. The signal thread runs them."""
     if not has_active_receivers(signals.lease_lost, logging.WARNING):
         return []
     claim = run.claim
-    named = {"task_id": str(claim.id), "function": claim.function, "queue": claim.queue, "lease": claim.lease}
-    return [lambda: send_signal(signals.lease_lost, run.backend, **named)]
+    kwargs = {"task_id": str(claim.id), "function": claim.function, "queue": claim.queue, "lease": claim.lease}
+    return [lambda: send_signal(signals.lease_lost, run.backend, **kwargs)]
 
 
 def summary_signals(backend: type, worker: str, settled: int, failed: int) -> list[Call]:
-    """The signals for a worker's periodic summary, as calls for the signal thread.
+    """Return the calls that send the signals for a worker's periodic summary. The signal thread runs them.
 
     Args:
         worker: the worker's name.

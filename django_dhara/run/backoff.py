@@ -20,25 +20,26 @@ if TYPE_CHECKING:
 def get_retry_delay(run: Run, error: BaseException, described: Error) -> float | None:
     """Return the seconds until the next attempt, or None if the task should not be retried.
 
-    The task's own backoff policy takes precedence over the backend's.
+    The task's own backoff policy takes precedence over the backend's. `described` is the storable form of
+    `error`.
     """
     if isinstance(error, Retry):
         return get_requested_delay(error)
     default = retry.Exponential(run.options.backoff_base_seconds, run.options.backoff_cap_seconds)
-    own = run.task.backoff if isinstance(run.task, Task) else None
-    if own is None:
+    task_policy = run.task.backoff if isinstance(run.task, Task) else None
+    if task_policy is None:
         return retry.full_jitter(run.claim.attempt, base=default.base, cap=default.cap)
-    failed = build_run_result(
+    task_result = build_run_result(
         run, State.PENDING, TaskError(exception_class_path=described.class_path, traceback=described.traceback)
     )
-    seconds, problem = retry.delay_from(own, error, failed, default=default)
-    if problem is not None:
-        log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=problem)
+    seconds, policy_error = retry.delay_from(task_policy, error, task_result, default=default)
+    if policy_error is not None:
+        log_lines.BACKOFF_FAILED.log_throttled(run.claim.function, function=run.claim.function, exc_info=policy_error)
     return seconds
 
 
 def get_requested_delay(error: Snooze | Retry) -> float:
-    """The exception's delay in seconds, or `FALLBACK_DELAY` if a subclass has set an invalid delay."""
+    """Return the exception's delay in seconds, or `FALLBACK_DELAY` if a subclass has set an invalid delay."""
     try:
         seconds = float(error.delay)
     except BaseException:

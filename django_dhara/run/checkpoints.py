@@ -41,7 +41,9 @@ class _Checkpoint:
 
     @property
     def is_rolled_back(self) -> bool:
-        return not all(any(each.checkpoint is self for each in _pending_callbacks(on)) for on in self.waits_for)
+        return not all(
+            any(each.checkpoint is self for each in _pending_callbacks(connection)) for connection in self.waits_for
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -65,26 +67,26 @@ def save(run: Run, text: str) -> None:
     """Store a checkpoint now, or with the commit of the transactions that are open on this thread.
 
     Raises:
-        LeaseLost: the run has lost its task.
+        LeaseLost: the run has lost its lease.
     """
     if run.last_saved is None:
         run.resumed_at = run.claim.checkpoint
     run.last_saved = text
-    open_ = [
+    pending_connections = [
         each for each in _connections_in_transaction() if each.alias == run.options.database or not _has_no_writes(each)
     ]
-    if not open_:
+    if not pending_connections:
         _store(run, text)
         return
     if run.lost:
         raise lease_lost_error(run)
-    checkpoint = _Checkpoint(run, text, list(open_))
-    for connection in open_:
+    checkpoint = _Checkpoint(run, text, list(pending_connections))
+    for connection in pending_connections:
         _store_on_commit(checkpoint, connection)
 
 
 def get_current_checkpoint(run: Run) -> str | None:
-    """The newest checkpoint that was not rolled back, as this thread sees it."""
+    """Return the newest checkpoint that was not rolled back, including any that this thread has not committed yet."""
     for connection in _connections_in_transaction():
         if (callback := _newest_callback(connection)) and callback.checkpoint.run is run:
             return callback.checkpoint.text
@@ -111,8 +113,8 @@ def _store(run: Run, text: str) -> None:
 
 
 def _connections_in_transaction() -> list[Any]:
-    opened = connections.all(initialized_only=True)
-    return [connection for connection in opened if connection.connection is not None and not connection.autocommit]
+    initialized = connections.all(initialized_only=True)
+    return [connection for connection in initialized if connection.connection is not None and not connection.autocommit]
 
 
 def _has_no_writes(connection: Any) -> bool:
@@ -123,7 +125,7 @@ def _has_no_writes(connection: Any) -> bool:
     if connection.vendor != "postgresql" or connection.run_on_commit or connection.needs_rollback:
         return False
     if (status := _transaction_status(connection)) != TransactionStatus.INTRANS:
-        return status == TransactionStatus.IDLE  # it has not run a query yet
+        return status == TransactionStatus.IDLE  # the transaction has not run a query yet
     # Use the raw cursor, because Django's could raise SoftTimeout before the checkpoint is saved.
     with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         return bool(cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NULL").fetchone())
@@ -136,8 +138,10 @@ def _store_on_commit(checkpoint: _Checkpoint, connection: Any) -> None:
     # A loop may save thousands of checkpoints in one transaction. A checkpoint replaces the previous one unless a
     # savepoint was created between them.
     last = connection.run_on_commit[-1][1] if connection.run_on_commit else None
-    is_alone = isinstance(last, _Callback) and checkpoint.waits_for == last.checkpoint.waits_for == [connection]
-    if is_alone and last and last.savepoints == callback.savepoints:
+    is_only_connection = isinstance(last, _Callback) and checkpoint.waits_for == last.checkpoint.waits_for == [
+        connection
+    ]
+    if is_only_connection and last and last.savepoints == callback.savepoints:
         connection.run_on_commit.pop()
     if connection.in_atomic_block:
         connection.on_commit(callback)
@@ -193,7 +197,7 @@ def _commit(connection: Any, commit: Callable[[], None]) -> None:
 
 
 def _has_failed(connection: Any) -> bool:
-    """After a failed query PostgreSQL answers COMMIT with a rollback, and Django does not notice."""
+    """Return whether a query has failed. PostgreSQL then treats COMMIT as a rollback, and Django does not notice."""
     return _transaction_status(connection) == TransactionStatus.INERROR
 
 
@@ -205,11 +209,11 @@ def _write_before_commit(checkpoint: _Checkpoint, connection: Any) -> bool:
     """Write the checkpoint in the connection's transaction. Returns False if that is not possible.
 
     Raises:
-        LeaseLost: the run has lost its task. The transaction is rolled back.
+        LeaseLost: the run has lost its lease. The transaction is rolled back.
     """
     run, execute = checkpoint.run, sql.on(connection.alias)
-    is_queue = connection.alias == run.options.database and issubclass(run.backend, DharaBackend)
-    if not is_queue or checkpoint.waits_for != [connection]:
+    is_queue_database = connection.alias == run.options.database and issubclass(run.backend, DharaBackend)
+    if not is_queue_database or checkpoint.waits_for != [connection]:
         return False
     with commits.rollback_on_error(connection):
         if not (run.is_atomic or can_write_checkpoint(execute)):  # an atomic run has just updated its task

@@ -1,9 +1,9 @@
-"""A child process, which runs one function at a time and can be killed whatever that function does.
+"""The code of a child process, which runs one function at a time and can be killed even if that function is stuck.
 
 The child is a fresh interpreter with the project's settings and tasks. `child_process.py` starts it with one end of a
 socket pair, over which both sides send tuples. The parent sends runs and changes to their state; the child sends
 progress, checkpoints and outcomes. A listener thread passes cancellations on to the function, and exits the process
-when the parent is gone.
+when the parent has exited.
 """
 
 from __future__ import annotations
@@ -61,20 +61,20 @@ def main(socket: int) -> None:
     Args:
         socket: the inherited file descriptor.
     """
-    _die_with_parent()
-    for number in (signal.SIGINT, signal.SIGTERM):  # sent to the whole process group; the parent decides when to stop
-        signal.signal(number, lambda *_: None)
+    _exit_with_parent()
+    for signum in (signal.SIGINT, signal.SIGTERM):  # sent to the whole process group; the parent decides when to stop
+        signal.signal(signum, lambda *_: None)
     registry.discover()
     isolation.watch_connections()
     signals.send_signal(signals.child_started, None)
-    isolation.close_all()  # functions must not get connections that apps opened during setup
-    os.set_inheritable(socket, False)  # programs that functions start must not inherit it
+    isolation.close_all()  # tasks must not reuse connections that apps opened during setup
+    os.set_inheritable(socket, False)  # subprocesses started by tasks must not inherit the socket
     Child(Connection(socket)).serve()
     signals.send_signal(signals.child_stopping, None)
 
 
-def _die_with_parent() -> None:
-    """Ask the kernel to kill this child when its parent dies, which works even if the child is stuck in C code.
+def _exit_with_parent() -> None:
+    """Have the kernel kill this child when its parent exits, which works even if the child is stuck in C code.
 
     This is only available on Linux. On other systems the listener thread exits the process.
     """
@@ -91,21 +91,21 @@ class Child:
     def __init__(self, connection: Connection[Any, Any]) -> None:
         self._connection = connection
         self._pid = os.getpid()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._commands: SimpleQueue[tuple[Any, ...] | None] = SimpleQueue()
-        self._answers: SimpleQueue[tuple[int, bool]] = SimpleQueue()
-        self._asked = 0
-        self._asking = threading.Lock()
+        self._checkpoint_replies: SimpleQueue[tuple[int, bool]] = SimpleQueue()
+        self._checkpoint_number = 0
+        self._checkpoint_lock = threading.Lock()
         #: The run whose function is being called, and the run that should be stopped.
         self._current: Run | None = None
-        self._to_stop: Run | None = None
+        self._run_to_stop: Run | None = None
         #: The asyncio task of the run, if its function is `async def`.
         self._coroutine: asyncio.Task[Any] | None = None
         #: True while the main thread sends a message. An exception at that point would corrupt all later messages.
-        self._is_shielded = False
+        self._is_sending = False
         #: True if the stop signal arrived during a database operation, and so has to be sent again.
         self._is_postponed = False
-        self._stop_by = 0.0
+        self._stop_deadline = 0.0
         #: The latest run state received from the parent. It may arrive while the function is still being imported.
         self._run_state: tuple[bool, ...] = ()
         self._context = isolation.make_thread_context(contextvars.copy_context())
@@ -135,10 +135,10 @@ class Child:
         This is not possible for functions that run on threads, because other functions are running at the same time.
         """
         if _process_state() != self._process_state:
-            name, folder = self._process_state
+            locale_name, directory = self._process_state
             with suppress(locale.Error, OSError):
-                locale.setlocale(locale.LC_ALL, name)
-                os.chdir(folder)
+                locale.setlocale(locale.LC_ALL, locale_name)
+                os.chdir(directory)
 
     def _next_run(self) -> tuple[Any, ...] | None:
         try:
@@ -148,7 +148,7 @@ class Child:
             return self._commands.get()
 
     def _run(self, claim: Claim, worker: UUID, alias: str, options: Options) -> None:
-        self._send("begun")
+        self._send("started")
         run = Run(
             claim=claim,
             worker=worker,
@@ -160,11 +160,11 @@ class Child:
         )
         run.outcome = execution.run_task(run, self._call)
         self._reset_signal_handlers()
-        unknown = str(run.exception) if run.unknown else None
+        unknown_function_message = str(run.exception) if run.unknown else None
         exception, run.exception = run.exception, None
         if exception is not None:
             announcements.clear_locals(exception)  # break the reference cycle between the exception and the run
-        self._send("ended", run.outcome, run.settled, unknown, counters.ENQUEUED.take())
+        self._send("ended", run.outcome, run.settled, unknown_function_message, counters.ENQUEUED.take())
 
     def _call(self, run: Run) -> Outcome:
         isolation.reset_decimal_context()
@@ -180,10 +180,10 @@ class Child:
         try:
             self._current = run
             if self._run_state:
-                self._hear(run, *self._run_state)
+                self._apply_run_state(run, *self._run_state)
             return asyncio.run(self._call_coroutine(run)) if run.is_async else execution.execute(run)
         except BaseException as error:
-            return execution.judge(run, error)
+            return execution.outcome_for_exception(run, error)
         finally:
             self._current = self._coroutine = None
 
@@ -205,12 +205,12 @@ class Child:
 
     def checkpoint(self, run: Run, text: str) -> None:
         """Send the checkpoint to the parent, and wait for the parent to report whether it was stored."""
-        with self._asking:
-            self._asked += 1
-            self._send("checkpoint", self._asked, text)
+        with self._checkpoint_lock:
+            self._checkpoint_number += 1
+            self._send("checkpoint", self._checkpoint_number, text)
             number, accepted = 0, False
-            while number != self._asked:  # skip stale answers for runs that were stopped while waiting
-                number, accepted = self._answers.get()
+            while number != self._checkpoint_number:  # skip replies to earlier runs that were stopped
+                number, accepted = self._checkpoint_replies.get()
         if not accepted:
             raise lease_lost_error(run)
 
@@ -221,49 +221,49 @@ class Child:
             os._exit(1)  # this process was forked by a function; the original process reports the outcome
         is_main = threading.current_thread() is threading.main_thread()
         if is_main:
-            self._is_shielded = True
+            self._is_sending = True
         try:
-            with self._sending:
+            with self._send_lock:
                 self._connection.send(message)
         except OSError:
             os._exit(1)
         if is_main:
-            self._is_shielded = False
+            self._is_sending = False
             self._stop_here()
 
     def _listen(self) -> None:
         try:
             while True:
-                self._take_in(*self._connection.recv())
+                self._dispatch_message(*self._connection.recv())
         except BaseException:
             self._exit()
 
-    def _take_in(self, kind: str, *values: Any) -> None:
+    def _dispatch_message(self, kind: str, *values: Any) -> None:
         if kind == "run":
             self._run_state = ()
             self._commands.put(tuple(values))
-        elif kind == "answer":
-            self._answers.put((values[0], values[1]))
+        elif kind == "answer":  # the parent's reply to a checkpoint
+            self._checkpoint_replies.put((values[0], values[1]))
         elif kind == "stack":
             stacks.request_stack(partial(self._send, "stack", values[0]), self._format_current_stack)
         else:
             self._run_state = tuple(values)
             if self._current is not None:
-                self._hear(self._current, *values)
+                self._apply_run_state(self._current, *values)
 
-    def _hear(self, run: Run, stops: bool, stopping: bool, at_risk: bool) -> None:
+    def _apply_run_state(self, run: Run, should_stop: bool, stopping: bool, at_risk: bool) -> None:
         run.stopping, run.at_risk = stopping, at_risk
-        if stops and not run.canceled:
+        if should_stop and not run.canceled:
             run.canceled = True
             if run.is_async:
                 self._cancel_coroutine()
             else:
-                self._to_stop, self._stop_by = run, monotonic() + MAX_POSTPONED_SECONDS
+                self._run_to_stop, self._stop_deadline = run, monotonic() + MAX_POSTPONED_SECONDS
                 threading.Thread(target=self._resend_stop_signal, args=(run,), name="dhara-stop", daemon=True).start()
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
     def _resend_stop_signal(self, run: Run) -> None:
-        while self._to_stop is run and self._current is run:
+        while self._run_to_stop is run and self._current is run:
             if self._is_postponed:
                 self._is_postponed = False
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
@@ -272,7 +272,7 @@ class Child:
     def _cancel_coroutine(self) -> None:
         coroutine = self._coroutine
         if coroutine is not None:  # otherwise the coroutine checks `run.canceled` when it starts
-            with suppress(RuntimeError):  # its loop has just ended
+            with suppress(RuntimeError):  # the event loop has just been closed
                 coroutine.get_loop().call_soon_threadsafe(coroutine.cancel)
 
     def _format_current_stack(self) -> str:
@@ -281,26 +281,26 @@ class Child:
             return stacks.format_frames(stacks.coroutine_frames(coroutine.get_coro()))
         return stacks.format_frames(stacks.thread_frames(threading.main_thread().ident))
 
-    def _on_stop(self, number: int, frame: Any) -> None:
+    def _on_stop(self, signum: int, frame: Any) -> None:
         """Handle SIGTERM by raising CancelledError in the function, the same exception that `async def` functions get.
 
         Python calls this handler on the main thread, between two bytecode instructions.
         """
-        if self._is_shielded:
+        if self._is_sending:
             return
         exception = query_interrupt.exception_for(frame)
-        if exception is None and monotonic() < self._stop_by:
-            self._is_postponed = self._to_stop is not None
+        if exception is None and monotonic() < self._stop_deadline:
+            self._is_postponed = self._run_to_stop is not None
         else:
             self._stop_here(exception or CancelledError)
 
     def _stop_here(self, exception: type[CancelledError] = CancelledError) -> None:
-        run, self._to_stop = self._to_stop, None
+        run, self._run_to_stop = self._run_to_stop, None
         if run is not None and run is self._current:
             raise exception
 
     def _exit(self) -> NoReturn:
-        """End the process: the parent is gone or has closed the connection."""
+        """Exit the process, because the parent has exited or has closed the connection."""
         if self._current is None:
             self._commands.put(None)
             sleep(EXIT_GRACE_SECONDS)

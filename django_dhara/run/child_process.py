@@ -75,59 +75,59 @@ class ChildProcess:
     """
 
     def __init__(self, folder: str | None) -> None:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            for end in (ours, theirs):
-                end.setblocking(True)  # a function may have called socket.setdefaulttimeout()
-            theirs.set_inheritable(True)
+        parent_socket, child_socket = socket.socketpair()
+        with parent_socket, child_socket:
+            for sock in (parent_socket, child_socket):
+                sock.setblocking(True)  # a function may have called socket.setdefaulttimeout()
+            child_socket.set_inheritable(True)
             self._process = subprocess.Popen(  # noqa: S603 - our own interpreter
                 [
                     sys.executable,
                     *[f"-W{option}" for option in sys.warnoptions],
                     "-c",
                     _BOOT_SCRIPT,
-                    json.dumps([theirs.fileno(), [*map(str, sys.path)], _database_names()], default=str),
+                    json.dumps([child_socket.fileno(), [*map(str, sys.path)], _database_names()], default=str),
                 ],
                 env=os.environ | {"DJANGO_SETTINGS_MODULE": settings.SETTINGS_MODULE},
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_socket.fileno()],
                 stdin=subprocess.DEVNULL,
                 cwd=folder if folder and Path(folder).is_dir() else None,
                 start_new_session=True,  # Ctrl-C in a terminal must reach only the worker
             )
-            self._connection: Connection[Any, Any] = Connection(ours.detach())
+            self._connection: Connection[Any, Any] = Connection(parent_socket.detach())
         #: The number of runs that were sent to this child.
         self.tasks = 0
         self._run: Run | None = None
-        self._guard = threading.Lock()
-        #: Callbacks waiting for the child's stack: requests not sent yet, and sent requests by their number.
+        self._lock = threading.Lock()
+        #: The callbacks that are waiting for the child's stack. Requests that have been sent are keyed by their number.
         self._stack_requests: list[stacks.AnswerCallback] = []
         self._sent_requests: dict[int, stacks.AnswerCallback] = {}
         self._request_number = 0
         self._sent_state = (False, False, False)
         self._kill_at = float("inf")
-        self._has_looked = False
+        self._has_requested_stack = False
 
     @property
     def pid(self) -> int:
         return self._process.pid
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self._process.poll() is None
 
-    def problem(self) -> str:
+    def wait_until_ready(self) -> str:
         """Wait until the child is ready and return "". If it fails to start, kill it and return the reason."""
         if self._wait_for_first_message() == ("ready", __version__):
             return ""
-        if self.lives:
+        if self.is_alive:
             self.end(0.0)
-            return f"no child answered with django_dhara {__version__}; was the code replaced under this worker?"
+            return f"no child reported django_dhara {__version__}. If the code was updated, restart this worker."
         return f"{describe_exit_code(self.end(0.0))}. See their output above."
 
     def _wait_for_first_message(self) -> Any:
         deadline = monotonic() + START_SECONDS
         try:
-            while self.lives and monotonic() < deadline:
+            while self.is_alive and monotonic() < deadline:
                 if self._connection.poll(TICK_SECONDS):
                     return self._connection.recv()
         except (EOFError, OSError):
@@ -135,29 +135,31 @@ class ChildProcess:
         return None
 
     def perform(self, run: Run) -> Outcome:
-        """Run the function in the child; returns an outcome even if the child dies."""
-        with self._guard:
+        """Run the function in the child process and return its outcome, even if that process crashes."""
+        with self._lock:
             self._run = run
         self.tasks += 1
-        self._sent_state, self._kill_at, self._has_looked = (False, False, False), float("inf"), False
+        self._sent_state, self._kill_at, self._has_requested_stack = (False, False, False), float("inf"), False
         has_started = False
         try:
             self._connection.send(("run", run.claim, run.worker, run.alias, run.options))
             while (message := self._next_message(run))[0] != "ended":
-                has_started = has_started or message[0] != "stack"  # a stack may be that of the previous run
+                has_started = has_started or message[0] != "stack"  # a stack may belong to the previous run
                 self._on_message(run, *message)
-            _, outcome, run.settled, unknown, enqueued = message
+            _, outcome, run.settled, unknown_function_message, enqueued = message
             counters.ENQUEUED.add_all(enqueued)
         except (EOFError, OSError):
             return self._dead_child_outcome(run) if has_started else HandedBack()
-        except Exception as problem:
+        except Exception as read_error:
             self.end(0.0)
-            return execution.judge(run, ChildDied(f"a message of its child process cannot be read: {problem!r:.200}"))
+            return execution.outcome_for_exception(
+                run, ChildDied(f"could not read a message from the child process: {read_error!r:.200}")
+            )
         finally:
             run.ended = monotonic()
             self._close_stack_requests()
-        if unknown is not None:
-            run.unknown, run.exception = True, UnknownFunction(unknown)
+        if unknown_function_message is not None:
+            run.unknown, run.exception = True, UnknownFunction(unknown_function_message)
         error = getattr(outcome, "error", None)
         if error is not None:
             run.exception = ChildError(error.traceback or f"{error.class_path}: {error.message}")
@@ -166,7 +168,7 @@ class ChildProcess:
     def _next_message(self, run: Run) -> Any:
         self._send_state(run)
         while not self._connection.poll(TICK_SECONDS):
-            if not self.lives and not self._connection.poll(0):
+            if not self.is_alive and not self._connection.poll(0):
                 raise EOFError  # a process that the function has forked may keep the connection open
             self._send_state(run)
         return self._connection.recv()
@@ -178,7 +180,7 @@ class ChildProcess:
             if state[0] and not self._sent_state[0]:
                 self._kill_at = monotonic() + run.options.cancel_seconds
             self._sent_state = state
-            self._connection.send(("told", *state))
+            self._connection.send(("state", *state))
         self._request_stack_near_timeout(run)
         self._send_stack_requests()
         if run.abandoned or monotonic() > self._kill_at:
@@ -189,8 +191,8 @@ class ChildProcess:
 
         The child is killed at the timeout, after which it can no longer report where the function was stuck.
         """
-        if not self._has_looked and (run.seconds or 0.0) > run.timeout - STACK_BEFORE_TIMEOUT_SECONDS:
-            self._has_looked = True
+        if not self._has_requested_stack and (run.seconds or 0.0) > run.timeout - STACK_BEFORE_TIMEOUT_SECONDS:
+            self._has_requested_stack = True
             self._stack_requests.append(partial(_save_stack, run))
 
     def _on_message(self, run: Run, kind: str, *values: Any) -> None:
@@ -198,8 +200,8 @@ class ChildProcess:
             run.reporter.progress(run, *values)
         elif kind == "stack":
             number, text = values
-            if tell := self._sent_requests.pop(number, None):
-                tell({"where": f"child process {self._process.pid}", "stack": text})
+            if callback := self._sent_requests.pop(number, None):
+                callback({"where": f"child process {self._process.pid}", "stack": text})
         elif kind == "checkpoint":
             number, text = values
             try:
@@ -217,19 +219,22 @@ class ChildProcess:
         """
         code = self.end(EXIT_WAIT_SECONDS)
         if run.canceled or run.abandoned or run.lost:
-            return execution.judge(run, CancelledError())
-        return execution.judge(run, ChildDied(f"the child process that ran it ended: {describe_exit_code(code)}"))
+            return execution.outcome_for_exception(run, CancelledError())
+        return execution.outcome_for_exception(
+            run, ChildDied(f"the child process exited while running the task: {describe_exit_code(code)}")
+        )
 
-    def ask(self, run: Run, tell: stacks.AnswerCallback) -> bool:
+    def request_stack(self, run: Run, tell: stacks.AnswerCallback) -> bool:
         """Request the child's stack if it is executing `run`, and return whether it is.
 
-        Safe to call from any thread: the request is sent by the thread that serves the child.
+        `tell` is the callback that receives the stack. This method is safe to call from any thread, because the request
+        is sent by the thread that serves the child.
         """
-        with self._guard:
-            is_busy_with_it = self._run is run
-            if is_busy_with_it:
+        with self._lock:
+            is_executing = self._run is run
+            if is_executing:
                 self._stack_requests.append(tell)
-        return is_busy_with_it
+        return is_executing
 
     def _send_stack_requests(self) -> None:
         while self._stack_requests:
@@ -238,23 +243,23 @@ class ChildProcess:
             self._connection.send(("stack", self._request_number))
 
     def _close_stack_requests(self) -> None:
-        """Answer all pending stack requests by reporting that the run has ended."""
-        with self._guard:
+        """Report to the callbacks of all pending stack requests that the run has ended."""
+        with self._lock:
             self._run = None
             waiting = [*self._stack_requests, *self._sent_requests.values()]
             self._stack_requests, self._sent_requests = [], {}
-        for tell in waiting:
-            tell(stacks.ENDED)
+        for callback in waiting:
+            callback(stacks.ENDED)
 
     def kill(self, run: Run) -> None:
         """Kill the child and its subprocesses if it is executing `run`. Safe to call from any thread."""
-        with self._guard:
+        with self._lock:
             if self._run is run:
                 self._kill()
 
     def close(self) -> None:
         """Close the connection, which makes an idle child exit. A busy child is killed."""
-        with self._guard:
+        with self._lock:
             if self._run is not None:
                 self._kill()
             self._connection.close()
@@ -273,13 +278,16 @@ class ChildProcess:
         The child has its own session, so the group contains every process that its functions have started, except for
         daemons that have left the group.
         """
-        if self.lives:
+        if self.is_alive:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
+    # Released under these names.
+    lives, problem, ask = is_alive, wait_until_ready, request_stack
 
-def _save_stack(run: Run, answer: dict[str, str]) -> None:
-    run.seen = answer.get("stack", "")
+
+def _save_stack(run: Run, response: dict[str, str]) -> None:
+    run.seen = response.get("stack", "")
 
 
 def describe_exit_code(code: int) -> str:
@@ -290,5 +298,5 @@ def describe_exit_code(code: int) -> str:
         name = signal.Signals(-code).name
     except ValueError:
         name = f"signal {-code}"
-    hint = " (by hand, or by the kernel for lack of memory)" if name == "SIGKILL" else ""
+    hint = " (manually, or by the kernel because memory ran out)" if name == "SIGKILL" else ""
     return f"killed by {name}{hint}"

@@ -33,6 +33,6 @@ def rollback_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
     except BaseException:
         try:
             connection.rollback()
-        except Error:  # the connection is broken; `atomic()` does the same
+        except Error:  # the connection is broken, so close it, as `atomic()` does
             connection.close()
         raise

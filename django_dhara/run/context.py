@@ -55,7 +55,7 @@ class Context(TaskContext):
 
     @property
     def lease(self) -> int:
-        """The number of this run's lease. It only grows, so an external system can reject writes of an older run."""
+        """This run's lease number. It only grows, so an external system can reject writes from an older run."""
         return self._run.claim.lease
 
     @property
@@ -68,7 +68,10 @@ class Context(TaskContext):
 
     @property
     def stopping(self) -> bool:
-        """True if the worker is about to stop: save a checkpoint and raise `Snooze(0)`, or finish in the drain time."""
+        """True if the worker is about to stop.
+
+        The function should either save a checkpoint and raise `Snooze(0)`, or finish within the worker's drain time.
+        """
         return self._run.stopping
 
     @property
@@ -84,24 +87,24 @@ class Context(TaskContext):
     @property
     def slot(self) -> datetime | None:
         """The scheduled time of this task, such as 3:00, even if it runs later. None if no schedule started it."""
-        found = self._slot()
-        return found and to_django_datetime(found.slot, self._run.options.database)
+        task_slot = self._slot()
+        return task_slot and to_django_datetime(task_slot.slot, self._run.options.database)
 
     @property
     def previous_slot(self) -> datetime | None:
-        """The slot of the schedule's previous task. Reports that cover `previous_slot` to `slot` leave no gaps.
+        """The scheduled time of the schedule's previous task, or None if this is its first task.
 
-        None in the first task of a schedule.
+        A report that covers the time from `previous_slot` to `slot` leaves no gaps.
         """
-        found = self._slot()
-        return found and to_django_datetime(found.previous, self._run.options.database)
+        task_slot = self._slot()
+        return task_slot and to_django_datetime(task_slot.previous, self._run.options.database)
 
     def _slot(self) -> TaskSlot | None:
         return parse_slot(json.loads(self._run.claim.metadata or "null"))
 
     @property
     def checkpoint(self) -> Any:
-        """The last value that `save_checkpoint` saved, in this attempt or an earlier one. None if there is none.
+        """The last value passed to `save_checkpoint()` in this or an earlier attempt, or None if none was saved.
 
         A value that was rolled back does not count.
         """
@@ -117,8 +120,8 @@ class Context(TaskContext):
 
         Raises:
             PayloadError: the value is not JSON, or larger than MAX_RESULT_BYTES.
-            LeaseLost: this run has lost the task, which another run may now own. The function should stop. A commit can
-                raise it, too.
+            LeaseLost: this run has lost its lease, and another run may now own the task. The function should stop.
+                Committing the transaction can also raise this exception.
         """
         text = payload.encode_value(value, "checkpoint", max_bytes=self._run.options.max_result_bytes)
         checkpoints.save(self._run, text)
@@ -126,7 +129,7 @@ class Context(TaskContext):
 
     async def asave_checkpoint(self, value: Any) -> None:
         """See `save_checkpoint()`."""
-        await sync_to_async(self.save_checkpoint)(value)  # on the thread that has the transactions
+        await sync_to_async(self.save_checkpoint)(value)  # use the thread on which transactions are open
 
     def progress(self, value: Any) -> None:
         """Report the function's progress, such as 0.4 or {"done": 4, "of": 10}. It is stored within a second.
@@ -142,17 +145,19 @@ class Context(TaskContext):
         soft_timeout.raise_if_due()
 
     def add(self, calls: Call | Iterable[Call]) -> Sequence[results.TaskResult]:
-        """Enqueue calls as parts of this task. Anything that waits for this task, now or later, also waits for them.
+        """Enqueue calls as subtasks ("parts"). Anything that waits for this task, now or later, also waits for them.
 
         A retry adds them again, unless the task is atomic or they have idempotency keys.
 
         Raises:
             LeaseLost, TaskCanceled: this run should stop. Nothing was added.
-            InvalidTask: (Django's) a part would wait for this task.
+            InvalidTask: one of the calls waits for this task, which would be a cycle. This is Django's exception.
         """
         parts = validate_calls([calls] if isinstance(calls, Call) else calls, "context.add")
-        if others := {call.task.backend for call in parts} - {self._run.alias}:
-            raise ValueError(f"context.add takes calls of the backend {self._run.alias!r}, not of {min(others)!r}.")
+        if other_backends := {call.task.backend for call in parts} - {self._run.alias}:
+            raise ValueError(
+                f"context.add() only accepts calls for the backend {self._run.alias!r}, not {min(other_backends)!r}."
+            )
         backend: Any = task_backends[self._run.alias]
         added: Sequence[results.TaskResult] = backend.add_parts(*self._run.key, parts)
         return added
@@ -164,8 +169,9 @@ class Context(TaskContext):
     def throttle(self, seconds: float | timedelta | str) -> None:
         """Stop tasks with the same limit key from starting for `seconds`, in all workers; for example after a 429.
 
-        This throttles the task's rates or, if it has none, its other limits. If some of those have `per`, only they are
-        throttled. The current run continues: raise `Snooze` to repeat it.
+        This applies to the task's rate limits or, if it has none, to its other limits. If any of those limits use
+        `per`, only the ones with `per` are throttled. The current run continues; raise `Snooze` to run the task again
+        later.
 
         Args:
             seconds: a number, a timedelta, or the value of a Retry-After header, which may be a date.
@@ -184,10 +190,10 @@ class Context(TaskContext):
         await sync_to_async(self.throttle)(seconds)
 
 
-def build_run_result(run: Run, state: State, *errors: TaskError, **named: Any) -> results.TaskResult:
+def build_run_result(run: Run, state: State, *errors: TaskError, **fields: Any) -> results.TaskResult:
     """Build the TaskResult of the run's task without a query."""
     claim = run.claim
-    earlier = json.loads(claim.history) if claim.history else []
+    history = json.loads(claim.history) if claim.history else []
     task = run.task or results.missing_task(claim.function)
     return results.build_result(
         results.copy_task(task, queue_name=claim.queue, priority=claim.priority, backend=run.alias),
@@ -199,8 +205,8 @@ def build_run_result(run: Run, state: State, *errors: TaskError, **named: Any) -
         args=run.args,
         kwargs=run.kwargs,
         backend=run.alias,
-        errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in earlier] + list(errors),
-        worker_ids=[worker for _, _, worker in earlier] + [str(run.worker)],
+        errors=[TaskError(exception_class_path=c, traceback=t) for c, t, _ in history] + list(errors),
+        worker_ids=[worker for _, _, worker in history] + [str(run.worker)],
         counted=claim.attempt,
-        **{"finished_at": None, **named},
+        **{"finished_at": None, **fields},
     )

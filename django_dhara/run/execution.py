@@ -62,19 +62,20 @@ from django_dhara.states import (
 from django_dhara.tasks import Task, registry
 from django_dhara.telemetry import log_lines, tracing
 
-#: An outcome, or a coroutine that returns one.
+#: The return type of the `call` argument of `run_task`: an outcome, or a coroutine that returns an outcome.
 Ended = TypeVar("Ended")
 
 #: If a task's function does not exist in this process, the task is delayed by this many seconds. A worker with newer
 #: code may have the function.
 UNKNOWN_DELAY_SECONDS = 15.0
 
-_NOTHING = Completed("null")
+_COMPLETED_WITH_NONE = Completed("null")
 
 
 class Reporter(Protocol):
-    """Receives the start, progress and checkpoints of a run. In a worker this is the control loop; in tests it writes
-    directly to the database.
+    """Receives the start, progress and checkpoints of a run.
+
+    In a worker, the control loop is the reporter. In tests, the reporter writes directly to the database.
     """
 
     def start(self, run: Run) -> bool:
@@ -86,7 +87,7 @@ class Reporter(Protocol):
         """Store a checkpoint, and block until it is stored.
 
         Raises:
-            LeaseLost: the run has lost its task.
+            LeaseLost: the run has lost its lease.
         """
 
 
@@ -103,7 +104,7 @@ class Run:
     #: When the lease ends, by the monotonic clock of this process. It is counted from before the claim or renewal was
     #: sent, so the lease never ends earlier in the database.
     lease_ends: float
-    #: Called right before the function.
+    #: A callback that is called just before the task function.
     on_begin: Callable[[Run], None] = lambda run: None
     #: Monotonic time at which this process received the claim.
     taken: float = 0.0
@@ -120,7 +121,8 @@ class Run:
     #: For `@on(task)`: the id and result of the task that triggered this one.
     follows: str | None = None
     followed: TaskResult | None = None
-    #: The form in which the results of other tasks are passed as arguments. None if the arguments contain no results.
+    #: How the results of other tasks are passed as arguments: "values" or "results". None if there are no such
+    #: arguments.
     inputs: str | None = None
     outcome: Outcome | None = None
     #: The exception that the function raised. Its traceback refers to this run, so the worker clears this field when
@@ -130,11 +132,12 @@ class Run:
     settled: State | None = None
     #: When to retry settling, after the database has rejected even the simplest form of this run's outcome.
     refused_until: float = 0.0
-    #: True if the outcome was rejected because of its data rather than a missing table. The lease is no longer renewed.
+    #: True if the database rejected the outcome because of its data, rather than because of a missing table. The worker
+    #: then stops renewing the lease.
     is_hopeless: bool = False
     #: True if the function should stop, because the task was canceled or the run has lost its lease.
     canceled: bool = False
-    #: The database cannot be reached, so the lease may end although this worker is alive.
+    #: True if the database is unreachable, so that the lease may expire although this worker is alive.
     at_risk: bool = False
     #: True if the control loop has already decided the outcome (timeout or shutdown). The function's result is ignored.
     abandoned: bool = False
@@ -144,13 +147,13 @@ class Run:
     was_stopped: bool = False
     #: For an `async def` function: asgiref's key for the thread of its `sync_to_async` calls.
     sync_context: Any = None
-    #: The database has refused the lease: the run has lost its task.
+    #: True if the run has lost its lease: the database rejected a renewal or another write.
     lost: bool = False
-    #: The worker is about to stop.
+    #: True if the worker is about to stop.
     stopping: bool = False
-    #: The function does not exist in this process.
+    #: True if the function does not exist in this process.
     unknown: bool = False
-    #: The stack of a function in a child process, read shortly before its timeout.
+    #: For a function in a child process: its stack trace, captured shortly before its timeout.
     seen: str = ""
     #: The checkpoint that the run started from, and the last value passed to `save_checkpoint()`, even if not stored.
     resumed_at: str | None = None
@@ -176,8 +179,8 @@ class Run:
 
     @property
     def timeout(self) -> float:
-        own = self.task.timeout if isinstance(self.task, Task) else None
-        return self.claim.timeout or own or self.options.timeout_seconds
+        task_timeout = self.task.timeout if isinstance(self.task, Task) else None
+        return self.claim.timeout or task_timeout or self.options.timeout_seconds
 
     @property
     def soft_timeout(self) -> float | None:
@@ -201,11 +204,11 @@ def run_task(run: Run, call: Callable[[Run], Ended]) -> Ended | Outcome:
     try:
         return find(run) or decode(run) or admit(run) or call(run)
     except BaseException as error:
-        return judge(run, error)
+        return outcome_for_exception(run, error)
 
 
 def find(run: Run) -> Outcome | None:
-    """Import the function. If it does not exist here, the task is handed back for a worker that has it."""
+    """Import the function. If it does not exist here, return the task to the queue for a worker that has it."""
     try:
         run.task = registry.resolve(run.claim.function)
     except UnknownFunction as error:
@@ -227,10 +230,11 @@ def decode(run: Run) -> Outcome | None:
 
 
 def admit(run: Run) -> Outcome | None:
-    """Cancel an expired task. Hand a task back if it is paused, or was claimed without applying its function's limits.
+    """Check that the task may start. Return None if it may, or otherwise the outcome of the run.
 
-    A task that is handed back for its limits gets its limit keys (the `line` column). Tasks lack these if they were
-    enqueued before the limit was added, or were created by a schedule or by the end of another task.
+    An expired task is canceled. A task returns to the queue if its function is paused, or if it was claimed without
+    applying its function's limits. In that case the missing limit keys are stored in its `line` column. Tasks lack
+    these keys if they were enqueued before the limit was added, or were created by a schedule or by `@on(task)`.
     """
     claim, task = run.claim, run.task
     if claim.is_expired:
@@ -257,17 +261,17 @@ def execute(run: Run) -> Outcome:
 
 def _execute(run: Run) -> Outcome:
     try:
-        _announce_start(run)
+        _send_task_started(run)
         if run.claim.metadata is not None:
             _refuse_if_replaced(run)
         _read_results(run)
         call = _execute_atomic if run.is_atomic else _execute_plain
-        return _within_hooks(run, call) if run.options.hooks else call(run)
+        return _execute_with_hooks(run, call) if run.options.hooks else call(run)
     except BaseException as error:
-        return judge(run, error)
+        return outcome_for_exception(run, error)
 
 
-def _within_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
+def _execute_with_hooks(run: Run, call: Callable[[Run], Outcome]) -> Outcome:
     with ExitStack() as stack:
         for hook in map(hooks.load, run.options.hooks):
             stack.enter_context(hook.around_run(Context(run)))
@@ -295,7 +299,7 @@ def _execute_atomic(run: Run) -> Outcome:
         state = lifecycle.settle_in_transaction(sql.on(alias), run.worker, ending)
         transaction.on_commit(lambda: setattr(run, "settled", state), using=alias)
     if run.settled is None:
-        raise DharaError(f"the transaction of {run.claim.function} ended without a commit")
+        raise DharaError(f"the transaction of {run.claim.function} was not committed")
     return outcome
 
 
@@ -312,9 +316,9 @@ async def aexecute(run: Run) -> Outcome:
 async def _aexecute(run: Run) -> Outcome:
     try:
         if calls_user_code(task_started):
-            await sync_to_async(_announce_start)(run)  # receivers may use the ORM, which fails on the event loop
+            await sync_to_async(_send_task_started)(run)  # receivers may use the ORM, which fails on the event loop
         else:
-            _announce_start(run)
+            _send_task_started(run)
         if rare_options.replace_key(run.claim.metadata):
             await sync_to_async(_refuse_if_replaced)(run)
         if run.follows or run.inputs:
@@ -325,14 +329,14 @@ async def _aexecute(run: Run) -> Outcome:
                 await stack.enter_async_context(hook.around_async_run(Context(run)))
             value = await (soft_timeout.acall(seconds, begin(run)()) if seconds else begin(run)())
     except BaseException as error:
-        return judge(run, error)
+        return outcome_for_exception(run, error)
     return complete(run, value)
 
 
 def _refuse_if_replaced(run: Run) -> None:
     """Cancel a task with `Unique(replace=True)` if a newer call has started.
 
-    A copy of a task has an idempotency key, and always runs.
+    Copies of tasks, which are recognized by their idempotency key, are never canceled this way.
     """
     key = rare_options.replace_key(run.claim.metadata)
     backend: Any = task_backends[run.alias]
@@ -341,7 +345,7 @@ def _refuse_if_replaced(run: Run) -> None:
 
 
 def _read_results(run: Run) -> None:
-    """Load the results that the function receives: those in its arguments, or that of the task that triggered it."""
+    """Load the results of other tasks that the function receives, either in its arguments or through `@on(task)`."""
     if run.inputs is not None:
         backend: Any = task_backends[run.alias]
         run.args, run.kwargs = inputs.filled([run.args, run.kwargs], backend.read_inputs(run.claim.id), run.inputs)
@@ -350,16 +354,17 @@ def _read_results(run: Run) -> None:
 
 
 def begin(run: Run) -> Callable[[], Any]:
-    """Return the call of a prepared run as a function without arguments."""
+    """Return a callable that takes no arguments and calls the task function of a prepared run."""
     task = run.task
     assert task is not None
-    first: list[Any] = [Context(run)] if task.takes_context else []
+    leading_args: list[Any] = [Context(run)] if task.takes_context else []
     if run.followed is not None:
-        first.append(run.followed)
-    return partial(_call, task.func, first + run.args, run.kwargs)
+        leading_args.append(run.followed)
+    return partial(_call, task.func, leading_args + run.args, run.kwargs)
 
 
-#: Grows by one item in the child after each fork. Detecting forks by process id would cost two system calls per run.
+#: After a fork, an item is appended to this list in the child process. Comparing its length detects a fork without the
+#: two system calls per run that comparing process ids would need.
 _forks: list[None] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _forks.append(None))
@@ -379,7 +384,7 @@ def _call(function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any])
             os._exit(1)
 
 
-def _announce_start(run: Run) -> None:
+def _send_task_started(run: Run) -> None:
     """Send `task_started`, outside the transaction of an atomic run: a receiver's failed query would abort it."""
     current_task.set(run.claim.id)
     current_run.set(run)
@@ -391,22 +396,22 @@ def _announce_start(run: Run) -> None:
 
 
 def complete(run: Run, value: Any) -> Outcome:
-    """Return the outcome of a function that returned `value`: always a success.
+    """Return the `Completed` outcome for a function that returned `value`.
 
     Any part of the value that cannot be stored is changed or left out, with a warning.
     """
     if value is None:
-        return _NOTHING
+        return _COMPLETED_WITH_NONE
     if type(value) is CoroutineType:  # isinstance() would evaluate a lazy object
         value.close()
     text, warning = payload.storable_result(value, max_bytes=run.options.max_result_bytes)
     if warning:
-        named = {"task_id": run.claim.id, "function": run.claim.function}
-        log_lines.RESULT_CHANGED.log_throttled((run.claim.function, warning), change=warning, **named)
+        log_fields = {"task_id": run.claim.id, "function": run.claim.function}
+        log_lines.RESULT_CHANGED.log_throttled((run.claim.function, warning), change=warning, **log_fields)
     return Completed(text, warning)
 
 
-def judge(run: Run, error: BaseException) -> Outcome:
+def outcome_for_exception(run: Run, error: BaseException) -> Outcome:
     """Return a storable outcome for a function that raised `error`. This never raises an exception."""
     run.exception = error
     if isinstance(error, Snooze):
@@ -428,12 +433,12 @@ def judge(run: Run, error: BaseException) -> Outcome:
 def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, TaskTimeout]:
     """Return the outcome of a run that exceeded its timeout, and the exception that describes it.
 
-    The control loop must not call this: it calls the function's own backoff policy and reads source files.
+    Do not call this on the control loop, because it calls the task's backoff policy and reads source files.
 
     Args:
         place: a traceback that shows where the function was at the timeout.
     """
-    error = TaskTimeout(f"no end after {run.timeout:g} s").with_traceback(place)
+    error = TaskTimeout(f"the task did not finish within {run.timeout:g} s").with_traceback(place)
     described = describe(run, error)
     if run.seen:
         stack = payload.clean_text(payload.TRACEBACK + run.seen, max_bytes=run.options.max_traceback_bytes * 3 // 4)
@@ -444,7 +449,7 @@ def time_out(run: Run, place: TracebackType | None = None) -> tuple[Outcome, Tas
 
 def interrupt(run: Run) -> Outcome:
     """Return the outcome of a run that a stopping worker interrupts."""
-    error = describe(run, TaskInterrupted("the worker stopped before the function ended"))
+    error = describe(run, TaskInterrupted("the worker stopped before the function finished"))
     return Interrupted(error) if run.survives_loss else Discarded(error)
 
 

@@ -28,7 +28,7 @@ from django_dhara.telemetry import log_lines
 IDLE_SECONDS = 60.0
 #: An event loop that has not run for this many seconds is blocked by a function that does not await.
 BLOCKED_SECONDS = 1.0
-#: Very short functions run on `BRIEF_THREADS` threads. Another joins in if no run has started for `MAX_WAIT_SECONDS`.
+#: Very short functions use `BRIEF_THREADS` threads. One more is added if no run has started for `MAX_WAIT_SECONDS`.
 BRIEF_THREADS, MAX_WAIT_SECONDS = 2, 0.002
 
 DoneCallback = Callable[[Run], None]
@@ -39,14 +39,14 @@ FailCallback = Callable[[str], None]
 
 
 def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> threading.Thread:
-    """Start a thread that the worker needs; if it dies, the worker stops."""
+    """Start a thread that the worker cannot do without. If the thread crashes, the worker stops."""
 
     def run() -> None:
         try:
             serve()
-        except BaseException:  # whatever the cause, the worker cannot go on without the thread
+        except BaseException:  # whatever the cause, the worker cannot continue without the thread
             log_lines.THREAD_DIED.log(thread=name, exc_info=True)
-            fail(f"its thread {name} has died")
+            fail(f"its thread {name} has crashed")
 
     thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
@@ -56,7 +56,7 @@ def start_thread(name: str, serve: Callable[[], None], fail: FailCallback) -> th
 class Executor:
     """Queues runs until a slot is free, and then executes them."""
 
-    #: Where the functions run, as shown next to a stack trace.
+    #: A label for where the functions run. It is shown next to a stack trace.
     ground = "thread"
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class Executor:
         raise NotImplementedError
 
     def replace(self, run: Run) -> bool:
-        """Free the slot that an overdue run occupies; returns whether its function has ended."""
+        """Free the slot of a run that has timed out. Return whether its function has been stopped."""
         raise NotImplementedError
 
     def stop(self, run: Run) -> None:
@@ -75,28 +75,28 @@ class Executor:
 
     def take_back(self) -> list[Run]:
         """Remove and return the runs that have not started."""
-        taken = []
+        runs = []
         while (run := self._next()) is not None:
-            taken.append(run)
-        return taken
+            runs.append(run)
+        return runs
 
     def oldest(self) -> Run | None:
-        """The run that has waited longest."""
+        """Return the run that has been waiting the longest, or None if no run is waiting."""
         try:
             return self._waiting[0]
         except IndexError:
             return None
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
-        """Call `tell` with the current stack of the run's function. The call may happen later, on another thread."""
-        stacks.request_stack(tell, lambda: self._build_stack_answer(run))
+        """Pass the current stack of the run's function to the callback `tell`, possibly later and on another thread."""
+        stacks.request_stack(tell, lambda: self._describe_stack(run))
 
     def place(self, run: Run) -> TracebackType | None:
-        """A traceback that shows where the run's function is now, or None if it is not running."""
-        found = stacks.as_traceback(self._stack(run))
-        return None if _has_outcome(run) else found
+        """Return a traceback that shows where the run's function currently is, or None if it is not running."""
+        traceback = stacks.as_traceback(self._stack(run))
+        return None if _has_outcome(run) else traceback
 
-    def _build_stack_answer(self, run: Run) -> dict[str, str]:
+    def _describe_stack(self, run: Run) -> dict[str, str]:
         stack = stacks.format_frames(self._stack(run))
         return stacks.ENDED if _has_outcome(run) or not stack else {"where": self.ground, "stack": stack}
 
@@ -122,14 +122,14 @@ class PlainExecutor(Executor):
         size: the number of functions that run at the same time.
         done: called with each finished run, on the thread that executed it.
         pass_on: called with a run whose function turns out to be `async def`. If None, this executor runs those too.
-        fail: called when one of its threads has died.
+        fail: called when one of the executor's threads has crashed.
     """
 
     def __init__(self, size: int, done: DoneCallback, pass_on: DoneCallback | None, fail: FailCallback) -> None:
         super().__init__()
         self.size = size
         self._done, self._pass_on, self._fail = done, pass_on, fail
-        self._tickets: SimpleQueue[bool] = SimpleQueue()
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()
         #: True if recent functions took less than a millisecond. Set by the control loop.
         self.are_brief = False
 
@@ -145,19 +145,19 @@ class PlainExecutor(Executor):
 
     @property
     def children(self) -> list[int]:
-        """The ids of its child processes, if it has any."""
+        """The ids of the executor's child processes, if there are any."""
         return []
 
     def submit(self, run: Run) -> None:
         self._waiting.append(run)
-        self._tickets.put(True)  # the ticket only wakes a thread; the run may have been taken back by then
+        self._wakeups.put(True)  # this only wakes a thread; `take_back()` may have removed the run by then
 
     def close(self) -> None:
-        """End the idle threads now, and busy ones after their run."""
+        """Stop idle threads immediately, and busy threads after their current run."""
         for _ in range(self.size):
-            self._tickets.put(False)
+            self._wakeups.put(False)
 
-    def _take(self, run: Run, call: Call) -> None:
+    def _process_run(self, run: Run, call: Call) -> None:
         """Process one run from start to finish. `call` must start the function through `_start`."""
         run.picked = now = monotonic()
         run.thread = threading.get_ident()
@@ -175,7 +175,7 @@ class PlainExecutor(Executor):
 
 
 class ThreadExecutor(PlainExecutor):
-    """Runs each plain function on one of a fixed number of threads.
+    """Runs each synchronous function on one of a fixed number of threads.
 
     Threads that compete for the GIL slow each other down, and the control loop most of all: twenty threads run short
     functions half as fast as three. So threads are woken one at a time, each by the previous one. While functions are
@@ -186,10 +186,10 @@ class ThreadExecutor(PlainExecutor):
         super().__init__(size, done, pass_on, fail)
         self._context = contextvars.copy_context()
         self._call = partial(self._start, _call_on_this_thread)
-        #: A thread was woken and has not looked for a run yet.
+        #: True if a thread has been woken but has not checked for a run yet.
         self._is_waking = False
         self._active: set[int] = set()
-        self._taken = 0
+        self._started_count = 0
         for _ in range(size):
             self._start_thread()
 
@@ -208,25 +208,25 @@ class ThreadExecutor(PlainExecutor):
     def _wake_one(self) -> None:
         if not self._is_waking:
             self._is_waking = True
-            self._tickets.put(True)
+            self._wakeups.put(True)
 
     def _serve(self) -> None:
-        goes_on, context = True, isolation.make_thread_context(self._context)
-        while goes_on and self._next_ticket():
-            self._is_waking = False  # reset before looking for a run, so that later submits wake a thread again
+        keep_running, context = True, isolation.make_thread_context(self._context)
+        while keep_running and self._wait_for_wakeup():
+            self._is_waking = False  # reset before checking for a run, so that later submits wake a thread again
             self._wait_until_needed()
             self._active.add(threading.get_ident())
-            goes_on = self._work(context)
+            keep_running = self._work(context)
             self._active.discard(threading.get_ident())
         isolation.close_all()
 
     def _work(self, context: contextvars.Context) -> bool:
         """Execute the waiting runs one after another. Returns False if this thread has been replaced."""
         while (run := self._next()) is not None:
-            self._taken += 1
+            self._started_count += 1
             if self._waiting:
                 self._wake_one()
-            context.copy().run(self._take, run, self._call)
+            context.copy().run(self._process_run, run, self._call)
             if run.abandoned:
                 return False
             if self.are_brief and len(self._active) > BRIEF_THREADS:
@@ -235,17 +235,22 @@ class ThreadExecutor(PlainExecutor):
         return True
 
     def _wait_until_needed(self) -> None:
-        seen = -1
-        while self._waiting and self.are_brief and len(self._active) >= BRIEF_THREADS and seen != self._taken:
-            seen = self._taken
+        last_count = -1
+        while (
+            self._waiting
+            and self.are_brief
+            and len(self._active) >= BRIEF_THREADS
+            and last_count != self._started_count
+        ):
+            last_count = self._started_count
             sleep(MAX_WAIT_SECONDS)
 
-    def _next_ticket(self) -> bool:
+    def _wait_for_wakeup(self) -> bool:
         try:
-            return self._tickets.get(timeout=IDLE_SECONDS)
+            return self._wakeups.get(timeout=IDLE_SECONDS)
         except Empty:
             isolation.close_all()
-            return self._tickets.get()
+            return self._wakeups.get()
 
 
 def _call_on_this_thread(run: Run) -> Outcome:
@@ -294,7 +299,7 @@ class AsyncExecutor(Executor):
     Args:
         size: the number of functions that run at the same time.
         done: called with each finished run, on the event loop's thread.
-        fail: called when the thread has died.
+        fail: called when the event loop's thread has crashed.
     """
 
     ground = "event loop"
@@ -305,8 +310,8 @@ class AsyncExecutor(Executor):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: int | None = None
         self._tasks: dict[Run, asyncio.Task[None]] = {}
-        self._ran_at = monotonic()
-        self._starting = threading.Lock()
+        self._last_tick = monotonic()
+        self._loop_lock = threading.Lock()
         self._closed = False
 
     def submit(self, run: Run) -> None:
@@ -314,7 +319,7 @@ class AsyncExecutor(Executor):
         self._get_or_start_loop().call_soon_threadsafe(self._start_waiting_runs)
 
     def replace(self, run: Run) -> bool:
-        """Ask the function to stop."""
+        """Cancel the function. Return False, because it may not stop immediately."""
         self.stop(run)
         return False
 
@@ -324,7 +329,7 @@ class AsyncExecutor(Executor):
             self._loop.call_soon_threadsafe(self._cancel, run)
 
     def _stack(self, run: Run) -> stacks.Frames:
-        """The stack of the coroutine: where it waits, or where it blocks the loop."""
+        """Return the coroutine's stack, which shows where it is waiting or where it is blocking the event loop."""
         task = self._tasks.get(run)
         if task is None or self._loop is None:
             return []
@@ -333,14 +338,14 @@ class AsyncExecutor(Executor):
         return stacks.coroutine_frames(task.get_coro())
 
     def blocked_by(self) -> tuple[Run, float] | None:
-        """The run that blocks the loop, and for how many seconds."""
-        late = monotonic() - self._ran_at - BLOCKED_SECONDS / 2
-        if self._loop is None or not self._tasks or late < BLOCKED_SECONDS:
+        """Return the run that is blocking the event loop and for how many seconds, or None if it is not blocked."""
+        blocked_seconds = monotonic() - self._last_tick - BLOCKED_SECONDS / 2
+        if self._loop is None or not self._tasks or blocked_seconds < BLOCKED_SECONDS:
             return None
         current = asyncio.current_task(self._loop)
         for run, task in list(self._tasks.items()):
             if task is current:
-                return run, late
+                return run, blocked_seconds
         return None
 
     def close(self) -> None:
@@ -349,7 +354,7 @@ class AsyncExecutor(Executor):
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _get_or_start_loop(self) -> asyncio.AbstractEventLoop:
-        with self._starting:
+        with self._loop_lock:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 self._thread = start_thread("dhara-async", self._serve, self._fail).ident
@@ -359,7 +364,7 @@ class AsyncExecutor(Executor):
         assert self._loop is not None
         asyncio.set_event_loop(self._loop)
         self._context = contextvars.copy_context()
-        self._mark_running()
+        self._record_tick()
         while not self._closed:
             try:
                 self._loop.run_forever()
@@ -370,10 +375,10 @@ class AsyncExecutor(Executor):
                 log_lines.LOOP_STOPPED.log_throttled("", exc_info=True)
         self._loop.close()  # closes its selector and sockets, which would outlive a worker that runs in a test
 
-    def _mark_running(self) -> None:
+    def _record_tick(self) -> None:
         assert self._loop is not None
-        self._ran_at = monotonic()
-        self._loop.call_later(BLOCKED_SECONDS / 2, self._mark_running)
+        self._last_tick = monotonic()
+        self._loop.call_later(BLOCKED_SECONDS / 2, self._record_tick)
 
     def _start_waiting_runs(self) -> None:
         while len(self._tasks) < self._size and (run := self._next()) is not None:
@@ -395,20 +400,20 @@ class AsyncExecutor(Executor):
         # Each run gets a thread of its own for `sync_to_async`, which the ORM uses. By default asgiref shares one
         # thread, where one slow query would delay all other functions.
         run.picked = monotonic()
-        ended = execution.run_task(run, _start_coroutine)
-        run.outcome = await ended if isinstance(ended, Coroutine) else ended
+        result = execution.run_task(run, _start_coroutine)
+        run.outcome = await result if isinstance(result, Coroutine) else result
 
     def _on_task_done(self, run: Run, task: asyncio.Task[None]) -> None:
         del self._tasks[run]
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
-        if run.outcome is None:  # it was canceled before its first step
-            run.outcome = execution.judge(run, error or asyncio.CancelledError())
+        if run.outcome is None:  # the asyncio task was canceled before it started
+            run.outcome = execution.outcome_for_exception(run, error or asyncio.CancelledError())
         self._done(run)
         self._start_waiting_runs()
 
 
 async def _start_coroutine(run: Run) -> Outcome:
-    """Call an `async def` function, unless the run is no longer wanted."""
+    """Call an `async def` function, unless the run was canceled, was abandoned or has lost its lease."""
     is_recorded = not run.claim.tells_start or await _arecord_start(run)
     return await call_coroutine(run) if is_recorded and _try_mark_started(run) else HandedBack()
 
@@ -436,5 +441,5 @@ async def _clean_up(run: Run) -> None:
 
 
 def _close_connections(run: Run) -> None:
-    isolation.after_run(run.claim.function)  # it warns of a transaction that was left open
+    isolation.after_run(run.claim.function)  # logs a warning if a transaction was left open
     isolation.close_all()

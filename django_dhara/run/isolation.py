@@ -29,8 +29,8 @@ from django_dhara.compat import task_backends
 from django_dhara.run import commits, overdue, soft_timeout
 from django_dhara.telemetry import log_lines
 
-#: Statements that change or may change the session beyond the transaction. DO and CALL may run anything. `SET LOCAL`
-#: does not count. A text may contain several statements, each after comments.
+#: Matches statements whose effect on the session may outlast the transaction. DO and CALL are included because they can
+#: run anything; `SET LOCAL` is not. The SQL may contain several statements, each preceded by comments.
 _ALTERS_SESSION = re.compile(
     r"(?:^|;)(?:\s|--[^\n]*\n|/\*.*?\*/)*"
     r"(?:set\s+(?!local\b)|reset\b|discard\b|listen\b|prepare\b|load\b|do\b|call\b|declare\b"
@@ -88,7 +88,7 @@ def make_thread_context(inherited: Context) -> Context:
     """
     context = inherited.copy()
     for alias in caches:
-        with suppress(Exception):  # the function that uses this cache gets the error
+        with suppress(Exception):  # the error is raised again when a task uses this cache
             context.run(caches.__setitem__, alias, context.run(caches.create_connection, alias))
     with suppress(Exception):
         context.run(task_backends.all)
@@ -104,7 +104,7 @@ def reset_decimal_context() -> None:
 
 
 def before_run() -> None:
-    """Drop connections of this thread that died while idle, so that the function's first query does not fail."""
+    """Drop this thread's connections that broke while idle, so that the function's first query does not fail."""
     if _watching and not _thread_state.connected:
         return
     for connection in connections.all(initialized_only=True):
@@ -121,10 +121,10 @@ def after_run(function: str) -> None:
         return
     for connection in connections.all(initialized_only=True):
         with _discard_on_error(connection):
-            left = _describe_leftover_state(connection)
-            if left:
+            leftover = _describe_leftover_state(connection)
+            if leftover:
                 log_lines.CONNECTION_LEFT.log_throttled(
-                    (function, left, connection.alias), function=function, what=left, database=connection.alias
+                    (function, leftover, connection.alias), function=function, what=leftover, database=connection.alias
                 )
                 _force_close(connection)
             elif _is_altered(connection):
@@ -141,10 +141,10 @@ def close_all() -> None:
 
 @contextmanager
 def _discard_on_error(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Log errors of a connection and discard it. A function can leave it in a state in which it cannot be closed."""
+    """Log any error in the block and discard the connection. A task can leave a connection impossible to close."""
     try:
         yield
-    except Exception:  # functions and drivers can make closing raise anything
+    except Exception:  # depending on the driver and on what the task did, closing can raise any exception
         log_lines.CONNECTION_STUCK.log_throttled(connection.alias, database=connection.alias, exc_info=True)
         connection.connection = None
 
@@ -157,7 +157,7 @@ def _describe_leftover_state(connection: BaseDatabaseWrapper) -> str:
         return "an open transaction"
     if connection.connection is None or getattr(connection.connection, "closed", False) is True:
         return ""
-    return "" if connection.get_autocommit() == connection.settings_dict["AUTOCOMMIT"] else "autocommit switched off"
+    return "" if connection.get_autocommit() == connection.settings_dict["AUTOCOMMIT"] else "autocommit turned off"
 
 
 def _is_altered(connection: BaseDatabaseWrapper) -> bool:
@@ -174,17 +174,19 @@ _REPORTED_SETTINGS = (
 
 
 def _client_side_state(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
-    """The state of the session and of psycopg's connection that is known without asking the server."""
+    """Return the settings of the session and of psycopg's connection that can be read without a query."""
     raw = _session(connection)
     if raw is None:
         return ()
-    own = (raw.isolation_level, raw.read_only, raw.deferrable, raw.row_factory, raw.cursor_factory)
-    return (*own, *map(raw.pgconn.parameter_status, _REPORTED_SETTINGS))
+    driver_state = (raw.isolation_level, raw.read_only, raw.deferrable, raw.row_factory, raw.cursor_factory)
+    return (*driver_state, *map(raw.pgconn.parameter_status, _REPORTED_SETTINGS))
 
 
 def _force_close(connection: BaseDatabaseWrapper) -> None:
-    """Close the connection, regardless of the state that Django has recorded. A pooled connection is returned
-    closed."""
+    """Close the connection, regardless of the state that Django has recorded.
+
+    A pooled connection is closed before it is returned to the pool.
+    """
     connection.in_atomic_block = connection.needs_rollback = connection.closed_in_transaction = False
     connection.savepoint_ids.clear()
     connection.atomic_blocks.clear()
@@ -205,7 +207,7 @@ def _session(connection: BaseDatabaseWrapper) -> Any:
 def _is_dead(connection: BaseDatabaseWrapper) -> bool:
     """Whether the server has closed the session.
 
-    The server sends nothing to an idle session until it terminates it, so a readable socket means a dead session.
+    The server sends nothing to an idle session until it terminates it, so a readable socket means it was closed.
     """
     raw = _session(connection)
     if raw is None:

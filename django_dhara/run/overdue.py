@@ -47,7 +47,7 @@ def raise_if_superseded() -> None:
     run = current_run.get()
     if run is not None and run.is_superseded and not run.was_stopped and not soft_timeout.would_be_swallowed():
         run.was_stopped = True
-        raise TaskTimeout(f"the run has exceeded its timeout of {run.timeout:g} s, and another attempt follows")
+        raise TaskTimeout(f"the run has exceeded its timeout of {run.timeout:g} s, and the task will be retried")
 
 
 def guard_commit(connection: Any, commit: Callable[[], None]) -> None:

@@ -5,7 +5,7 @@ threads in an arbitrary state. For each child, a thread in the worker sends it o
 outcome. So the control loop works the same way as with threads, and never waits for a child.
 
 A function that times out is killed along with its child. A canceled function gets a CancelledError, and is killed if it
-is still running after CANCEL_SECONDS. If a child dies unexpectedly, only the task that it was running loses an attempt.
+is still running after CANCEL_SECONDS. If a child crashes, only the task that it was running loses an attempt.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ CLOSE_SECONDS = 2.0
 
 
 class ProcessExecutor(PlainExecutor):
-    """Runs each plain function in one of a fixed number of child processes.
+    """Runs each synchronous function in one of a fixed number of child processes.
 
     Args:
         size: the number of child processes.
-        done, pass_on: as for `PlainExecutor`.
-        ring: called when a child is ready.
-        fail: called with a reason when children do not start, or a thread that serves one has died.
+        done, pass_on: see `PlainExecutor`.
+        ring: a callback that wakes the control loop when a child is ready.
+        fail: called with a reason if child processes fail to start, or if a thread that serves one has crashed.
         max_tasks: a child is replaced after this many runs, or never if this is 0.
 
     Raises:
-        ImproperlyConfigured: the settings have no module that a child could import.
+        ImproperlyConfigured: the settings were not loaded from a module, so a child cannot import them.
     """
 
     def __init__(
@@ -64,24 +64,24 @@ class ProcessExecutor(PlainExecutor):
     ) -> None:
         if not settings.SETTINGS_MODULE:
             raise ImproperlyConfigured(
-                "PROCESSES needs DJANGO_SETTINGS_MODULE: child processes cannot import settings made by configure()."
+                "PROCESSES requires DJANGO_SETTINGS_MODULE, because child processes cannot use settings.configure()."
             )
         super().__init__(size, done, pass_on, fail)
-        self._ring = ring
+        self._on_ready = ring
         self._max_tasks = max_tasks
         #: The working directory for new children. It is saved here because a coroutine may change the worker's
         #: directory.
-        self._folder: str | None = None
-        with suppress(OSError):  # it was deleted
-            self._folder = str(Path.cwd())
+        self._working_directory: str | None = None
+        with suppress(OSError):  # the directory was deleted
+            self._working_directory = str(Path.cwd())
         self._closed = False
         self._children: set[ChildProcess] = set()
         #: For each thread that is currently starting a child: the time at which it began.
-        self._starts: dict[int, float] = {}
+        self._starting_since: dict[int, float] = {}
         #: Runs whose functions are being imported, and runs that were abandoned because the import took too long.
         self._importing: set[Run] = set()
-        self._given_up: set[Run] = set()
-        self._guard = threading.Lock()
+        self._abandoned_imports: set[Run] = set()
+        self._lock = threading.Lock()
         for _ in range(size):
             self._start_thread()
 
@@ -92,23 +92,23 @@ class ProcessExecutor(PlainExecutor):
     @property
     def slots(self) -> int:
         """The number of children, including those that are being replaced, unless the replacement is late to start."""
-        late = monotonic() - LATE_SECONDS
-        return max(self.size - sum(since < late for since in list(self._starts.values())), 0)
+        cutoff = monotonic() - LATE_SECONDS
+        return max(self.size - sum(since < cutoff for since in list(self._starting_since.values())), 0)
 
     @property
     def children(self) -> list[int]:
         return [child.pid for child in list(self._children)]
 
     def replace(self, run: Run) -> bool:
-        """Kill the child that runs this overdue function, so that another one takes its place.
+        """Kill the child whose function has timed out, so that a new child replaces it.
 
         A function is first imported in the worker's own process. If the run times out during that import, its thread is
         abandoned and replaced instead.
         """
-        with self._guard:
+        with self._lock:
             is_importing = run in self._importing
             if is_importing:
-                self._given_up.add(run)
+                self._abandoned_imports.add(run)
         if is_importing:
             self._start_thread()
         else:
@@ -121,22 +121,25 @@ class ProcessExecutor(PlainExecutor):
             child.kill(run)
 
     def show_stack(self, run: Run, tell: stacks.AnswerCallback) -> None:
-        """Ask the run's child for its stack. While the function is being imported, read the importing thread's
-        stack."""
+        """Request the stack of the run's child process, and pass it to the callback `tell`.
+
+        While the function is still being imported, the stack of the importing thread is used instead.
+        """
         if run in self._importing:
             super().show_stack(run, tell)
-        elif not any(child.ask(run, tell) for child in list(self._children)):
+        elif not any(child.request_stack(run, tell) for child in list(self._children)):
             tell(stacks.ENDED)
 
     def place(self, run: Run) -> TracebackType | None:
         """Return a traceback only while the function is being imported.
 
-        After that, the child sends its stack shortly before the timeout; see `ChildProcess._look`.
+        After that, the child sends its stack shortly before the timeout; see
+        `ChildProcess._request_stack_near_timeout`.
         """
         return super().place(run) if run in self._importing else None
 
     def close(self) -> None:
-        """Let idle children end by themselves, and kill the others."""
+        """Let idle children exit normally, and kill the busy ones."""
         self._closed = True
         super().close()
         children = list(self._children)
@@ -150,15 +153,15 @@ class ProcessExecutor(PlainExecutor):
         start_thread("dhara-child", self._serve, self._fail)
 
     def _serve(self) -> None:
-        goes_on, me = True, threading.get_ident()
-        while goes_on:
-            self._starts[me] = monotonic()
+        keep_running, thread_id = True, threading.get_ident()
+        while keep_running:
+            self._starting_since[thread_id] = monotonic()
             if (child := self._new_child()) is None:
                 return
             self._children.add(child)
-            del self._starts[me]
-            self._ring()
-            goes_on = self._serve_child(child)
+            del self._starting_since[thread_id]
+            self._on_ready()
+            keep_running = self._serve_child(child)
             self._children.discard(child)
             child.close()
             child.end(CLOSE_SECONDS)
@@ -167,29 +170,29 @@ class ProcessExecutor(PlainExecutor):
         """Send runs to the child as long as it can take them. Returns False if this thread is no longer needed."""
         while self._can_take_run(child):
             try:
-                is_wanted = self._tickets.get(timeout=IDLE_TICK_SECONDS)
+                keep_running = self._wakeups.get(timeout=IDLE_TICK_SECONDS)
             except Empty:
                 continue
-            if not is_wanted:
+            if not keep_running:
                 return False
             if not self._can_take_run(child):
-                self._tickets.put(True)  # the child has died; another one can take the ticket
+                self._wakeups.put(True)  # this child has exited, so wake the thread of another child
             elif (run := self._next()) is not None and not self._serve_one(child, run):
                 return False
         return True
 
     def _can_take_run(self, child: ChildProcess) -> bool:
-        return child.lives and (not self._max_tasks or child.tasks < self._max_tasks)
+        return child.is_alive and (not self._max_tasks or child.tasks < self._max_tasks)
 
     def _serve_one(self, child: ChildProcess, run: Run) -> bool:
         self._importing.add(run)
-        self._take(run, partial(self._start, partial(self._run_in_child, child)))
+        self._process_run(run, partial(self._start, partial(self._run_in_child, child)))
         isolation.close_all()  # importing the function or calling its backoff policy may have opened connections
-        with self._guard:
+        with self._lock:
             self._importing.discard(run)
-            is_given_up = run in self._given_up
-            self._given_up.discard(run)
-        return not is_given_up
+            was_abandoned = run in self._abandoned_imports
+            self._abandoned_imports.discard(run)
+        return not was_abandoned
 
     def _run_in_child(self, child: ChildProcess, run: Run) -> Outcome:
         self._importing.discard(run)
@@ -203,12 +206,12 @@ class ProcessExecutor(PlainExecutor):
             if self._closed:
                 return None
             try:
-                child = ChildProcess(self._folder)
+                child = ChildProcess(self._working_directory)
             except OSError as error:  # out of memory, file descriptors or processes
                 reason = str(error)
                 continue
-            reason = child.problem()
+            reason = child.wait_until_ready()
             if not reason:
                 return child
-        self._fail(f"child processes do not start: {reason}")
+        self._fail(f"child processes failed to start: {reason}")
         return None

@@ -18,8 +18,10 @@ class QueryInterrupted(CancelledError, KeyboardInterrupt):
 
 
 def exception_for(frame: FrameType | None) -> type[CancelledError] | None:
-    """The exception to raise in this frame, or None if a database operation is in progress and the caller must
-    retry."""
+    """Return the exception to raise in this frame.
+
+    Return None if a database operation is in progress, in which case the caller must try again later.
+    """
     if frame is None:
         return CancelledError
     module = _module_prefix(frame)

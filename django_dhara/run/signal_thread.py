@@ -43,7 +43,7 @@ class SignalThread:
         return self._thread.is_alive()
 
     def close(self, timeout: float) -> None:
-        """Wait until all calls are made, at most `timeout` seconds."""
+        """Wait up to `timeout` seconds for all submitted calls to finish."""
         self._waiting.put(None)
         self._thread.join(timeout)
 

@@ -24,7 +24,7 @@ from psycopg import Cursor, ServerCursor
 from django_dhara.errors import SoftTimeout
 from django_dhara.run import stacks
 
-#: The interval for checking alarms, while any are set.
+#: How often, in seconds, the watcher thread checks for expired soft timeouts while any are active.
 CHECK_SECONDS = 0.02
 #: Raising inside these packages could break a connection that the function needs to save its work, and `logging` would
 #: swallow the exception. So it is delayed until the function leaves these packages, or `raise_if_due` is called.
@@ -50,7 +50,7 @@ _watcher: threading.Thread | None = None
 
 
 def call(seconds: float, function: Callable[[], Any]) -> Any:
-    """Call a plain function with a soft timeout."""
+    """Call a synchronous function with a soft timeout."""
     _patch_cursors()
     thread = threading.current_thread()
     handler = signal.signal(signal.SIGUSR1, _on_signal) if thread is threading.main_thread() else None
@@ -79,7 +79,7 @@ def raise_if_due() -> None:
 
 
 def would_be_swallowed() -> bool:
-    """Is this thread in a callback or a log handler, from which an exception would not reach the function?"""
+    """Return whether this thread is in a callback or log handler, where an exception would not reach the task."""
     frames = walk_stack(sys._getframe())  # noqa: SLF001
     return any(frame.f_code.co_name in _CALLBACKS or _is_in_package(frame, "logging") for frame, _ in frames)
 
@@ -129,14 +129,14 @@ def _watch_alarms() -> None:
                 _watcher = None
                 return
             for thread in filter(_is_due, list(_alarms)):
-                _ring(thread)
+                _interrupt_thread(thread)
 
 
 def _is_due(thread: int) -> bool:
     return monotonic() >= _alarms.get(thread, float("inf"))
 
 
-def _ring(thread: int) -> None:
+def _interrupt_thread(thread: int) -> None:
     if thread == threading.main_thread().ident:
         signal.pthread_kill(thread, signal.SIGUSR1)
     elif _can_raise_in(sys._current_frames().get(thread)) and _alarms.pop(thread, None) is not None:  # noqa: SLF001
@@ -166,7 +166,7 @@ def _is_in_package(frame: FrameType, *packages: str) -> bool:
 async def acall(seconds: float, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await a coroutine with a soft timeout."""
     timed = _TimedCoroutine(coroutine)
-    timer = asyncio.get_running_loop().call_later(seconds, timed.ring)
+    timer = asyncio.get_running_loop().call_later(seconds, timed.expire)
     try:
         return await timed
     except asyncio.CancelledError as error:
@@ -187,7 +187,7 @@ class _TimedCoroutine:
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._coroutine = coroutine
         self._task: Any = asyncio.current_task()
-        self._rings = False
+        self._has_expired = False
 
     def __await__(self) -> Any:
         return self
@@ -198,8 +198,8 @@ class _TimedCoroutine:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
 
-    def ring(self) -> None:
-        self._rings = self._task.cancel()
+    def expire(self) -> None:
+        self._has_expired = self._task.cancel()
 
     def throw(self, error: BaseException) -> Any:
         # A TaskGroup that is waiting for its tasks stops them only if it gets a real CancelledError.
@@ -213,6 +213,6 @@ class _TimedCoroutine:
         return self._coroutine.throw(error)
 
     def consume_cancellation(self) -> bool:
-        """Whether `ring` was the only cause of the task's cancellation. Returns True only once."""
-        rings, self._rings = self._rings, False
-        return rings and not self._task.uncancel()
+        """Return whether the soft timeout was the only cause of the cancellation. This returns True at most once."""
+        has_expired, self._has_expired = self._has_expired, False
+        return has_expired and not self._task.uncancel()

@@ -18,19 +18,19 @@ from django_dhara.encoding.payload import clean_text
 #: The maximum number of frames in a stack (the innermost are kept), and the maximum size of its text.
 MAX_FRAMES, MAX_BYTES = 60, 20_000
 #: The module that calls task functions, and the functions in it that run user code.
-_CALLER, _STEPS = "django_dhara.run.execution", ("find", "execute", "aexecute")
+_EXECUTION_MODULE, _ENTRY_FUNCTIONS = "django_dhara.run.execution", ("find", "execute", "aexecute")
 
-#: A callback that receives the answer to a stack request. The answer is stored in `Command.answer`.
+#: A callback that receives the response to a stack request. The response is stored in `Command.answer`.
 AnswerCallback = Callable[[Any], None]
 
-#: The possible answers when no stack is available.
+#: The possible responses to a stack request when no stack is available.
 ELSEWHERE, WAITS, ENDED, SILENT = (
     {"problem": problem} for problem in ("not running here", "not started", "ended", "silent")
 )
 
 
 def request_stack(tell: AnswerCallback, look: Callable[[], Any]) -> None:
-    """Call `look` on a thread of its own, and `tell` with its result."""
+    """On a new thread, call `look` to capture a stack, and pass the result to the callback `tell`."""
     run_in_thread(lambda: tell(look()))
 
 
@@ -47,7 +47,7 @@ Frames = list[tuple[FrameType, int]]
 
 
 def format_all_stacks() -> dict[str, str]:
-    """The stacks of all threads of this process, by the thread's name."""
+    """Return the formatted stacks of all threads in this process, keyed by thread name."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     return {
         clean_text(f"{names.get(ident, 'thread')} {ident}", max_bytes=200): format_frames(_collect_frames(frame))
@@ -56,8 +56,7 @@ def format_all_stacks() -> dict[str, str]:
 
 
 def thread_frames(ident: int | None) -> Frames:
-    """The stack of a run on the given thread, starting at the call of its function. Empty if there is no such
-    thread."""
+    """Return a thread's stack, starting at the call of the task function. It is empty if there is no such thread."""
     frame = sys._current_frames().get(ident or 0)  # noqa: SLF001
     return _strip_outer_frames(_collect_frames(frame)) if frame else []
 
@@ -68,33 +67,33 @@ def coroutine_frames(coroutine: Any) -> Frames:
 
 
 def as_traceback(frames: Frames) -> TracebackType | None:
-    """A traceback like that of an exception raised at the innermost frame."""
-    found = None
+    """Build a traceback from the frames, as if an exception had been raised in the innermost one."""
+    result = None
     for frame, line in reversed(frames):
-        found = TracebackType(found, frame, frame.f_lasti, line)
-    return found
+        result = TracebackType(result, frame, frame.f_lasti, line)
+    return result
 
 
 def _strip_outer_frames(frames: Frames) -> Frames:
     """Remove the outer frames of the thread or event loop, which are the same for every run."""
     for index, (frame, _) in enumerate(frames):
-        if frame.f_globals.get("__name__") == _CALLER and frame.f_code.co_name in _STEPS:
+        if frame.f_globals.get("__name__") == _EXECUTION_MODULE and frame.f_code.co_name in _ENTRY_FUNCTIONS:
             return frames[index:]
     return frames
 
 
 def _collect_frames(frame: FrameType) -> Frames:
     """The frames of a stack, outermost first."""
-    found: Frames = []
-    each: FrameType | None = frame
-    while each is not None and len(found) < MAX_FRAMES:
-        found.append((each, each.f_lineno or each.f_code.co_firstlineno))
-        each = each.f_back
-    return found[::-1]
+    frames: Frames = []
+    current: FrameType | None = frame
+    while current is not None and len(frames) < MAX_FRAMES:
+        frames.append((current, current.f_lineno or current.f_code.co_firstlineno))
+        current = current.f_back
+    return frames[::-1]
 
 
 def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
-    """The frames of a coroutine and of what it awaits, outermost first, as far as Python exposes them."""
+    """Yield the frames of a coroutine and of everything it awaits, outermost first, as far as Python exposes them."""
     inner = coroutine
     while inner is not None:
         for prefix, awaited in (("cr", "cr_await"), ("gi", "gi_yieldfrom"), ("ag", "ag_await")):
@@ -108,9 +107,9 @@ def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
 
 
 def format_frames(frames: Frames) -> str:
-    """A stack as text, without the values of variables."""
+    """Format a stack as text, without the values of variables."""
     try:
         lines = traceback.StackSummary.extract(iter(frames)).format()
-    except Exception as problem:
-        lines = [f"  the stack could not be formatted: {type(problem).__name__}\n"]
+    except Exception as error:
+        lines = [f"  the stack could not be formatted: {type(error).__name__}\n"]
     return clean_text("".join(lines)[-MAX_BYTES // 2 :], max_bytes=MAX_BYTES)

@@ -25,23 +25,25 @@ FALLBACK_SECONDS = 60.0
 
 
 class SuspectProcess:
-    """A slot for one suspect, with a child process that exists only while it is needed. A worker has several slots.
+    """Runs one suspect (a task that may have killed a worker) at a time, in a child process started on demand.
+
+    A worker has several of these slots.
 
     Args:
-        done: called with each ended run, on the thread that ran it.
-        ring: wakes the control loop.
-        fail: called when a thread has died.
-        max_tasks: as for `ProcessExecutor`.
+        done: called with each finished run, on the thread that ran it.
+        ring: a callback that wakes the control loop.
+        fail: called when a thread has crashed.
+        max_tasks: see `ProcessExecutor`.
     """
 
     def __init__(self, done: DoneCallback, *, ring: Callable[[], None], fail: FailCallback, max_tasks: int) -> None:
-        self._done, self._ring, self._fail, self._max_tasks = done, ring, fail, max_tasks
+        self._done, self._wake_loop, self._fail, self._max_tasks = done, ring, fail, max_tasks
         #: The executor that owns the child, or None if there is no child.
         self.ground: ProcessExecutor | None = None
         #: When this slot was last used by a suspect.
-        self._used = 0.0
-        self._together_until = 0.0
-        self._problem = ""
+        self._last_used = 0.0
+        self._fallback_until = 0.0
+        self._failure_reason = ""
 
     @property
     def children(self) -> list[int]:
@@ -50,11 +52,11 @@ class SuspectProcess:
 
     def open(self) -> bool:
         """Start a child if there is none. Returns False if the suspect has to run alongside other functions instead."""
-        self._used = monotonic()
-        if self.ground is None and self._used >= self._together_until:
+        self._last_used = monotonic()
+        if self.ground is None and self._last_used >= self._fallback_until:
             try:
                 self.ground = ProcessExecutor(
-                    1, self._done, None, ring=self._ring, fail=self._on_problem, max_tasks=self._max_tasks
+                    1, self._done, None, ring=self._wake_loop, fail=self._on_failure, max_tasks=self._max_tasks
                 )
             except ImproperlyConfigured as error:
                 self._give_up(str(error))
@@ -65,20 +67,20 @@ class SuspectProcess:
 
         Returns the runs that now have to be executed elsewhere.
         """
-        ground = self.ground
-        if ground is None:
+        executor = self.ground
+        if executor is None:
             return []
-        if not self._problem and not ground.is_ready and now - self._used > MAX_WAIT_SECONDS:
-            self._problem = f"a child process was not ready after {MAX_WAIT_SECONDS:g} s"
-        if self._problem:
-            runs = ground.take_back()
+        if not self._failure_reason and not executor.is_ready and now - self._last_used > MAX_WAIT_SECONDS:
+            self._failure_reason = f"a child process was not ready after {MAX_WAIT_SECONDS:g} s"
+        if self._failure_reason:
+            runs = executor.take_back()
             if is_busy and not runs:
-                self._fail(self._problem)  # the run was lost with its thread
-            self._give_up(self._problem)
+                self._fail(self._failure_reason)  # the thread crashed while it was executing the run
+            self._give_up(self._failure_reason)
             return runs
-        if is_busy and ground.is_ready:
-            self._used = now
-        elif not is_busy and now - self._used > IDLE_SECONDS:
+        if is_busy and executor.is_ready:
+            self._last_used = now
+        elif not is_busy and now - self._last_used > IDLE_SECONDS:
             self._end_child()
         return []
 
@@ -90,17 +92,17 @@ class SuspectProcess:
         if self.ground is not None:
             self.ground.close()
 
-    def _on_problem(self, reason: str) -> None:
-        self._problem = reason
-        self._ring()
+    def _on_failure(self, reason: str) -> None:
+        self._failure_reason = reason
+        self._wake_loop()
 
     def _give_up(self, reason: str) -> None:
-        self._problem, self._together_until = "", monotonic() + FALLBACK_SECONDS
+        self._failure_reason, self._fallback_until = "", monotonic() + FALLBACK_SECONDS
         log_lines.SUSPECTS_TOGETHER.log_throttled("", reason=reason)
         self._end_child()
 
     def _end_child(self) -> None:
-        """End the child on another thread, since that may take a moment."""
-        ground, self.ground = self.ground, None
-        if ground is not None:
-            start_thread("dhara-suspects", ground.close, self._fail)
+        """Stop the child process from another thread, because that may take a moment."""
+        executor, self.ground = self.ground, None
+        if executor is not None:
+            start_thread("dhara-suspects", executor.close, self._fail)

@@ -11,7 +11,7 @@ from django_dhara.errors import Discard
 if TYPE_CHECKING:
     from django_dhara.run.execution import Run
 
-_GENERATOR = "it contains `yield`. Remove that, or loop over the generator in another function."
+_GENERATOR = "it contains `yield`. Remove the `yield`, or iterate over the generator in another function."
 _COROUTINE = "it is `async def`, but a decorator around it is not. Use a decorator that supports `async def`."
 #: For each type of lazy object: the attribute that holds its code, and the explanation of why the body did not run.
 _LAZY: dict[type, tuple[str, str]] = {

@@ -345,7 +345,7 @@ def _call_hooks(run: Run, shield: Shield) -> None:
         shield.call_hooks()
     except Exception as error:
         if run.settled is None and isinstance(run.outcome, Completed):
-            run.outcome = execution.judge(run, error)
+            run.outcome = execution.outcome_for_exception(run, error)
         else:
             logger.exception("An on_commit() callback of %s raised", run.claim.function)
 

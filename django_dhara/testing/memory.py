@@ -180,7 +180,7 @@ class Memory:
                 else:
                     transaction.set_rollback(True, using=run.options.database)
         except Exception as error:  # noqa: BLE001 - on_commit callbacks are user code
-            outcome = execution.judge(run, error)
+            outcome = execution.outcome_for_exception(run, error)
         return outcome
 
     def report(self, run: Run, progress: str | None, checkpoint: str | None) -> None:

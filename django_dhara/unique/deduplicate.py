@@ -1,4 +1,4 @@
-"""Leaves out unique calls for which an equal task is already waiting; see `Unique`."""
+"""Skips unique calls for which an equal task is already waiting; see `Unique`."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def rows_to_insert(database: str, rows: Sequence[Row], new_task: Callable[[Row],
     calls = group_by_unique_key(rows)
     existing = find_existing(sql.on(database), calls, new_task)
     _set_duplicate_results(database, [row for row in rows if row.twin_key in existing], existing)
-    chosen = {_choose_call(equal).id for key, equal in calls.items() if key not in existing}
+    chosen = {_choose_call(equal_calls).id for key, equal_calls in calls.items() if key not in existing}
     return [row for row in rows if row.twin_key is None or row.id in chosen]
 
 
 def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
-    """The unique calls among these rows, grouped by their key."""
+    """Group the rows of unique calls by their key. Other rows are ignored."""
     calls = defaultdict(list)
     for row in rows:
         if row.twin_key is not None:
@@ -43,9 +43,9 @@ def group_by_unique_key(rows: Sequence[Row]) -> dict[bytes, list[Row]]:
     return calls
 
 
-def _choose_call(equal: list[Row]) -> Row:
+def _choose_call(equal_calls: list[Row]) -> Row:
     """Choose which of several equal calls supplies the arguments: the last with `replace=True`, or else the first."""
-    return next((row for row in reversed(equal) if row.replaces), equal[0])
+    return next((row for row in reversed(equal_calls) if row.replaces), equal_calls[0])
 
 
 def find_existing(
@@ -66,28 +66,28 @@ def find_existing(
 
 
 def _merge_into_existing(
-    execute: sql.Execute, twin: keys.ExistingTask, equal: list[Row], new_task: Callable[[Row], NewTask]
+    execute: sql.Execute, existing_task: keys.ExistingTask, equal_calls: list[Row], new_task: Callable[[Row], NewTask]
 ) -> bool:
     """Update a waiting task from its duplicate calls. Returns False if it stopped waiting in the meantime.
 
     A task that had already started is left unchanged.
     """
-    if not twin.is_waiting:
+    if not existing_task.is_waiting:
         return True
-    if twin.expires and not keys.extend_expiry(execute, twin.task, [*map(new_task, equal)]):
+    if existing_task.expires and not keys.extend_expiry(execute, existing_task.task, [*map(new_task, equal_calls)]):
         return False
-    row = _choose_call(equal)
+    row = _choose_call(equal_calls)
     if row.unique is None or not row.unique.replace:
         return True
-    return keys.replace(execute, twin.task, new_task(row), row.unique.max_wait)
+    return keys.replace(execute, existing_task.task, new_task(row), row.unique.max_wait)
 
 
 def extend_new_expiries(execute: sql.Execute, rows: Sequence[Row]) -> None:
     """After a bulk insert, give each new unique task the latest expiry of all the calls that were merged into it."""
-    for equal in group_by_unique_key(rows).values():
-        row = _choose_call(equal)
-        if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal):
-            keys.extend_expiry(execute, UUID(row.id), [*map(new_task, equal)])
+    for equal_calls in group_by_unique_key(rows).values():
+        row = _choose_call(equal_calls)
+        if row.enqueued_at and row.expires and any(other.expires != row.expires for other in equal_calls):
+            keys.extend_expiry(execute, UUID(row.id), [*map(new_task, equal_calls)])
 
 
 def _set_duplicate_results(database: str, rows: Sequence[Row], existing: dict[bytes, UUID]) -> None:

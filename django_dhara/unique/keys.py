@@ -31,9 +31,9 @@ class ExistingTask(NamedTuple):
 
     Attributes:
         is_alive: whether new calls count as duplicates of this task. If so, `find(lock=True)` has locked it.
-        is_waiting: the task has not started.
+        is_waiting: whether the task has not started.
         patience: how many seconds the task may be overdue before a new task takes over its key.
-        expires: the task has an expiry time.
+        expires: whether the task has an expiry time.
     """
 
     key: bytes
@@ -45,7 +45,7 @@ class ExistingTask(NamedTuple):
     started_at: datetime | None = None
 
 
-#: A task that was claimed and then handed back still counts as not started.
+#: A task that was claimed but returned to the queue without running still counts as not started.
 _IS_WAITING = "task.state NOT IN ('RUNNING', 'COMPLETED', 'DEAD', 'CANCELED') AND task.started_at IS NULL"
 #: Whether a running task has the same first limit key. If so, the waiting task is overdue because of its limit, and not
 #: because enqueues keep it locked.
@@ -88,13 +88,14 @@ def find(
 
     Args:
         parent: the running task that makes the call. A call never counts as a duplicate of its parent.
-        keys: from `lookup_key`.
-        lock: False for a worker, which has no transaction to protect and must not wait for one.
+        keys: the values that `lookup_key` returned for the calls.
+        lock: whether to lock the tasks. Workers pass False: they have no open transaction, and must not wait for locks.
     """
     statement = _FIND.format(lock="FOR KEY SHARE OF task" if lock else "")
-    given = {"key": array([key for key, _ in keys]), "until_ended": array([until for _, until in keys])}
+    parameters = {"key": array([key for key, _ in keys]), "until_ended": array([until for _, until in keys])}
     return {
-        bytes(row[0]): ExistingTask(bytes(row[0]), *row[1:]) for row in execute(statement, {"parent": parent, **given})
+        bytes(row[0]): ExistingTask(bytes(row[0]), *row[1:])
+        for row in execute(statement, {"parent": parent, **parameters})
     }
 
 
@@ -126,7 +127,8 @@ def assign_keys(execute: Execute, takings: Sequence[KeyAssignment], seen: dict[b
     """Assign keys to new tasks. Returns the keys that were assigned; another transaction got the others first.
 
     Args:
-        seen: the result of `find`.
+        takings: the keys to assign, each with its new task.
+        seen: the existing tasks, as returned by `find`.
     """
     return {bytes(key) for key, _ in execute(_ASSIGN_KEYS, assignment_parameters(takings, seen))}
 
@@ -137,12 +139,12 @@ def assignment_parameters(takings: Sequence[KeyAssignment], seen: dict[bytes, Ex
         "unique_task": array([each.task for each in takings]),
         "unique_delay": array([each.delay for each in takings]),
         "patience": array([_allowed_delay(seen.get(each.key)) for each in takings]),
-        "seen": array([twin.task for twin in seen.values()]),
+        "seen": array([existing.task for existing in seen.values()]),
     }
 
 
-def _allowed_delay(before: ExistingTask | None) -> float:
-    return 2 * before.patience if before and before.is_waiting else MAX_WAIT_SECONDS
+def _allowed_delay(previous: ExistingTask | None) -> float:
+    return 2 * previous.patience if previous and previous.is_waiting else MAX_WAIT_SECONDS
 
 
 _REPLACE = f"""/* dhara:replace */
@@ -159,7 +161,7 @@ RETURNING id
 
 
 def replace(execute: Execute, twin: UUID, task: NewTask, max_wait: float | None) -> bool:
-    """Give a waiting task the arguments and the scheduled time of `task`. Returns False if it no longer waits.
+    """Give the waiting task `twin` the arguments and scheduled time of `task`. Return False if it is not waiting.
 
     Args:
         max_wait: the task is scheduled at most this many seconds after it was first enqueued.
@@ -178,16 +180,20 @@ RETURNING id
 
 
 def extend_expiry(execute: Execute, twin: UUID, calls: Sequence[NewTask], *, wait: bool = True) -> bool:
-    """Postpone a waiting task's expiry to the latest one among `calls`. A call without an expiry removes it.
+    """Postpone the expiry of the waiting task `twin` to the latest among `calls`. A call without one removes it.
 
     Returns:
         False if the task no longer waits, or if another transaction has it locked and `wait` is False.
     """
-    given = {"at": array([call.expires_at for call in calls]), "seconds": array([call.expires_in for call in calls])}
-    return bool(execute(_EXTEND.format(wait="" if wait else "SKIP LOCKED"), {**given, "twin": twin}))
+    parameters = {
+        "at": array([call.expires_at for call in calls]),
+        "seconds": array([call.expires_in for call in calls]),
+    }
+    return bool(execute(_EXTEND.format(wait="" if wait else "SKIP LOCKED"), {**parameters, "twin": twin}))
 
 
-#: A start is remembered for at least this many seconds, because older tasks may still be waiting for a retry.
+#: The start of a task is kept on record for at least this many seconds, because older equal tasks may still be waiting
+#: for a retry.
 MIN_REMEMBERED_SECONDS = 30 * 86_400.0
 
 _HAS_STARTS = "/* dhara:has_unique_starts */ SELECT to_regclass('dhara_unique_start') IS NOT NULL"

@@ -54,8 +54,8 @@ class Unique(UniqueOption):
         self.arguments, self.until, self.replace, self.max_wait = arguments, until, replace, seconds
 
     def __repr__(self) -> str:
-        given = [*map(repr, self.arguments), f"until={self.until!r}", f"replace={self.replace}"]
-        return f"Unique({', '.join(given)}, max_wait={self.max_wait})"
+        parts = [*map(repr, self.arguments), f"until={self.until!r}", f"replace={self.replace}"]
+        return f"Unique({', '.join(parts)}, max_wait={self.max_wait})"
 
     def check(self, function: Callable[..., Any]) -> None:
         """Check that the function has these parameters.
@@ -79,8 +79,8 @@ class Unique(UniqueOption):
             return blake2b(path.encode(), digest_size=16).digest()
         bound = signature(function).bind(*args, **kwargs)
         bound.apply_defaults()
-        chosen = payload.encode([bound.arguments[name] for name in self.arguments], {}, max_bytes=MAX_BYTES)
-        return blake2b(path.encode() + b"\0" + payload.canonical_hash(chosen), digest_size=16).digest()
+        encoded = payload.encode([bound.arguments[name] for name in self.arguments], {}, max_bytes=MAX_BYTES)
+        return blake2b(path.encode() + b"\0" + payload.canonical_hash(encoded), digest_size=16).digest()
 
 
 _VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

@@ -11,7 +11,7 @@ from django.urls import reverse
 
 from django_dhara.admin.task_page import json_tree, live, task_data, tracebacks, transitions
 from django_dhara.models import Command, Task
-from django_dhara.states import ARROWS, State
+from django_dhara.states import TRANSITIONS, State
 from tests.support.admin import TRACE, a_client, is_not_pressed, page_of, queries, shown
 from tests.support.rows import WORKER, a_task, ago, an_attempt
 
@@ -236,7 +236,7 @@ def test_the_redact_hook_never_receives_truncated_arguments(client, settings, mo
 
 @pytest.mark.fast
 def test_every_transition_has_a_description():
-    assert set(transitions.CAUSES) == {(arrow.verb, arrow.target) for arrow in ARROWS}
+    assert set(transitions.CAUSES) == {(arrow.verb, arrow.target) for arrow in TRANSITIONS}
 
 
 @pytest.mark.fast

@@ -14,7 +14,7 @@ PLACES = {
     "run thread": ("django_dhara.run.executors", "ThreadExecutor", "_work"),
     "event loop": ("asyncio.base_events", "BaseEventLoop", "_run_once"),
     "child's thread": ("django_dhara.run.children", "ProcessExecutor", "_serve_one"),
-    "child's ear": ("django_dhara.run.child", "Child", "_take_in"),
+    "child's ear": ("django_dhara.run.child", "Child", "_dispatch_message"),
 }
 
 

@@ -1023,7 +1023,7 @@ def test_missing_tables_raise_an_error_that_suggests_migrate(db):
         cursor.execute("ALTER TABLE dhara_task RENAME TO elsewhere")
     for asks in (lambda: add.enqueue(1), result.refresh, lambda: cancel(result), run_all):
         with (
-            pytest.raises(ProgrammingError, match=r"run `manage\.py migrate --database default`") as told,
+            pytest.raises(ProgrammingError, match=r"Run `manage\.py migrate --database default`") as told,
             transaction.atomic(),
         ):
             asks()
@@ -1136,12 +1136,12 @@ class Ear:
         until(lambda: self.connection.execute("SELECT 1") and "" in self._came)
         came = self._came[: self._came.index("")]
         del self._came[: len(came) + 1]
-        return [text for text in came if not text.startswith(notify._TASK_MARK)]
+        return [text for text in came if not text.startswith(notify._TASK_PREFIX)]
 
 
 @pytest.fixture
 def ear(sessions, monkeypatch):
-    monkeypatch.setattr(notify, "_sent", {})
+    monkeypatch.setattr(notify, "_last_sent_at", {})
     [session] = sessions(1)
     return Ear(session, notify.channel("default"))
 
@@ -1216,7 +1216,7 @@ def test_without_notify_nothing_is_sent(ear, quiet):
 
 
 def test_a_notification_that_fails_harms_neither_the_task_nor_the_caller(commits, monkeypatch, caplog):
-    monkeypatch.setattr(notify, "_sent", {})
+    monkeypatch.setattr(notify, "_last_sent_at", {})
     for statement in ("_NOTIFY_ONE", "_NOTIFY_TASK"):
         monkeypatch.setattr(notify, statement, "SELECT no_such_function(%(channel)s, %(queue)s)")
     result = add.enqueue(1)

@@ -16,7 +16,7 @@ from django_dhara import lifecycle
 from django_dhara.database.sql import array, on
 from django_dhara.lifecycle import Ending, QueueSelection, Report, SettleResult
 from django_dhara.models import Attempt, Command, Queue, ReaperContact, Task, Worker
-from django_dhara.states import ARROWS, FINAL, REVIVABLE, Completed, Failed, HandedBack, State
+from django_dhara.states import FINAL, REVIVABLE, TRANSITIONS, Completed, Failed, HandedBack, State
 from tests.support.rows import (
     BOOM,
     MAX_INTERRUPTED,
@@ -75,7 +75,7 @@ def columns_for(arrow):
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize("arrow", ARROWS, ids=lambda arrow: f"{arrow.source} {arrow.verb} {arrow.target}")
+@pytest.mark.parametrize("arrow", TRANSITIONS, ids=lambda arrow: f"{arrow.source} {arrow.verb} {arrow.target}")
 def test_every_listed_transition_can_happen(run, arrow):
     task = a_task(arrow.source, **columns_for(arrow))
     VERBS[arrow.verb](run, task)
@@ -107,7 +107,7 @@ def test_no_unlisted_transition_can_happen(run):
         VERBS[verb](run, task)
         seen |= {(state, verb, after) for after in Task.objects.exclude(state=state).values_list("state", flat=True)}
         Task.objects.all().delete()
-    assert seen == set(ARROWS)
+    assert seen == set(TRANSITIONS)
 
 
 @pytest.mark.parametrize("verb", [*OUTCOMES, "renew", "report"])
@@ -965,7 +965,7 @@ def test_lease_expiry_uses_statement_time_rather_than_transaction_time(run):
 def test_statements_use_only_statement_timestamp():
     """now() is the transaction's start; clock_timestamp() changes from row to row and can't be an index condition."""
     claim_module, rescue = _module("claim"), _module("rescue")
-    statements = [claim_module._build_claim_statement("default", named=named) for named in (True, False)]
+    statements = [claim_module._build_claim_statement("default", has_queue_list=each) for each in (True, False)]
     statements += [getattr(_module("runs"), name) for name in ("_SETTLE", "_RENEW", "_REPORT")]
     statements += [getattr(_module("change"), name) for name in ("_CANCEL", "_REVIVE", "_RUN_NOW")]
     statements += [rescue._build_rescue_statement("default"), rescue._lock_prunable_sql("default", State.DEAD)]

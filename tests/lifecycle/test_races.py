@@ -15,7 +15,7 @@ import pytest
 from django_dhara import lifecycle
 from django_dhara.lifecycle import Report, SettleResult
 from django_dhara.models import Attempt, Task
-from django_dhara.states import ARROWS, State
+from django_dhara.states import TRANSITIONS, State
 from tests.support.rows import MAX_INTERRUPTED, OUTCOMES, WORKER, a_task, ago, an_attempt, an_ending, fresh, row
 from tests.support.sessions import at_once, wait
 from tests.support.verbs import VERBS, claim, prune, renew, rescue, settle
@@ -442,7 +442,7 @@ def test_random_concurrent_operations_make_only_valid_transitions_and_never_dead
     ]
     answers = [answer for future in futures for answer in future.result(60)]
     logged = changes()
-    assert {(old, new) for _, old, new, _ in logged} <= {(arrow.source, arrow.target) for arrow in ARROWS}
+    assert {(old, new) for _, old, new, _ in logged} <= {(arrow.source, arrow.target) for arrow in TRANSITIONS}
     assert all(times == 1 for times in Counter(answers).values()), "one lease was claimed or settled twice"
     claims = {(task, lease) for verb, task, lease in answers if verb == "claim"}
     assert claims == {(task, lease) for task, _, new, lease in logged if new == State.RUNNING}

@@ -237,7 +237,7 @@ def test_the_worker_exits_with_a_reason_if_children_cannot_start(crew, database,
     (tmp_path / "sitecustomize.py").write_text("import os, sys\nif 'run.child' in str(sys.orig_argv): os._exit(9)\n")
     path = os.pathsep.join([str(tmp_path), str(Path.cwd())])
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=path)
-    worker.says("child processes do not start: exit code 9")
+    worker.says("child processes failed to start: exit code 9")
     assert worker.ends() == 1
 
 

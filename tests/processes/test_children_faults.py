@@ -49,7 +49,7 @@ def test_a_function_is_not_stopped_in_the_middle_of_a_message():
 
     def listen():
         until(here.poll)  # sending has begun, and 5 MB do not fit into the pipe
-        child._hear(run, True, False, False)
+        child._apply_run_state(run, True, False, False)
         with suppress(EOFError):
             heard.append(here.recv())
 
@@ -276,5 +276,5 @@ def test_the_worker_exits_if_its_child_has_another_version(crew, tmp_path):
         "    import django_dhara\n    django_dhara.__version__ = '99'\n"
     )
     worker = crew.run("dhara_worker", "--processes", "1", PYTHONPATH=f"{tmp_path}:{Path.cwd()}")
-    worker.says("was the code replaced under this worker?", seconds=30)
+    worker.says("If the code was updated, restart this worker.", seconds=30)
     assert worker.ends() == 1

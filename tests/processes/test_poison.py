@@ -123,7 +123,7 @@ def test_an_overdue_function_with_one_attempt_is_started_once(crew, database):  
     assert (database.effects("once"), database.task(task)["lease"]) == (1, 1)
     assert database.history(task) == ["TIMED_OUT"]
     message = "SELECT error_class || ': ' || message FROM dhara_attempt"
-    assert database.value(message) == "django_dhara.errors.TaskTimeout: no end after 0.5 s"
+    assert database.value(message) == "django_dhara.errors.TaskTimeout: the task did not finish within 0.5 s"
 
 
 @pytest.mark.parametrize(

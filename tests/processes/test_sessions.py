@@ -306,7 +306,7 @@ def test_a_connection_to_sqlite_is_also_cleaned_after_a_run(crew, database, tmp_
         until(lambda task=task: database.states(task) == ["COMPLETED"])
         assert database.task(task)["result"] == 0, "the last one's insert was committed"
     assert "could not be closed" not in worker.log
-    worker.says("leave_lite left autocommit switched off on connection 'lite'")
+    worker.says("leave_lite left autocommit turned off on connection 'lite'")
     assert worker.stop() == 0
 
 

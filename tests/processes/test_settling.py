@@ -231,7 +231,7 @@ def test_a_half_open_network_is_noticed_and_survived(crew, database, proxy, mome
     long = database.add("doze", "long", 12.0) if moment == "busy" else None
     until(lambda: moment == "idle" or database.effects("long") == 1)
     proxy.freeze()
-    worker.says("has lost the database connection: no answer within 0.6 s")
+    worker.says("has lost the database connection: no response within 0.6 s")
     for_as_long_as(6.0, lambda: worker.lives)
     proxy.thaw()
     worker.says("is connected to the database again")

@@ -53,7 +53,10 @@ def test_the_traceback_of_an_overdue_run_ends_where_it_hung(crew, database, flag
     until(lambda: database.history(task) == ["TIMED_OUT"])
     [[traceback]] = database.rows("SELECT traceback FROM dhara_attempt WHERE task_id = %s", task)
     first, *frames, last = traceback.splitlines()
-    assert (first, last) == ("Traceback (most recent call last):", "django_dhara.errors.TaskTimeout: no end after 1 s")
+    assert (first, last) == (
+        "Traceback (most recent call last):",
+        "django_dhara.errors.TaskTimeout: the task did not finish within 1 s",
+    )
     assert "django_dhara/run/execution.py" in frames[0]
     assert set(re.findall(r"django_dhara/run/\w+", traceback)) == {"django_dhara/run/execution"}
     assert line in "\n".join(frames)
@@ -65,7 +68,7 @@ def test_a_timeout_is_recorded_even_if_the_child_sends_no_stack(crew, database):
     task = database.add("hold_interpreter", "held", 30.0, timeout=1.0, max_attempts=1)
     until(lambda: database.history(task) == ["TIMED_OUT"])
     told = database.value("SELECT traceback FROM dhara_attempt WHERE task_id = %s", task)
-    assert told == "django_dhara.errors.TaskTimeout: no end after 1 s\n"
+    assert told == "django_dhara.errors.TaskTimeout: the task did not finish within 1 s\n"
 
 
 def test_the_stack_is_shown_while_the_module_is_being_imported(crew, database):

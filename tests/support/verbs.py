@@ -16,7 +16,7 @@ from django_dhara.lifecycle import insert as insert_module
 from django_dhara.lifecycle.expire import expire
 from django_dhara.limits import claim as take
 from django_dhara.limits.claimer import LimitClaimer
-from django_dhara.states import ARROWS, FINAL, QUEUED, CalledOff, State
+from django_dhara.states import FINAL, QUEUED, TRANSITIONS, CalledOff, State
 from tests.app.tasks import add
 from tests.support import model
 from tests.support.rows import MAX_INTERRUPTED, MAX_LOST, OTHER_WORKER, OUTCOMES, WORKER, an_ending
@@ -115,7 +115,7 @@ ALL_VERBS = {
         execute, WORKER, [an_ending(task, outcome=CalledOff("no need"))], max_interrupted=MAX_INTERRUPTED
     ),
 }
-PLAIN_ARROWS = {arrow for arrow in ARROWS if arrow.verb in VERBS and State.HELD not in arrow}
+PLAIN_ARROWS = {arrow for arrow in TRANSITIONS if arrow.verb in VERBS and State.HELD not in arrow}
 
 
 def _settle(verb, task, now, row):
@@ -164,7 +164,7 @@ def told(verb, answer):
     return _TOLD[verb](answer) if verb in _TOLD else answer
 
 
-#: Operations that have an effect but no transition in `states.ARROWS`: the state stays, or the row is deleted.
+#: Operations that have an effect but no transition in `states.TRANSITIONS`: the state stays, or the row is deleted.
 NO_ARROW = {
     (State.RUNNING, "cancel"),
     (State.RUNNING, "renew"),
@@ -173,7 +173,7 @@ NO_ARROW = {
     *product((State.COMPLETED, State.DEAD, State.CANCELED), ("delete", "prune")),
 }
 
-DOES_SOMETHING = NO_ARROW | {(arrow.source, arrow.verb) for arrow in ARROWS}
+DOES_SOMETHING = NO_ARROW | {(arrow.source, arrow.verb) for arrow in TRANSITIONS}
 
 #: The result of each operation that skips a row locked by another session. The other operations wait for the lock.
 SKIPPED = {

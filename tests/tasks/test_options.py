@@ -253,7 +253,7 @@ def test_a_soft_timeout_never_reaches_the_next_run(monkeypatch):
 
 
 def test_a_soft_timeout_waits_for_the_callbacks_of_a_commit(commits, monkeypatch):
-    monkeypatch.setattr(soft_timeout, "_ring", lambda thread: None)
+    monkeypatch.setattr(soft_timeout, "_interrupt_thread", lambda thread: None)
     monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
     with transaction.atomic():
         transaction.on_commit(soft_timeout.raise_if_due)
@@ -284,7 +284,7 @@ def test_a_soft_timeout_arrives_in_a_module_that_is_named_like_a_fragile_one(mod
 
 
 def test_a_soft_timeout_is_not_swallowed_by_a_log_handler_that_queries(monkeypatch):
-    monkeypatch.setattr(soft_timeout, "_ring", lambda thread: None)
+    monkeypatch.setattr(soft_timeout, "_interrupt_thread", lambda thread: None)
     monkeypatch.setattr(soft_timeout, "_alarms", {threading.get_ident(): 0.0})
     logging.StreamHandler(SimpleNamespace(write=lambda text: soft_timeout.raise_if_due())).emit(
         logging.makeLogRecord({})

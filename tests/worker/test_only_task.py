@@ -84,7 +84,7 @@ class IdleWorker:
 @pytest.fixture
 def worker(sessions, monkeypatch):
     worker = IdleWorker(sessions(1)[0].connection)
-    monkeypatch.setattr(notify, "_sent", {})
+    monkeypatch.setattr(notify, "_last_sent_at", {})
     vars(connections["default"]).pop("dhara_enqueued", None)  # left by tests that were rolled back
     for module in (notify, claim_timing, claim_scope):
         monkeypatch.setattr(module, "monotonic", lambda: worker.now)
@@ -118,7 +118,7 @@ def test_claim_by_id_does_not_overtake_a_task_whose_notification_was_throttled(w
     notify.send("default", "default", ["default"])
     assert worker.claims() == ([], False)
     first = add.enqueue(1)
-    notify._sent.clear()  # another process
+    notify._last_sent_at.clear()  # another process
     add.enqueue(2)
     assert worker.claims() == ([first.id], False)
 

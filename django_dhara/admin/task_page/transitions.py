@@ -1,4 +1,4 @@
-"""Lists the possible next states of a task, based on the transitions (`ARROWS`) in `states.py`."""
+"""Lists the possible next states of a task, based on `TRANSITIONS` in `states.py`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
 from django_dhara.admin.text import state_badge
-from django_dhara.states import ARROWS, QUEUED, Arrow, State
+from django_dhara.states import QUEUED, TRANSITIONS, State, Transition
 
 _FAILS, _TIMES_OUT = _("the function raises an error"), _("it takes longer than its timeout")
 _STOPS, _LOST = _("its worker shuts down before the task has finished"), _("its worker is lost")
@@ -46,7 +46,7 @@ CAUSES = {
 }
 # A task with limits becomes HELD instead of PENDING, so those transitions reuse the descriptions for PENDING.
 CAUSES |= {
-    (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in ARROWS if (verb, target) not in CAUSES
+    (verb, target): CAUSES[verb, State.PENDING] for _source, verb, target in TRANSITIONS if (verb, target) not in CAUSES
 }
 _UNLESS_IT_SUCCEEDS = _("someone cancels it, and it does not succeed before it stops")
 #: The transitions that make a task DEAD if it has no attempts left.
@@ -56,7 +56,7 @@ _ATTEMPT_USING_VERBS = ("fail", "time out", "rescue")
 def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
     """Return a badge for each possible next state of a task, with the causes that would lead to that state."""
     causes_by_state: dict[State, list[Any]] = {}
-    for transition in ARROWS:
+    for transition in TRANSITIONS:
         if (
             transition.source == task.state
             and _matches_wait_conditions(transition, task)
@@ -68,7 +68,7 @@ def next_states(task: Any) -> list[tuple[SafeString, list[Any]]]:
     return [(state_badge(state), reasons) for state, reasons in causes_by_state.items()]
 
 
-def _matches_wait_conditions(transition: Arrow, task: Any) -> bool:
+def _matches_wait_conditions(transition: Transition, task: Any) -> bool:
     """Whether a transition applies to this task, given its limits, upstream tasks and expiry time."""
     # `task.line` is set only for tasks that are subject to a limit or pause.
     match transition.verb:
@@ -84,7 +84,7 @@ def _matches_wait_conditions(transition: Arrow, task: Any) -> bool:
     return transition.target not in QUEUED or transition.target == waiting_state
 
 
-def _is_possible(transition: Arrow, task: Any) -> bool:
+def _is_possible(transition: Transition, task: Any) -> bool:
     """Return whether a transition is possible. After a cancel request, a task can only succeed or be canceled."""
     if transition.source != State.RUNNING or transition.target == State.COMPLETED:
         return True

@@ -62,7 +62,7 @@ def _settle_by_any_worker():
     for module, name, guard, instead in (
         ("settle", "_SETTLE", "AND task.worker_id = %(worker)s", ""),
         ("settle", "_COMPLETE", "AND task.worker_id = %(worker)s", ""),
-        ("reclaim", "_RECLAIM", "task.worker_id IS DISTINCT FROM %(worker)s", "task.lease < mine.lease"),
+        ("reclaim", "_RECLAIM", "task.worker_id IS DISTINCT FROM %(worker)s", "task.lease < own_run.lease"),
     ):
         statements = vars(import_module(f"django_dhara.lifecycle.{module}"))
         assert guard in statements[name], guard

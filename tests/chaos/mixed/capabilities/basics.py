@@ -4,14 +4,14 @@ from collections import Counter
 from itertools import chain
 
 from django_dhara import Cancel, Discard, Snooze
-from django_dhara.states import ARROWS
+from django_dhara.states import TRANSITIONS
 from tests.chaos.checker.evidence import FINAL
 from tests.chaos.mixed import catalog
 from tests.chaos.mixed.catalog import action, cause, occurrence, rule
 from tests.chaos.mixed.evidence import grouped
 from tests.chaos.mixed.steps import behavior, drawn, perform, step
 
-EDGES = {(arrow.source.value, arrow.target.value) for arrow in ARROWS}
+EDGES = {(arrow.source.value, arrow.target.value) for arrow in TRANSITIONS}
 #: The exceptions that functions raise on purpose.
 ON_PURPOSE = {"Planned", "Retry", "Snooze", "Discard", "Cancel"}
 #: The exceptions raised when an operator cancels a run, or when a run has lost its task.
